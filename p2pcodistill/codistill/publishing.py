@@ -8,9 +8,9 @@ from typing import Any
 from torch import Tensor
 
 from p2pcodistill.checkpoint.start import Start
-from p2pcodistill.codistill.averaging import WeightAverage
 from p2pcodistill.codistill.copying import in_training_mode
 from p2pcodistill.codistill.exchange import Exchange
+from p2pcodistill.codistill.moving_average import MovingAverage
 from p2pcodistill.codistill.part import ModelPart
 from p2pcodistill.codistill.schedule import averaging_is_due
 from p2pcodistill.config import CodistillationConfig
@@ -40,9 +40,9 @@ class Publisher:
         self._start, self._tells_start = start, tells_start
         self.on_device, self._is_lead = on_device, is_lead
         self._schema = model.schema()
-        self._average: WeightAverage | None = None
+        self._average: MovingAverage | None = None
         if config.published_average_decay > 0:
-            self._average = WeightAverage(model, config.published_average_decay)
+            self._average = MovingAverage(model, config.published_average_decay)
         self.last_step: int | None = None
         """The step of the last snapshot; None before the first."""
 

@@ -22,10 +22,10 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.checkpoint.snapshot import schema_of
-from p2pcodistill.codistill.averaging import WeightAverage
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.copying import in_eval_mode
 from p2pcodistill.codistill.gate import Criterion
+from p2pcodistill.codistill.moving_average import MovingAverage
 from p2pcodistill.codistill.part import Published
 from p2pcodistill.codistill.shared import Shared
 from p2pcodistill.codistill.teachers import Forward, State, map_tensors
@@ -120,9 +120,9 @@ class Training:
         )  # raises now what would be raised once the model is published or saved
         self._optimizer = make_optimizer(config, self._model)
         self._smoothing = LabelSmoothing(config)
-        self._average: WeightAverage | None = None
+        self._average: MovingAverage | None = None
         if config.average_decay > 0 and self._rank == 0:
-            self._average = WeightAverage(self._model, config.average_decay)
+            self._average = MovingAverage(self._model, config.average_decay)
         self._state: State = None
         self._measures_diversity = spec.codistillation.measures_diversity
         self._step = 0
@@ -251,7 +251,7 @@ class Training:
         self.seeks_start = False
         self._step = start_step
         if self._average is not None:
-            self._average = WeightAverage(self._model, self._config.average_decay)
+            self._average = MovingAverage(self._model, self._config.average_decay)
         self._started_s = self._clock()
         self._meter = Meter(self._clock, self._codistiller.exchange_s)
         self._report_start()

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.codistill.averaging import WeightAverage
+from p2pcodistill.codistill.moving_average import MovingAverage
 
 
 def set_weight(model: nn.Module, value: float) -> None:
@@ -18,15 +18,15 @@ def set_weight(model: nn.Module, value: float) -> None:
             parameter.fill_(value)
 
 
-def averaged(model: nn.Module, decay: float, values: list[float]) -> WeightAverage:
-    average = WeightAverage(model, decay)
+def averaged(model: nn.Module, decay: float, values: list[float]) -> MovingAverage:
+    average = MovingAverage(model, decay)
     for value in values:
         set_weight(model, value)
         average.update()
     return average
 
 
-def published(average: WeightAverage, name: str = "weight") -> float:
+def published(average: MovingAverage, name: str = "weight") -> float:
     tensor = average.take_snapshot(1).tensors[name]
     assert (tensor == tensor.flatten()[0]).all()
     return float(tensor.flatten()[0])
@@ -55,10 +55,10 @@ def test_what_is_published_has_the_students_schema() -> None:
     assert (snapshot.tensors["0.weight"] == 1.5).all() and (plain.tensors["0.weight"] == 2).all()
 
 
-def statistics(*means: float) -> tuple[nn.BatchNorm1d, WeightAverage]:
+def statistics(*means: float) -> tuple[nn.BatchNorm1d, MovingAverage]:
     """A norm whose mean took these values, step by step, and the average of it."""
     model = nn.BatchNorm1d(3)
-    average = WeightAverage(model, 0.5)
+    average = MovingAverage(model, 0.5)
     for mean in means:
         model.running_mean = torch.full((3,), mean)  # some modules replace the tensor like this
         average.update()
@@ -78,7 +78,7 @@ def test_averaged_statistics_resume_to_the_last_bit() -> None:
     means = [0.1, 0.7, 0.3, 1.9]
     _, straight = statistics(*means)
     model, begun = statistics(*means[:2])
-    resumed = WeightAverage(model, 0.5)
+    resumed = MovingAverage(model, 0.5)
     resumed.load_state_dict(copy.deepcopy(begun.state_dict()))
     for mean in means[2:]:
         model.running_mean = torch.full((3,), mean)
@@ -100,7 +100,7 @@ def test_the_student_does_not_notice() -> None:
     torch.manual_seed(0)
     model = nn.Linear(3, 3)
     before = copy.deepcopy(model.state_dict())
-    average = WeightAverage(model, 0.9)
+    average = MovingAverage(model, 0.9)
     average.update()
     average.take_snapshot(1)
     assert all(torch.equal(before[name], tensor) for name, tensor in model.state_dict().items())
@@ -109,7 +109,7 @@ def test_the_student_does_not_notice() -> None:
 
 def test_parameters_that_were_given_other_memory_are_followed() -> None:
     model = nn.Linear(2, 2)
-    average = WeightAverage(model, 0.9)
+    average = MovingAverage(model, 0.9)
     model.weight.data = torch.full((2, 2), 3.0)  # like Module.to
     average.update()
     assert published(average) == 3.0
@@ -131,7 +131,7 @@ def test_small_steps_are_not_lost_in_half_precision() -> None:
 def test_parameters_that_are_no_floats_are_published_as_they_are() -> None:
     model = nn.Linear(2, 2)
     model.table = nn.Parameter(torch.tensor([1, 2]), requires_grad=False)
-    average = WeightAverage(model, 0.9)
+    average = MovingAverage(model, 0.9)
     average.update()
     with torch.no_grad():
         model.table += 1
@@ -141,7 +141,7 @@ def test_parameters_that_are_no_floats_are_published_as_they_are() -> None:
 def test_it_goes_on_from_a_saved_state() -> None:
     model = nn.Linear(2, 2)
     straight = averaged(model, 0.7, [1.0, 2.0, 3.0, 4.0])
-    resumed = WeightAverage(model, 0.7)
+    resumed = MovingAverage(model, 0.7)
     resumed.load_state_dict(copy.deepcopy(averaged(model, 0.7, [1.0, 2.0]).state_dict()))
     for value in (3.0, 4.0):
         set_weight(model, value)
@@ -151,8 +151,8 @@ def test_it_goes_on_from_a_saved_state() -> None:
 
 def test_nothing_is_saved_before_it_has_begun() -> None:
     model = nn.Linear(2, 2)
-    state = WeightAverage(model, 0.9).state_dict()
+    state = MovingAverage(model, 0.9).state_dict()
     assert state == {"num_steps": 0, "tensors": {}}
-    average = WeightAverage(model, 0.9)
+    average = MovingAverage(model, 0.9)
     average.load_state_dict(state)
     assert not average.has_begun

@@ -16,7 +16,7 @@ from p2pcodistill.checkpoint.snapshot import Snapshot, own_names
 from p2pcodistill.codistill.part import ModelPart
 
 
-class WeightAverage:
+class MovingAverage:
     """The average of `model`'s parameters and persistent buffers (such as the statistics of batch norm), with `decay` per
     step; of a `ModelPart`, only what travels is averaged and copied.
 
