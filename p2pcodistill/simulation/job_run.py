@@ -27,7 +27,7 @@ from p2pcodistill.simulation.links import JobLinks
 from p2pcodistill.simulation.machines import add_impostor, replace_machine
 from p2pcodistill.simulation.namespaces import SiteNetwork
 from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.site import SiteProcess, describe_exit
+from p2pcodistill.simulation.site_process import SiteProcess, describe_exit
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.log import EventLog, EventTail
 from p2pcodistill.telemetry.node_events import NodeStopped

@@ -42,7 +42,7 @@ from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.scenario_file import scenario_digest
 from p2pcodistill.simulation.scenario_loading import find_scenario, load_scenario
 from p2pcodistill.simulation.search import SEARCH_FOLDER, choose, describe_choice, search_scenario
-from p2pcodistill.simulation.virtual.jobs import VirtualJobs
+from p2pcodistill.simulation.virtual.pool import VirtualJobs
 from p2pcodistill.simulation.watch import JobWatch, stage_of
 from p2pcodistill.tasks.preflight import refuse_own_files
 

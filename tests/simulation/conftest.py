@@ -14,7 +14,7 @@ from matplotlib.layout_engine import ConstrainedLayoutEngine
 
 from p2pcodistill.simulation.files import SCENARIO_FILE
 from p2pcodistill.simulation.scenario_loading import load_scenario
-from p2pcodistill.simulation.virtual import job, jobs
+from p2pcodistill.simulation.virtual import job, pool
 
 _RENDER = Figure.savefig
 
@@ -49,8 +49,8 @@ def in_process() -> Callable[..., int]:
 
     def call(function: Callable[..., int], *arguments: object, **options: object) -> int:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(jobs, "Worker", WorkerHere)
-            patch.setattr(jobs, "POLL_INTERVAL_S", 0.0)
+            patch.setattr(pool, "Worker", WorkerHere)
+            patch.setattr(pool, "POLL_INTERVAL_S", 0.0)
             return function(*arguments, **options)
 
     return call

@@ -23,7 +23,7 @@ from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation import job_run, processes, run_record
 from p2pcodistill.simulation.links import JobLinks
 from p2pcodistill.simulation.processes import resume, simulate
-from p2pcodistill.simulation.site import SiteProcess
+from p2pcodistill.simulation.site_process import SiteProcess
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.training_events import TrainingEnded
 

@@ -29,7 +29,7 @@ from p2pcodistill.simulation.jobs import Job, make_jobs
 from p2pcodistill.simulation.processes import resume, simulate
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.scenario_loading import load_scenario
-from p2pcodistill.simulation.virtual import jobs as virtual_jobs
+from p2pcodistill.simulation.virtual import pool
 from p2pcodistill.simulation.watch import JobWatch, stage_of
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.records import to_record
@@ -204,8 +204,8 @@ class PlayedJobs:
         events.write(Evaluated(60, 2.0, 0.1))
         events.write(TrainingEnded(60, True, 0.1, 10.0))
         events.close()
-        monkeypatch.setattr(virtual_jobs, "make_jobs", self.list_jobs)
-        monkeypatch.setattr(virtual_jobs, "WORKER_COMMAND", (sys.executable, str(folder / "job.py")))
+        monkeypatch.setattr(pool, "make_jobs", self.list_jobs)
+        monkeypatch.setattr(pool, "WORKER_COMMAND", (sys.executable, str(folder / "job.py")))
         monkeypatch.setattr(processes, "available_cores", lambda: 2)
         monkeypatch.setattr(processes, "report", lambda *_: None)
 
@@ -302,7 +302,7 @@ def test_after_a_failure_only_what_has_not_finished_runs_again(played: PlayedJob
 
 def test_ctrl_c_tells_how_to_go_on(played: PlayedJobs, monkeypatch: pytest.MonkeyPatch) -> None:
     program = f"import os, signal; os.kill(os.getppid(), {signal.SIGINT:d}); signal.pause()"
-    monkeypatch.setattr(virtual_jobs, "WORKER_COMMAND", (sys.executable, "-c", program))
+    monkeypatch.setattr(pool, "WORKER_COMMAND", (sys.executable, "-c", program))
     stream = io.StringIO()
     root = played.folder / "my runs"
     assert simulate(write(played.folder, TRAINING), run_root=root, stream=stream) == 128 + signal.SIGINT

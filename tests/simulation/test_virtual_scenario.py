@@ -24,7 +24,7 @@ from p2pcodistill.simulation.files import SCENARIO_FILE, write_scenario
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.processes import simulate
 from p2pcodistill.simulation.scenario_loading import load_scenario
-from p2pcodistill.simulation.virtual import jobs
+from p2pcodistill.simulation.virtual import pool
 from p2pcodistill.simulation.virtual.job import run_job
 
 REPOSITORY = Path(__file__).parents[2]
@@ -235,7 +235,7 @@ def test_a_job_that_fails_is_named_with_the_end_of_its_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        jobs, "WORKER_COMMAND", (*jobs.WORKER_COMMAND[:1], "-c", "raise SystemExit('no room')")
+        pool, "WORKER_COMMAND", (*pool.WORKER_COMMAND[:1], "-c", "raise SystemExit('no room')")
     )
     with pytest.raises(GroupError, match=r"the arm codistilled \(seed 0\) ended with status 1.*\nno room"):
         run(tmp_path, scenario())
@@ -248,9 +248,9 @@ def test_an_answer_that_arrives_in_parts_is_one_answer(
     program = (
         "import os; input(); os.write(1, b'0'); os.write(2, b'half'); input(); os.write(1, b'\\n'); input()"
     )
-    monkeypatch.setattr(jobs, "WORKER_COMMAND", (*jobs.WORKER_COMMAND[:1], "-c", program))
+    monkeypatch.setattr(pool, "WORKER_COMMAND", (*pool.WORKER_COMMAND[:1], "-c", program))
     log = tmp_path / "log"
-    worker = jobs.Worker(tmp_path, log, 0)
+    worker = pool.Worker(tmp_path, log, 0)
     try:
         worker.begin(0, num_threads=1, log=log)
         while log.read_bytes() != b"half":
@@ -273,7 +273,7 @@ def test_a_signal_ends_every_process(
         f"import os, signal, sys; print(os.getpid(), file=sys.stderr); os.kill(os.getppid(), {signum:d})"
     )
     monkeypatch.setattr(
-        jobs, "WORKER_COMMAND", (*jobs.WORKER_COMMAND[:1], "-c", f"{program}; signal.pause()")
+        pool, "WORKER_COMMAND", (*pool.WORKER_COMMAND[:1], "-c", f"{program}; signal.pause()")
     )
     file = tmp_path / "scenario.toml"
     file.write_text(tomli_w.dumps(scenario(arms=[{"name": "codistilled", "kind": "codistilled"}])))

@@ -70,7 +70,7 @@ def take_gpu(number: int) -> None:
     """If the machine has several GPUs, let this process see only one of them, which depends on `number`."""
     import torch
 
-    num_gpus = torch.cuda.device_count()  # does not initialise CUDA, see _FORKABLE in jobs.py
+    num_gpus = torch.cuda.device_count()  # does not initialise CUDA, see _FORKABLE in pool.py
     if num_gpus > 1:
         visible = os.environ.get("CUDA_VISIBLE_DEVICES") or ",".join(map(str, range(num_gpus)))
         os.environ["CUDA_VISIBLE_DEVICES"] = visible.split(",")[number % num_gpus]
