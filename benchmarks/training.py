@@ -22,12 +22,13 @@ from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.exchange import Exchange, MemoryBoard
+from p2pcodistill.codistill.outside import Exchange
 from p2pcodistill.codistill.teachers import map_tensors
 from p2pcodistill.config import CodistillationConfig, FramesConfig, GroupSpec, TrainingConfig
 from p2pcodistill.group.device import choose_precision
 from p2pcodistill.group.optimizer import learning_rate
 from p2pcodistill.group.task import Task
+from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.data import split_scenario_text
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.scenario_loading import load_scenario

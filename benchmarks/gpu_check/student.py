@@ -18,11 +18,12 @@ from torch.profiler import record_function
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.exchange import Exchange, Inbox, MemoryBoard
+from p2pcodistill.codistill.outside import Exchange, Inbox
 from p2pcodistill.config import CodistillationConfig, FramesConfig
 from p2pcodistill.group.link_messages import EventHappened, FrameReady, FrameTaken
 from p2pcodistill.group.receiving import FrameReceiver
 from p2pcodistill.group.sending import FrameSender
+from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.task_configs import LanguageModelConfig
 from p2pcodistill.tasks.transformer import TransformerModel
 from p2pcodistill.telemetry.event import Event

@@ -11,7 +11,7 @@ from p2pcodistill.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.codistill.agreement import Vote
-from p2pcodistill.codistill.exchange import Exchange
+from p2pcodistill.codistill.outside import Exchange
 
 
 @dataclass(slots=True)

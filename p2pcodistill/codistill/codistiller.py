@@ -30,11 +30,11 @@ from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.codistill.agreement import Agreement
 from p2pcodistill.codistill.distillation import Distillation
-from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.codistill.final_mean import FinalMean
 from p2pcodistill.codistill.freshness import Limits
 from p2pcodistill.codistill.gate import NUM_COLUMNS, Criterion, Gate
 from p2pcodistill.codistill.mean_trials import MeanTrials
+from p2pcodistill.codistill.outside import Exchange
 from p2pcodistill.codistill.part import ModelPart, Published
 from p2pcodistill.codistill.publishing import Publisher
 from p2pcodistill.codistill.rounds import Rounds

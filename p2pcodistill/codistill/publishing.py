@@ -9,8 +9,8 @@ from torch import Tensor
 
 from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.codistill.copying import in_training_mode
-from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.codistill.moving_average import MovingAverage
+from p2pcodistill.codistill.outside import Exchange
 from p2pcodistill.codistill.part import ModelPart
 from p2pcodistill.codistill.schedule import averaging_is_due
 from p2pcodistill.config import CodistillationConfig

@@ -20,8 +20,8 @@ from p2pcodistill.checkpoint.encoder import FrameEncoder
 from p2pcodistill.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.codistill.exchange import NO_VERSION
 from p2pcodistill.codistill.gate import MIN_PREDICTIONS
+from p2pcodistill.codistill.outside import NO_VERSION
 from p2pcodistill.codistill.part import ModelPart
 from p2pcodistill.config import GROUP_SPEC_VARIABLE, FramesConfig, GroupSpec
 from p2pcodistill.errors import ConfigError, GroupError, MachineError

@@ -14,7 +14,6 @@ from types import MappingProxyType
 from torch import Tensor, nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.exchange import MemoryBoard
 from p2pcodistill.codistill.gate import Criterion
 from p2pcodistill.codistill.part import Published
 from p2pcodistill.codistill.shared import Shared, predictions_of
@@ -23,6 +22,7 @@ from p2pcodistill.config import GroupSpec
 from p2pcodistill.group.device import choose_device
 from p2pcodistill.group.randomness import random_states, restore_random_states
 from p2pcodistill.group.training import Training
+from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import TrafficMeasured

@@ -15,10 +15,10 @@ from typing import Any, Protocol
 
 import networkx as nx
 
-from p2pcodistill.codistill.exchange import MemoryBoard
 from p2pcodistill.config import CodistillationConfig, TrainingConfig
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
 from p2pcodistill.simulation.arms.learner import Learner, Tell
+from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.data import task_of_site
 from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.jobs import Job, seeded_training

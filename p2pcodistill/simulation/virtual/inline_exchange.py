@@ -22,7 +22,7 @@ from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.rate import LinkBudget
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.codistill.exchange import Inbox
+from p2pcodistill.codistill.outside import Inbox
 from p2pcodistill.config import FramesConfig
 from p2pcodistill.errors import NonFiniteError, RefusedError
 from p2pcodistill.group.link_messages import (
@@ -69,7 +69,7 @@ class InlineExchange:
     # --- for the student -----------------------------------------------------------------------------------------------
 
     def publish(self, snapshot: Snapshot) -> None:
-        """See `codistill.exchange.Exchange`."""
+        """See `codistill.outside.Exchange`."""
         if self.ruin is not None:
             snapshot = _ruined(snapshot, self.ruin)
         self._budget.publish(self._site.now_s)
@@ -94,7 +94,7 @@ class InlineExchange:
         self._hand_over(frame, sink)
 
     def inbox(self) -> Inbox:
-        """See `codistill.exchange.Exchange`."""
+        """See `codistill.outside.Exchange`."""
         offers = {}
         for teacher, chain in self._on_offer.items():
             version = chain[-1].version
@@ -103,7 +103,7 @@ class InlineExchange:
         return Inbox(offers, self._stop_requested, dict(self._announced))
 
     def prepare(self, offer: Offer) -> Future[Reference]:
-        """See `codistill.exchange.Exchange`."""
+        """See `codistill.outside.Exchange`."""
         future: Future[Reference] = Future()
         chain = self._told.pop((offer.teacher, offer.version))
         self._told = {told: chain for told, chain in self._told.items() if told[0] != offer.teacher}
@@ -127,7 +127,7 @@ class InlineExchange:
         return future
 
     def report(self, event: Event) -> None:
-        """See `codistill.exchange.Exchange`. Real time spent on the exchange is not virtual time."""
+        """See `codistill.outside.Exchange`. Real time spent on the exchange is not virtual time."""
         if isinstance(event, StepMeasured | TrainingEnded):
             event = dataclasses.replace(event, exchange_s=0.0)
         if isinstance(event, Evaluated):

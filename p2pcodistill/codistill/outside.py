@@ -1,0 +1,65 @@
+"""What codistillation needs from the outside world, as one small Protocol. `group.exchange` implements it on a node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from p2pcodistill.checkpoint.manifest import Version
+from p2pcodistill.checkpoint.offer import Offer
+from p2pcodistill.checkpoint.reference import Reference
+from p2pcodistill.checkpoint.snapshot import Snapshot
+from p2pcodistill.telemetry.event import Event
+
+NO_VERSION = Version(2**63 - 1, 2**63 - 1)
+"""Higher than any real version. Used in `Inbox.trusted_from` while no version is trusted."""
+
+
+@dataclass(frozen=True, slots=True)
+class Inbox:
+    """What has arrived: the newest offer of each teacher, and whether training should stop early.
+
+    `announced` is the newest version that each teacher is known to have. It may be newer than the one on offer, and still be
+    on its way. `known_ages_s` tells how many seconds ago versions were announced, if that was before this launch.
+    `trusted_from` lists teachers whose key was revoked: versions before this one no longer teach.
+    """
+
+    offers: Mapping[str, Offer] = field(default_factory=dict)
+    stop_requested: bool = False
+    announced: Mapping[str, Version] = field(default_factory=dict)
+    trusted_from: Mapping[str, Version] = field(default_factory=dict)
+    known_ages_s: Mapping[str, Mapping[Version, float]] = field(default_factory=dict)
+
+    @property
+    def newest(self) -> dict[str, Version]:
+        """The newest known version of each teacher."""
+        offered = {teacher: offer.version for teacher, offer in self.offers.items()}
+        return offered | {
+            teacher: max(version, offered.get(teacher, version))
+            for teacher, version in self.announced.items()
+        }
+
+
+class Exchange(Protocol):
+    """A group's connection to its neighbours. Nothing here waits for the network."""
+
+    def publish(self, snapshot: Snapshot) -> None:
+        """Rank 0: hand over a snapshot to be encoded and sent. Never blocks."""
+
+    def inbox(self) -> Inbox:
+        """Rank 0: what has arrived so far. Empty on other ranks."""
+
+    def prepare(self, offer: Offer) -> Future[Reference]:
+        """Every rank: read and decode a checkpoint without blocking the training thread.
+
+        The reference does not change until the same teacher's next offer is prepared. The future raises RefusedError if a
+        frame is not acceptable, and OSError if one cannot be read.
+        """
+
+    def report(self, event: Event) -> None:
+        """Rank 0: pass an event on. Other ranks drop it. Never blocks."""
+
+    def close(self) -> None:
+        """Deliver everything published and reported, then end. Safe to call twice."""
