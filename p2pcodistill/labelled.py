@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from transformers.loss.loss_utils import ForCausalLMLoss
 
 from p2pcodistill.checkpoint.snapshot import unwrap
+from p2pcodistill.codistill.criterion import IGNORED_CLASS
 from p2pcodistill.codistill.distillation import first_rows
-from p2pcodistill.codistill.gate import IGNORED_CLASS
 from p2pcodistill.codistill.sharding import has_shards
 from p2pcodistill.codistill.teachers import State
 from p2pcodistill.errors import ConfigError

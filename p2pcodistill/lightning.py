@@ -17,7 +17,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.gate import Criterion
+from p2pcodistill.codistill.criterion import Criterion
 from p2pcodistill.codistill.part import Published
 from p2pcodistill.codistill.teachers import Forward
 from p2pcodistill.group.joining import join

@@ -29,7 +29,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 
 from p2pcodistill.checkpoint.snapshot import unwrap
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.gate import IGNORED_CLASS
+from p2pcodistill.codistill.criterion import IGNORED_CLASS
 from p2pcodistill.codistill.part import Published
 from p2pcodistill.config import RUN_FOLDER_VARIABLE
 from p2pcodistill.errors import ConfigError, GroupError

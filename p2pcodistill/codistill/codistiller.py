@@ -29,10 +29,11 @@ from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.codistill.agreement import Agreement
+from p2pcodistill.codistill.criterion import Criterion
 from p2pcodistill.codistill.distillation import Distillation
 from p2pcodistill.codistill.final_mean import FinalMean
 from p2pcodistill.codistill.freshness import Limits
-from p2pcodistill.codistill.gate import NUM_COLUMNS, Criterion, Gate
+from p2pcodistill.codistill.gate import NUM_COLUMNS, Gate
 from p2pcodistill.codistill.mean_trials import MeanTrials
 from p2pcodistill.codistill.outside import Exchange
 from p2pcodistill.codistill.part import ModelPart, Published

@@ -16,7 +16,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from p2pcodistill.codistill.gate import IGNORED_CLASS, Verdict, are_classes
+from p2pcodistill.codistill.criterion import IGNORED_CLASS, are_classes
+from p2pcodistill.codistill.gate import Verdict
 from p2pcodistill.codistill.shared import SharedPredictions
 from p2pcodistill.codistill.teachers import TeacherBank
 

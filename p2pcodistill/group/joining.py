@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.gate import Criterion
+from p2pcodistill.codistill.criterion import Criterion
 from p2pcodistill.codistill.part import ModelPart, Published
 from p2pcodistill.codistill.shared import Shared, predictions_of
 from p2pcodistill.codistill.teachers import Forward

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pcodistill.codistill.gate import are_classes
+from p2pcodistill.codistill.criterion import are_classes
 from p2pcodistill.config import TrainingConfig
 from p2pcodistill.errors import ConfigError
 

@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 from p2pcodistill.checkpoint.snapshot import schema_of
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.copying import in_eval_mode
-from p2pcodistill.codistill.gate import Criterion
+from p2pcodistill.codistill.criterion import Criterion
 from p2pcodistill.codistill.moving_average import MovingAverage
 from p2pcodistill.codistill.part import Published
 from p2pcodistill.codistill.shared import Shared

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from p2pcodistill.codistill.gate import IGNORED_CLASS
+from p2pcodistill.codistill.criterion import IGNORED_CLASS
 from p2pcodistill.errors import DataError
 from p2pcodistill.task_configs import TextClassificationConfig
 from p2pcodistill.tasks.examples import split_examples

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.codistill.gate import cross_entropy
+from p2pcodistill.codistill.criterion import cross_entropy
 from p2pcodistill.config import GroupSpec
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.device import to_device

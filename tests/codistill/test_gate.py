@@ -14,8 +14,8 @@ from torch.nn import functional
 
 from p2pcodistill.codistill import gate as gate_module
 from p2pcodistill.codistill import losses
+from p2pcodistill.codistill.criterion import IGNORED_CLASS, cross_entropy
 from p2pcodistill.codistill.gate import (
-    IGNORED_CLASS,
     MAX_DISTANCE,
     MAX_LOGIT,
     MIN_PREDICTIONS,
@@ -23,7 +23,6 @@ from p2pcodistill.codistill.gate import (
     PROBE_INTERVAL_ROUNDS,
     Gate,
     Verdict,
-    cross_entropy,
     keep_sound,
 )
 from p2pcodistill.codistill.losses import distillation_loss

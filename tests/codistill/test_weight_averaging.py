@@ -14,7 +14,7 @@ from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import START, Snapshot
 from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.gate import Criterion
+from p2pcodistill.codistill.criterion import Criterion
 from p2pcodistill.codistill.part import ModelPart
 from p2pcodistill.codistill.weight_averaging import WeightAveraging
 from p2pcodistill.config import CodistillationConfig

@@ -14,7 +14,7 @@ from types import MappingProxyType
 from torch import Tensor, nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.gate import Criterion
+from p2pcodistill.codistill.criterion import Criterion
 from p2pcodistill.codistill.part import Published
 from p2pcodistill.codistill.shared import Shared, predictions_of
 from p2pcodistill.codistill.teachers import Forward
