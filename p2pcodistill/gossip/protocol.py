@@ -593,7 +593,8 @@ class Gossip:
         self._transfers.close(peer)
         self._publishing.close(peer)
         self._serving.close(peer, now_s)
-        return [*self._sharing.close(peer, now_s), Report(node_events.PeerDisconnected(peer, why))]
+        gone = node_events.PeerDisconnected(peer, why, self._finishing.statement_of(peer) is not None)
+        return [*self._sharing.close(peer, now_s), Report(gone)]
 
     def _shut_out(self, peer: str, error: RefusedError, now_s: float) -> list[Action]:
         """Refuse the session, and say so."""

@@ -72,11 +72,13 @@ class PeerConnected(Event):
 
 @dataclass(frozen=True, slots=True)
 class PeerDisconnected(Event):
-    """The last connection with a neighbour is gone; the transport keeps trying."""
+    """The last connection with a neighbour is gone; the transport keeps trying. `has_finished`: the neighbour had said that
+    its training is over, so nothing is amiss."""
 
     name: ClassVar[str] = "peer-disconnected"
     peer: str
     why: str
+    has_finished: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from p2pcodistill.gossip.messages import HELLO_VERSION, Finished, Hello
 from p2pcodistill.gossip.protocol import MAX_REFUSALS
 from p2pcodistill.gossip.sharing import MAX_STATEMENTS, Finishing
 from p2pcodistill.identity import PublicIdentity
-from p2pcodistill.telemetry.node_events import PeerQuarantined
+from p2pcodistill.telemetry.node_events import PeerDisconnected, PeerQuarantined
 
 INCARNATION = 5
 
@@ -172,6 +172,7 @@ def test_a_statement_outlives_the_session_until_the_member_is_launched_again(sit
     connect(node, "tokyo")
     node.receive("tokyo", sites.finished("tokyo", incarnation=INCARNATION))
     node.feed(PeerClosed("tokyo", "it is done"))
+    assert node.events[-1] == PeerDisconnected("tokyo", "it is done", has_finished=True)
     assert node.gossip.students_finished
     connect(node, "tokyo", incarnation=INCARNATION + 1)
     assert not node.gossip.students_finished
