@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import ClassVar
 
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
@@ -139,9 +138,8 @@ class Identity:
     @classmethod
     def from_secrets(cls, signing_secret: bytes, curve_secret: bytes) -> Identity:
         """The identity with these two 32-byte secrets (for simulations with a seed)."""
-        raw = (serialization.Encoding.Raw, serialization.PublicFormat.Raw)
-        signing_key = Ed25519PrivateKey.from_private_bytes(signing_secret).public_key().public_bytes(*raw)
-        curve_key = X25519PrivateKey.from_private_bytes(curve_secret).public_key().public_bytes(*raw)
+        signing_key = Ed25519PrivateKey.from_private_bytes(signing_secret).public_key().public_bytes_raw()
+        curve_key = X25519PrivateKey.from_private_bytes(curve_secret).public_key().public_bytes_raw()
         return cls(signing_secret, curve_secret, PublicIdentity(signing_key, curve_key))
 
     def sign(self, message: bytes) -> bytes:
