@@ -13,12 +13,14 @@ Exit status:
 from __future__ import annotations
 
 import argparse
+import contextlib
+import gc
 import io
 import os
 import shlex
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from p2pcodistill.config import NodeConfig
 
 USER_ERROR_STATUS = UserError.exit_status
+_NO_PLUGINS = "PYDANTIC_DISABLE_PLUGINS"
 
 _DESCRIPTION = """\
 Train one model at several sites that cannot pool their data. Each site trains a
@@ -301,14 +304,15 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.group.lifeline import die_with_parent
 
         die_with_parent(options.die_with_parent)
-    import asyncio
+    with _importing_quickly():
+        import asyncio
 
-    from p2pcodistill.node import Node
-    from p2pcodistill.report.live import make_view
-    from p2pcodistill.runfolder import blame_machine_if_trained
-    from p2pcodistill.site_plan import identity_file_of, run_folder_of
-    from p2pcodistill.state.ending import tell_endings
-    from p2pcodistill.tasks.preflight import require_data
+        from p2pcodistill.node import Node
+        from p2pcodistill.report.live import make_view
+        from p2pcodistill.runfolder import blame_machine_if_trained
+        from p2pcodistill.site_plan import identity_file_of, run_folder_of
+        from p2pcodistill.state.ending import tell_endings
+        from p2pcodistill.tasks.preflight import require_data
 
     config, base_folder = _node_config(options)
     if options.job_key is not None:
@@ -347,6 +351,23 @@ def _node(options: argparse.Namespace) -> int:
         return outcome.exit_status
 
     return asyncio.run(run())
+
+
+@contextlib.contextmanager
+def _importing_quickly() -> Iterator[None]:
+    """Spare imports two searches that find nothing: the garbage collector's among what they make, which lasts as long as the
+    process, and pydantic's for plugins among all installed packages. Workers inherit neither setting."""
+    was_collecting, had_choice = gc.isenabled(), _NO_PLUGINS in os.environ
+    gc.disable()
+    os.environ.setdefault(_NO_PLUGINS, "1")
+    try:
+        yield
+    finally:
+        if not had_choice:
+            del os.environ[_NO_PLUGINS]
+        gc.freeze()
+        if was_collecting:
+            gc.enable()
 
 
 def _write_job_key(config: NodeConfig, base_folder: Path, path: Path) -> int:

@@ -300,6 +300,18 @@ def test_data_that_is_empty_or_too_small_is_named_before_anything_starts(folder,
     assert_one_line(result, "corpus.txt", expected)
 
 
+def test_a_node_loads_only_what_it_needs_and_then_collects_garbage_again(folder):
+    program = (
+        "import gc, os, sys, p2pcodistill.cli\n"
+        "p2pcodistill.cli.main(['node', 'berlin.toml', '--set', 'no_such_key=1'])\n"
+        "unneeded = {'torch', 'numpy', 'p2pcodistill.workers.attached', 'cryptography.hazmat.primitives.serialization'}\n"
+        "print('p2pcodistill.node' in sys.modules, sorted(unneeded & sys.modules.keys()))\n"
+        "print(gc.isenabled(), 'PYDANTIC_DISABLE_PLUGINS' in os.environ)"
+    )
+    result = subprocess.run([sys.executable, "-c", program], cwd=folder, capture_output=True, text=True)
+    assert result.stdout == "True []\nTrue False\n"
+
+
 def test_a_node_and_its_workers_load_nothing_of_the_laboratory() -> None:
     program = (
         "import sys, p2pcodistill.cli, p2pcodistill.node, p2pcodistill.report.live, p2pcodistill.group.train\n"

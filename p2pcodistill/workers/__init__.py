@@ -7,7 +7,6 @@ from p2pcodistill.group.supervise import StopSwitch
 from p2pcodistill.runfolder import RunPaths
 from p2pcodistill.site_plan import SitePlan
 from p2pcodistill.telemetry.log import EventLog
-from p2pcodistill.workers.attached import AttachedWorkers
 from p2pcodistill.workers.base import NodeHooks, RankNews, Workers
 from p2pcodistill.workers.launched import LaunchedWorkers
 
@@ -18,5 +17,8 @@ def workers_of(
     config: NodeConfig, plan: SitePlan, folder: RunPaths, events: EventLog, stop: StopSwitch, node: NodeHooks
 ) -> Workers:
     """The workers that `config` asks for. They hold nothing that needs closing, except while they `run`."""
-    kind = LaunchedWorkers if config.job.listen is None else AttachedWorkers
-    return kind(config, plan, folder, events, stop, node)
+    if config.job.listen is None:
+        return LaunchedWorkers(config, plan, folder, events, stop, node)
+    from p2pcodistill.workers.attached import AttachedWorkers  # other nodes start sooner without it
+
+    return AttachedWorkers(config, plan, folder, events, stop, node)
