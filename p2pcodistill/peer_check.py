@@ -81,6 +81,11 @@ class _Heard:
     refusal: tuple[str, str] | None = None
     """The reason and the sentence."""
 
+    @property
+    def is_check(self) -> bool:
+        """Whether the peer runs `--check-peers` too, and not its node."""
+        return self.hello is not None and self.hello.incarnation == _CHECK_INCARNATION
+
 
 def try_peers(config: NodeConfig, plan: SitePlan, stream: TextIO) -> int:
     """Try the links with all peers, and tell `stream` about each, then what to mend first. Returns the exit status: 0 if all
@@ -104,6 +109,7 @@ def try_peers(config: NodeConfig, plan: SitePlan, stream: TextIO) -> int:
         )
     faults = sorted([*_own_faults(plan, findings), *(fault for found in findings for fault in found.faults)])
     if not faults:
+        print("nothing to mend: start the node", file=stream)
         return 0
     print("to mend, in this order:", file=stream)
     for number, fault in enumerate(faults, start=1):
@@ -155,7 +161,8 @@ class PeerCheck:
             findings = await asyncio.gather(*map(self._try, self._peers))
             for found in findings:
                 heard = self._heard[found.peer]
-                if heard.is_open.is_set() and heard.hello is not None and heard.hello.terms is not None:
+                is_there = heard.is_open.is_set() or heard.is_check
+                if is_there and heard.hello is not None and heard.hello.terms is not None:
                     await self._measure(found)
         finally:
             listening.cancel()
@@ -208,16 +215,26 @@ class PeerCheck:
         if not await _happens(heard.is_open, ANSWER_TIMEOUT_S):
             found.faults.append(obstacle or self._explain_silence(peer, address))
             return found
+        if (
+            address is not None and obstacle is not None and obstacle.may_pass
+        ):  # it has been started meanwhile
+            obstacle = await _connect(peer, address, found)
+            if obstacle is not None and obstacle.may_pass:
+                what = f"nothing listens at {address}: compare that with the `listen` of {peer}"
+                obstacle = Fault(Stage.CONNECTING, what)
         if obstacle is not None:
-            found.facts.append(f"it connects to this site, but not the other way round: {obstacle.what}")
-        is_greeted = await _happens(heard.has_greeted, HELLO_TIMEOUT_S)
-        if not is_greeted or (heard.hello and heard.hello.incarnation == _CHECK_INCARNATION):
+            found.facts.append(
+                f"it connects to this site, which is enough, but not the other way round ({obstacle.what})"
+            )
+        if not await _happens(heard.has_greeted, HELLO_TIMEOUT_S) or heard.is_check:
             for message in (self._membership.hello(_CHECK_INCARNATION), self._membership.terms):
                 self._transport.send(peer, Lane.CONTROL, encode_message(message))
-            what = f"{peer} answers, but only to a check of its own: start its node"
-            found.faults.append(Fault(Stage.TRAINING, what, may_pass=True))
             if not await _happens(heard.has_greeted, ANSWER_TIMEOUT_S):
+                what = f"{peer} is connected, but says nothing: try again"
+                found.faults.append(Fault(Stage.TRAINING, what, may_pass=True))
                 return found
+        if heard.is_check:
+            found.facts.append("it is checking its links, too")
         await _happens(heard.has_terms, HELLO_TIMEOUT_S)
         assert heard.hello is not None, "it has greeted"
         self._compare(found, heard.hello)
@@ -278,11 +295,11 @@ class PeerCheck:
 
     async def _measure(self, found: PeerFindings) -> None:
         """Upload ballast for a few seconds: at first little, then as much as the peer has received so far."""
-        peer, num_sent_bytes = found.peer, 0
+        peer, heard, num_sent_bytes = found.peer, self._heard[found.peer], 0
         payload = encode_message(Ballast(bytes(BALLAST_BYTES)))
         end_s = time.monotonic() + MEASURE_S
         arrived_s: dict[int, float] = {}
-        while time.monotonic() < end_s and self._heard[peer].is_open.is_set():
+        while time.monotonic() < end_s and heard.is_open.is_set():
             under_way_bytes = self._transport.num_bytes_under_way(peer)
             arrived_s.setdefault(num_sent_bytes - under_way_bytes, time.monotonic())
             room_bytes = min(max(BALLAST_BYTES, num_sent_bytes - under_way_bytes), _MAX_UNDER_WAY_BYTES)
@@ -292,6 +309,10 @@ class PeerCheck:
             else:
                 await asyncio.sleep(0.005)
         traffic = self._transport.traffic()[peer]
+        rate_bytes_per_s = sustained_rate(arrived_s, end_s - 2 / 3 * MEASURE_S)
+        if rate_bytes_per_s is None and heard.is_check and not heard.is_open.is_set():
+            found.facts.append("its check ended before the upload was measured")
+            return
         if traffic.rate_bytes_per_s is None:
             slowest_mbit = 8e-6 * BALLAST_BYTES / MEASURE_S
             found.faults.append(
@@ -300,8 +321,9 @@ class PeerCheck:
             return
         if traffic.round_trip_s is not None and not any("round trip" in fact for fact in found.facts):
             found.facts.append(f"round trip {1000 * traffic.round_trip_s:.3g} ms")
-        rate_bytes_per_s = sustained_rate(arrived_s, end_s - 2 / 3 * MEASURE_S) or traffic.rate_bytes_per_s
-        found.facts.append(f"upload {round(8e-6 * rate_bytes_per_s, 1):g} Mbit/s")
+        found.facts.append(
+            f"upload {round(8e-6 * (rate_bytes_per_s or traffic.rate_bytes_per_s), 1):g} Mbit/s"
+        )
 
 
 def sustained_rate(arrived_s: Mapping[int, float], since_s: float) -> float | None:
@@ -350,7 +372,7 @@ async def _connect(peer: str, address: str, found: PeerFindings) -> Fault | None
     except ConnectionRefusedError:
         what = (
             f"the node of {peer} is not running: a machine answers at {where}, but nothing listens on port {port} there. "
-            f"Start the node, and check that its `listen` is tcp://0.0.0.0:{port}"
+            f"Start it, or run --check-peers at both sites at once; if it is running, set its `listen` to tcp://0.0.0.0:{port}"
         )
         return Fault(Stage.CONNECTING, what, may_pass=True)
     except OSError as error:

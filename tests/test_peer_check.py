@@ -133,9 +133,58 @@ async def test_two_checks_hear_each_other(configure: Callable[..., NodeConfig], 
     both = await asyncio.gather(*(check(configure(name), tmp_path) for name in ("berlin", "tokyo")))
 
     for found in both:
-        (fault,) = found.faults
-        assert fault.may_pass and "only to a check of its own: start its node" in fault.what
-        assert "same run, members and topology" in found.facts
+        assert found.faults == []
+        assert found.facts[1:3] == ["it is checking its links, too", "same run, members and topology"]
+
+
+async def test_a_check_that_begins_later_is_not_taken_for_a_node_that_is_down(
+    configure: Callable[..., NodeConfig], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    was_refused, connect = asyncio.Event(), peer_check._connect
+
+    async def connect_and_tell(*arguments: Any) -> peer_check.Fault | None:
+        obstacle = await connect(*arguments)
+        if obstacle is not None:
+            was_refused.set()
+        return obstacle
+
+    monkeypatch.setattr(peer_check, "_connect", connect_and_tell)
+    config, told = configure("berlin"), io.StringIO()
+    plan = SitePlan(config, base_folder=tmp_path)
+
+    async def check_later() -> peer_check.PeerFindings:
+        await was_refused.wait()
+        return await check(configure("tokyo"), tmp_path)
+
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(asyncio, "run", lambda run: asyncio.run_coroutine_threadsafe(run, loop).result())
+    status, later = await asyncio.gather(asyncio.to_thread(try_peers, config, plan, told), check_later())
+
+    assert status == 0 and later.faults == []
+    assert "not running" not in told.getvalue() and "other way round" not in told.getvalue()
+    assert told.getvalue().endswith("nothing to mend: start the node\n")
+
+
+async def test_a_check_that_ends_first_is_not_taken_for_a_slow_link(
+    configure: Callable[..., NodeConfig], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    berlin, tokyo = (
+        PeerCheck(of, SitePlan(of, base_folder=tmp_path)) for of in map(configure, ("berlin", "tokyo"))
+    )
+    measure, is_compared, has_left = berlin._measure, asyncio.Event(), asyncio.Event()
+    is_open = berlin._heard["tokyo"].is_open
+    monkeypatch.setattr(is_open, "clear", lambda: (asyncio.Event.clear(is_open), has_left.set()))
+
+    async def measure_once_tokyo_has_left(found: peer_check.PeerFindings) -> None:
+        is_compared.set()
+        await has_left.wait()
+        await measure(found)
+
+    monkeypatch.setattr(berlin, "_measure", measure_once_tokyo_has_left)
+    monkeypatch.setattr(tokyo, "_measure", lambda _: is_compared.wait())
+    (found,), _ = await asyncio.gather(berlin.run(), tokyo.run())
+
+    assert found.faults == [] and found.facts[-1] == "its check ended before the upload was measured"
 
 
 def test_what_keeps_sites_apart_is_listed_in_order(
