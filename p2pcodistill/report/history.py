@@ -161,7 +161,7 @@ class SiteHistory:
                 history._measure(event, num_new_steps=event.step - last_step)
                 last_step = event.step
                 continue
-            note_peers(history.peers, event, state.site)
+            note_peers(history.peers, event, state)
             match event:  # the most frequent ones first
                 case VersionAnnounced() | FrameFetched() | LinkMeasured():
                     pass

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from p2pcodistill.state.site import SiteState
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     LinkMeasured,
     NodeStarted,
+    PeerDisconnected,
     PeerQuarantined,
     PeerSuspected,
     Refused,
@@ -47,23 +49,29 @@ class PeerHistory:
         self.upload_mbit = _newest(self.upload_mbit, link.upload_mbit)
         self.download_mbit = _newest(self.download_mbit, link.download_mbit)
         self.round_trip_ms = _newest(self.round_trip_ms, link.round_trip_ms)
-        self.num_connection_losses = self._num_earlier_losses + link.num_connection_losses
+        self.num_connection_losses = max(0, self._num_earlier_losses + link.num_connection_losses)
         self.max_queued_bytes = max(self.max_queued_bytes, link.queued_bytes)
+
+    def leave_finished(self) -> None:
+        """The peer has finished and left. The node counts that among the connections that have ended, but none was lost."""
+        self._num_earlier_losses -= 1
 
     def begin_life(self) -> None:
         """The node starts again, and counts from 0."""
         self._num_earlier_losses = self.num_connection_losses
 
 
-def note_peers(peers: dict[str, PeerHistory], event: Event, site: str) -> None:
-    """Add what `event` says about a peer of `site`; other events change nothing."""
+def note_peers(peers: dict[str, PeerHistory], event: Event, state: SiteState) -> None:
+    """Add what `event` says about a peer of the site whose state is `state`; other events change nothing."""
     match event:
         case NodeStarted():
             for peer in peers.values():
                 peer.begin_life()
         case LinkMeasured():
             _of(peers, event.peer).measure(event)
-        case Refused(peer=str(name)):
+        case PeerDisconnected(has_finished=True):
+            _of(peers, event.peer).leave_finished()
+        case Refused(peer=str(name)) if not state.is_expected(event):
             _of(peers, name).num_refusals += event.num_times
         case PeerQuarantined():
             _of(peers, event.peer).num_quarantines += 1
@@ -71,7 +79,9 @@ def note_peers(peers: dict[str, PeerHistory], event: Event, site: str) -> None:
             _of(peers, event.peer).num_suspicions += 1
         case LinkCarried():
             for name in event.sites:
-                if name != site and (event.num_packets_lost or name in peers):  # else nothing is known of it
+                if name != state.site and (
+                    event.num_packets_lost or name in peers
+                ):  # else nothing is known of it
                     peer = _of(peers, name)
                     peer.num_packets_lost = (peer.num_packets_lost or 0) + event.num_packets_lost
 

@@ -31,9 +31,9 @@ def describe(progress: SiteState) -> str:
             f"{teacher} {steps} steps stale{' and not teaching' if teacher in resting else ''}"
             for teacher, steps in progress.staleness_steps.items()
         ]
-        missing = progress.missing_neighbours
-        without = f" (without {', '.join(missing)})" if 0 < len(missing) <= _MAX_NAMED_PEERS else ""
-        parts.append(f"{connected_in_words(progress)} peers{without}")
+        absent = {"without": progress.missing_neighbours, "finished:": sorted(progress.finished_peers)}
+        named = [f" ({how} {', '.join(of)})" for how, of in absent.items() if 0 < len(of) <= _MAX_NAMED_PEERS]
+        parts.append(f"{connected_in_words(progress)} peers{''.join(named)}")
     if progress.synthetic is not None:
         if progress.synthetic.mean_staleness_steps is not None:
             parts.append(f"steps behind: {synthetic_steps_behind(progress.synthetic)}")
@@ -57,8 +57,7 @@ def describe(progress: SiteState) -> str:
 
 def connected_in_words(progress: SiteState) -> str:
     """How many of its neighbours are connected."""
-    num_neighbours = len(progress.neighbours)
-    return f"{num_neighbours - len(progress.missing_neighbours)}/{num_neighbours}"
+    return f"{len(progress.connected_peers.intersection(progress.neighbours))}/{len(progress.neighbours)}"
 
 
 def describe_synthetic(measured: SyntheticMeasured) -> list[str]:

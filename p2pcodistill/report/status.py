@@ -128,6 +128,7 @@ class SiteStatus:
             "links": {
                 peer: {
                     "is_connected": peer in state.connected_peers,
+                    "has_finished": peer in state.finished_peers,
                     "relay": state.relays.get(peer),
                     "upload_mbit": link.upload_mbit if link else None,
                     "download_mbit": link.download_mbit if link else None,
@@ -214,8 +215,13 @@ class SiteStatus:
         silent = ", does not answer" if peer in state.suspected_peers else ""
         ignored = f", ignored {state.quarantined_peers[peer]}" if peer in state.quarantined_peers else ""
         measured = f", {link_sentence(state.links[peer])}" if peer in state.links else ""
-        is_connected = "connected" if peer in state.connected_peers else "not connected"
-        return f"{is_connected}{relay}{silent}{ignored}{measured}"
+        if peer in state.finished_peers:
+            connection = "has finished and left"
+        elif peer in state.connected_peers | state.last_peers:
+            connection = "connected" if self.is_running else "connected until this node ended"
+        else:
+            connection = "not connected"
+        return f"{connection}{relay}{silent}{ignored}{measured}"
 
 
 def _why_not_teaching(teacher: TeacherState) -> str | None:

@@ -13,7 +13,7 @@ def averaging_in_words(teacher: str, about: TeacherState) -> str | None:
     if not num_times:
         return None
     why = f"; the last time not, as {printable(about.unmoved)}" if about.unmoved else ""
-    return f"averaged its weights with {teacher} {about.num_averaged} of {num_times} time(s){why}"
+    return f"averaged its weights with {teacher}, {about.num_averaged} of {num_times} time(s){why}"
 
 
 def final_mean_in_words(tried: FinalMeanTried) -> str:

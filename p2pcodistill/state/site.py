@@ -6,9 +6,10 @@ Text that peers may have influenced is stripped of control characters here, befo
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal, TypeAlias
 
+from p2pcodistill.errors import UnansweredError, UnresolvedError
 from p2pcodistill.state.fetched import Fetched, fp16_ratio, note_fetched
 from p2pcodistill.state.lives import TrafficTotals
 from p2pcodistill.state.refusals import Refusals
@@ -109,6 +110,12 @@ class SiteState:
     connected_peers: set[str] = field(default_factory=set)
     known_peers: set[str] = field(default_factory=set)
     """Peers that have been connected at any time."""
+    finished_peers: set[str] = field(default_factory=set)
+    """Peers that have left because their training is over."""
+    last_peers: set[str] = field(default_factory=set)
+    """Peers that were connected when the node ended."""
+    _num_farewells: dict[str, int] = field(default_factory=dict)
+    """Per peer: the connections of this node that ended because the peer had finished, and so were not lost."""
     relays: dict[str, str] = field(default_factory=dict)
     """Who relays the checkpoints of each teacher that cannot be reached."""
     suspected_peers: dict[str, float] = field(default_factory=dict)
@@ -177,7 +184,8 @@ class SiteState:
             case VersionAnnounced() | FrameFetched() | TeacherSwapped() | TrafficMeasured():
                 pass
             case LinkMeasured():
-                self.links[event.peer] = event
+                num_losses = max(0, event.num_connection_losses - self._num_farewells.get(event.peer, 0))
+                self.links[event.peer] = replace(event, num_connection_losses=num_losses)
             case FramePublished():  # a user's own script may report nothing else
                 self.state = "training" if self.state == "starting" else self.state
                 self.step = max(self.step, event.step)
@@ -193,6 +201,8 @@ class SiteState:
                 self.neighbours = tuple(event.neighbours)
                 self.teachers, self.students = tuple(event.teachers), tuple(event.students)
                 self.connected_peers.clear()
+                self.last_peers.clear()
+                self._num_farewells.clear()
                 self.relays.clear()
                 self.suspected_peers.clear()
                 self.links.clear()
@@ -207,10 +217,11 @@ class SiteState:
                 self.state = "stopping"
             case NodeStopped():
                 self.state = _ENDINGS.get(event.reason, "failed")
-                self.connected_peers.clear()
+                self.last_peers, self.connected_peers = self.connected_peers, set()
             case PeerConnected():
                 self.connected_peers.add(event.peer)
                 self.known_peers.add(event.peer)
+                self.finished_peers.discard(event.peer)
                 self.relays.pop(event.peer, None)
                 self.refusals.note_connected(event.peer, is_last=not self.missing_neighbours)
             case MemberTrustChanged(is_trusted=False):
@@ -222,6 +233,9 @@ class SiteState:
             case PeerDisconnected():
                 self.connected_peers.discard(event.peer)
                 self.suspected_peers.pop(event.peer, None)
+                if event.has_finished:
+                    self.finished_peers.add(event.peer)
+                    self._num_farewells[event.peer] = self._num_farewells.get(event.peer, 0) + 1
             case PeerSuspected():
                 self.suspected_peers[event.peer] = event.silent_s
             case PeerRecovered():
@@ -265,10 +279,12 @@ class SiteState:
                 self.last_fault = printable(f"{event.kind}{whom}{factor} at step {event.step}")
                 if event.ends_node and self.synthetic is None:
                     self.state = "killed"
-                    self.connected_peers.clear()
+                    self.last_peers, self.connected_peers = self.connected_peers, set()
             case SyntheticMeasured():
                 self.state = "simulating"
                 self.step, self.num_steps, self.synthetic = event.step, event.num_steps, event
+            case Refused() if self.is_expected(event):
+                pass
             case Refused():
                 is_named = event.peer is None or event.peer in re.findall(r"[\w.-]+", event.why)
                 why = event.why if is_named else f"from {event.peer}: {event.why}"
@@ -293,10 +309,20 @@ class SiteState:
     def _refuse(self, peer: str | None, reason: str, why: str, num_times: int = 1) -> None:
         self.refusals.note(peer, reason, printable(f"{reason}: {why}"), num_times)
 
+    def is_expected(self, refused: Refused) -> bool:
+        """Whether this only says that a peer which has finished is no longer there."""
+        is_absence = refused.reason in (UnansweredError.reason, UnresolvedError.reason)
+        return is_absence and refused.peer in self.finished_peers
+
     @property
     def missing_neighbours(self) -> tuple[str, ...]:
-        """Neighbours without a connection. Other peers may be connected, too: relays, and sites relayed for."""
-        return tuple(peer for peer in self.neighbours if peer not in self.connected_peers)
+        """Neighbours without a connection that have not finished. Other peers may be connected, too: relays, and sites
+        relayed for."""
+        return tuple(
+            peer
+            for peer in self.neighbours
+            if peer not in self.connected_peers and peer not in self.finished_peers
+        )
 
     @property
     def quarantined_peers(self) -> dict[str, str]:

@@ -255,3 +255,19 @@ def test_the_report_has_a_table_of_links_where_they_were_measured(told_arms, mak
         )
         assert ("measured of its links" in path.read_text()) == is_told
         assert ("<td>203</td>" in path.read_text()) == is_told
+
+
+def test_nobody_misses_a_peer_that_has_finished_until_it_is_back_and_lost() -> None:
+    connected = (STARTED, TRAINING, PeerConnected("tokyo"), PeerConnected("lima"))
+    left = (
+        PeerDisconnected("tokyo", "closed", has_finished=True),
+        THIN,
+        Refused("tokyo", "unanswered", "gone"),
+    )
+    assert "1/2 peers (finished: tokyo)" in describe(progress_of(*connected, *left))
+    assert not any("not connected" in line for line in lines_of(*left))
+    tokyo = history_of(*connected, *left).peers["tokyo"]
+    assert (tokyo.num_connection_losses, tokyo.num_refusals) == (THIN.num_connection_losses - 1, 0)
+
+    lost = (*left, PeerConnected("tokyo"), PeerDisconnected("tokyo", "reset"))
+    assert "1/2 peers (without tokyo)" in describe(progress_of(*connected, *lost))

@@ -23,6 +23,7 @@ from p2pcodistill.telemetry.node_events import (
     NodeStarted,
     NodeStopped,
     PeerConnected,
+    PeerDisconnected,
     Refused,
     VersionAnnounced,
 )
@@ -126,7 +127,7 @@ def test_what_came_of_averaging_weights_is_told(tmp_path):
         FinalMeanTried(200, ["tokyo"], 0.9, 1.0, True),
     )
     text = shown(write(tmp_path, *TRAINING, *averaged))
-    assert "averaged its weights with tokyo 1 of 2 time(s); the last time not, as its loss is 3.1" in text
+    assert "averaged its weights with tokyo, 1 of 2 time(s); the last time not, as its loss is 3.1" in text
     assert "ended with the mean of its own and tokyo's weights: held-out loss 0.900 instead of 1.000" in text
 
 
@@ -146,3 +147,25 @@ def test_a_folder_without_a_run_is_refused_with_advice(tmp_path):
         shown(tmp_path / "none")
     with pytest.raises(RunFolderError, match=r"nothing has run in .* yet"):
         shown(tmp_path)
+
+
+@pytest.mark.parametrize("has_finished", [True, False])
+def test_a_peer_that_has_finished_is_not_lost(tmp_path, has_finished):
+    folder = write(
+        tmp_path / "berlin",
+        *TRAINING,
+        PeerDisconnected("tokyo", "tokyo closed the connection", has_finished),
+        LinkMeasured("tokyo", 12.0, 8.0, 25.0, 1, 0),
+        Refused("tokyo", "unanswered", "nobody answers at the address of tokyo"),
+    )
+    with lock_folder(folder, "node"):
+        text, link = shown(folder), as_json(folder)["links"]["tokyo"]
+    assert ("tokyo: has finished and left, 12.0 Mbit/s up" in text) == has_finished
+    for trouble in ("tokyo: not connected", "lost once", "the address of tokyo"):
+        assert (trouble in text) != has_finished
+    assert (link["has_finished"], link["num_connection_losses"]) == (has_finished, int(not has_finished))
+
+
+def test_a_node_that_has_ended_says_who_was_connected_until_then(tmp_path):
+    text = shown(write(tmp_path / "berlin", *TRAINING, NodeStopped("berlin", "finished")))
+    assert "tokyo: connected until this node ended" in text and "lima: not connected" in text
