@@ -5,7 +5,7 @@ Everything that comes from a file or a peer is escaped. The pictures are inline 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,16 @@ from p2pcodistill.report.page import render
 from p2pcodistill.report.states import state_rows, states_picture
 from p2pcodistill.report.steps_behind_figures import steps_behind_picture
 from p2pcodistill.report.summary import Summary
-from p2pcodistill.report.table import ABSENT, byte_count, headline, is_smaller, number, percent, times
+from p2pcodistill.report.table import (
+    ABSENT,
+    byte_count,
+    has_pooled_read_less,
+    headline,
+    is_smaller,
+    number,
+    percent,
+    times,
+)
 from p2pcodistill.report.traffic import traffic
 from p2pcodistill.topology.graph import Topology
 
@@ -51,7 +60,6 @@ def write_report(
         steps_behind_picture(edges, figures.site_colours(arms), with_timeline=has_timeline) if edges else None
     )
     states = states_picture(topology, codistilled.sites) if topology and codistilled else None
-    headings, rows = _site_table(summary)
     page = render(
         Path(__file__).with_name("template.html"),
         title=title,
@@ -64,8 +72,8 @@ def write_report(
         first_seed=codistilled.seed if codistilled else None,
         has_baseline=summary["is_compared"] and summary["final_val_loss"]["alone"] is not None,
         is_compared=summary["is_compared"],
-        headings=headings,
-        rows=rows,
+        training=_site_table(summary, lambda values: _training_figures(values, summary["loss_unit"])),
+        exchange=_site_table(summary, _exchange_figures),
         models=_models(summary),
         pictures=_pictures(arms, summary)
         | {
@@ -88,10 +96,19 @@ def _tiles(summary: Summary) -> list[dict[str, str]]:
     """The headline figures, without those that cannot be determined."""
     num_seeds = len(summary["by_seed"])
     over_seeds = f", mean of {num_seeds} seeds" if num_seeds > 1 else ""
+    accuracy = summary["final_accuracy"]
+    others = [
+        f"{kind} {percent(accuracy[kind], 1)}" for kind in ("alone", "pooled") if accuracy[kind] is not None
+    ]
+    read_less = "; the pooled site has read less" if has_pooled_read_less(summary) else ""
     tiles = [
         {
+            "value": percent(accuracy["codistilled"], 1),
+            "meaning": "held-out accuracy" + (f"; {', '.join(others)}" if others else ""),
+        },
+        {
             "value": percent(summary["gap_closed_ratio"]),
-            "meaning": f"of the gap between alone and pooled closed{over_seeds}",
+            "meaning": f"of the gap between alone and pooled closed{over_seeds}{read_less}",
         },
         {
             "value": number(summary["steps_to_baseline_loss_ratio"], 2),
@@ -126,38 +143,41 @@ def _factor(ratio: float | None, smaller: str, larger: str) -> dict[str, str]:
     return {"value": times(1 / ratio), "meaning": larger}
 
 
-def _site_table(summary: Summary) -> tuple[list[str], list[dict[str, Any]]]:
-    """Headings, and rows with a figure for each, without figures that no site has."""
-    rows = [
-        {
-            "arm": arm["name"],
-            "seed": arm["seed"],
-            "site": site,
-            "is_first": index == 0,
-            "figures": _site_figures(values, summary["loss_unit"]),
-        }
-        for arm in summary["arms"]
-        for index, (site, values) in enumerate(arm["sites"].items())
-    ]
+def _site_table(
+    summary: Summary, figures_of: Callable[[Mapping[str, Any]], dict[str, str]]
+) -> dict[str, Any]:
+    """Headings, and a row for each site; without figures that no site has, and without arms that have no figure."""
+    rows = []
+    for arm in summary["arms"]:
+        sites = {site: figures_of(values) for site, values in arm["sites"].items()}
+        if any(figure != ABSENT for of in sites.values() for figure in of.values()):
+            rows += [
+                {"arm": arm["name"], "seed": arm["seed"], "site": site, "is_first": index == 0, "figures": of}
+                for index, (site, of) in enumerate(sites.items())
+            ]
     headings = [
         heading
         for heading in (rows[0]["figures"] if rows else ())
         if any(row["figures"][heading] != ABSENT for row in rows)
     ]
-    for row in rows:
-        row["numbers"] = [row["figures"][heading] for heading in headings]
-    return headings, rows
+    return {"headings": headings, "rows": rows}
 
 
-def _site_figures(values: Mapping[str, Any], loss_unit: str) -> dict[str, str]:
+def _training_figures(values: Mapping[str, Any], loss_unit: str) -> dict[str, str]:
     return {
-        f"final held-out loss, {loss_unit}": number(values["final_val_loss"], 3),
         "accuracy": percent(values["metrics"].get("accuracy"), 1),
         "balanced accuracy": percent(values["metrics"].get("balanced_accuracy"), 1),
+        f"final held-out loss, {loss_unit}": number(values["final_val_loss"], 3),
         "calibration error": percent(values["metrics"].get("calibration_error"), 1),
         "steps": str(values["num_steps"]) + ("" if values["finished"] else " (not finished)"),
         "data passes": number(values["data_passes"], 2),
         "lone loss reached at": percent(values["steps_to_baseline_loss_ratio"]),
+        "steps/s": number(values["steps_per_s"], 1),
+    }
+
+
+def _exchange_figures(values: Mapping[str, Any]) -> dict[str, str]:
+    return {
         "teacher swaps": str(values["num_teacher_swaps"] or ABSENT),
         "mean staleness, steps": number(values["mean_staleness_steps"], 1),
         "mean lag, steps": number(values["mean_lag_steps"], 1),
@@ -167,7 +187,6 @@ def _site_figures(values: Mapping[str, Any], loss_unit: str) -> dict[str, str]:
         "sent": byte_count(values["bytes_sent"]),
         "received": byte_count(values["bytes_received"]),
         "smaller than fp16": times(values["bytes_vs_fp16_ratio"]),
-        "steps/s": number(values["steps_per_s"], 1),
     }
 
 

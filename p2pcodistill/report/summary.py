@@ -82,10 +82,12 @@ def summarise(
     - `bytes_vs_fp16_ratio`: the raw fp16 size of the checkpoints that students learnt from, each version once per student,
       divided by the bytes of all frames that they fetched, including keyframes and what was sent again. For a site: of what
       it learnt from itself.
-    - `final_val_loss`: per kind of arm, the mean over sites and seeds.
+    - `final_val_loss`, `final_accuracy`, `data_passes`: per kind of arm, the mean over sites and seeds. The last two are
+      None for tasks that do not report them.
 
     In detail:
 
+    - `compared_arms`: per kind, the name of the arm that these figures are of.
     - `by_seed`: the same figures for each seed. `over_seeds`: mean and half the range of each figure over the seeds; None
       with one seed.
     - `arms`: per arm, seed and site, everything that the figures were computed from.
@@ -100,6 +102,7 @@ def summarise(
         "loss_unit": loss_unit,
         "is_compared": is_compared,
         "has_gap": has_gap,
+        "compared_arms": {kind: name for kind, name in chosen.items() if kind in KINDS},
     }
     summary |= _compare(first, has_gap=has_gap)
     summary["arms"] = [_arm_summary(arm, first) for arm in arms]
@@ -165,6 +168,8 @@ def _headlines(arms: Sequence[ArmResult]) -> dict[str, Any]:
             [fetched for arm, site in codistilled for fetched in arm.sites[site].fetched.values()],
         ),
         "final_val_loss": losses,
+        "final_accuracy": {kind: _mean_final_metric(arms, kind, "accuracy") for kind in KINDS},
+        "data_passes": {kind: _mean_final_metric(arms, kind, "data_passes") for kind in KINDS},
     }
 
 
@@ -185,6 +190,11 @@ def _gap_closed(losses: Mapping[Kind, float | None]) -> float | None:
 def _mean_final_loss(arms: Iterable[ArmResult], kind: Kind) -> float | None:
     histories = [history for arm in arms if arm.kind == kind for history in arm.sites.values()]
     return _mean([_finite(h.final_val_loss) if h.reached_end else None for h in histories])
+
+
+def _mean_final_metric(arms: Iterable[ArmResult], kind: Kind, name: str) -> float | None:
+    histories = [history for arm in arms if arm.kind == kind for history in arm.sites.values()]
+    return _mean([_finite(h.final_metrics.get(name)) if h.reached_end else None for h in histories])
 
 
 def _mean_seconds(arms: Iterable[ArmResult], kind: Kind) -> float | None:

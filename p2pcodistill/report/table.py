@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rich.filesize import decimal
 
-from p2pcodistill.report.arms import KINDS
+from p2pcodistill.report.arms import KINDS, Kind
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.notes import of_seed, seeds_without_gap, step_in_words
 from p2pcodistill.report.summary import Summary
@@ -15,17 +15,18 @@ def headline(summary: Summary) -> str:
     losses, unit = summary["final_val_loss"], summary["loss_unit"]
     if not summary["is_compared"]:
         return _site_headline(summary)
-    names = {
-        "codistilled": "codistilled sites",
-        "alone": "lone sites",
-        "pooled": "one site with all data pooled",
-    }
-    told = [f"{losses[kind]:.3f} for {names[kind]}" for kind in KINDS if losses[kind] is not None]
+    told = [f"{losses[kind]:.3f} for {_who(kind, summary)}" for kind in KINDS if losses[kind] is not None]
     if not told:
         if summary["arms"] and {arm["kind"] for arm in summary["arms"]}.isdisjoint(KINDS):
             return "There are no codistilled, lone or pooled sites to compare: see the final losses of all arms below."
         return "No arm has finished: there is nothing to compare yet."
-    sentences = [f"The final held-out loss, in {unit}, is {', '.join(told)}."]
+    right = [
+        f"{percent(accuracy, 1)} for {_who(kind, summary)}"
+        for kind, accuracy in summary["final_accuracy"].items()
+        if accuracy is not None
+    ]
+    sentences = [f"The final held-out accuracy is {', '.join(right)}."] if right else []
+    sentences.append(f"The final held-out loss, in {unit}, is {', '.join(told)}.")
     if summary["gap_closed_ratio"] is not None:
         sentences.append(_gap_sentence(summary))
     elif not summary["has_gap"]:
@@ -59,6 +60,17 @@ def headline(summary: Summary) -> str:
     return " ".join(sentences)
 
 
+def _who(kind: Kind, summary: Summary) -> str:
+    """The sites of this kind that the headline is about; with their arm, if the run has several of the kind."""
+    who = {
+        "codistilled": "codistilled sites",
+        "alone": "lone sites",
+        "pooled": "one site with all data pooled",
+    }[kind]
+    is_one_of_several = len({arm["name"] for arm in summary["arms"] if arm["kind"] == kind}) > 1
+    return f"{who} (arm {summary['compared_arms'][kind]})" if is_one_of_several else who
+
+
 def _site_headline(summary: Summary) -> str:
     """The headline of a single site's own run."""
     ((site, values),) = summary["arms"][0]["sites"].items()
@@ -70,6 +82,9 @@ def _site_headline(summary: Summary) -> str:
             f"{site} {'has finished, after' if values['finished'] else 'has not finished, at'} step {step}."
         )
     shown = "is not finite" if loss is None else f"is {loss:.3f} {summary['loss_unit']}"
+    accuracy = values["metrics"].get("accuracy")
+    if accuracy is not None and 0 <= accuracy <= 1:  # a script may log it in another unit
+        return f"The held-out accuracy of {site} is {percent(accuracy, 1)} {where}; its loss {shown}."
     return f"The held-out loss of {site} {shown} {where}."
 
 
@@ -77,7 +92,22 @@ def _gap_sentence(summary: Summary) -> str:
     if summary["gap_closed_ratio"] < 0:
         return "Codistillation was worse than being alone: no part of the gap is closed."
     gap = _with_spread(summary, "gap_closed_ratio", 100, 0)
-    return f"{gap}% of the gap between alone and pooled is closed, without moving a byte of training data."
+    of_what = " in loss" if summary["final_accuracy"]["codistilled"] is not None else ""
+    told = f"{gap}% of the gap{of_what} between alone and pooled is closed, without moving a byte of training data."
+    if has_pooled_read_less(summary):
+        passes = summary["data_passes"]
+        told += (
+            f" That flatters codistillation: the pooled site has read the data only {passes['pooled']:.3g} times, "
+            f"the codistilled sites {passes['codistilled']:.3g} times."
+        )
+    return told
+
+
+def has_pooled_read_less(summary: Summary) -> bool:
+    """Whether the pooled site is known to have read clearly less than the codistilled sites together, as it does with the
+    steps and the batch of one of them."""
+    pooled, codistilled = (summary["data_passes"][kind] for kind in ("pooled", "codistilled"))
+    return pooled is not None and codistilled is not None and pooled < 0.9 * codistilled
 
 
 def _with_spread(summary: Summary, name: str, factor: float, num_digits: int) -> str:
@@ -135,6 +165,8 @@ def table(summary: Summary) -> FittedTable:
         Column(
             "site", [site + ("" if values["finished"] else "*") for _, site, values, _ in rows], is_text=True
         ),
+        # Only classifiers have one; it is the last to leave.
+        Column("accuracy", [percent(of["metrics"].get("accuracy"), 1) for of in sites], leaves=9),
         Column(
             f"held-out\n{summary['loss_unit']}", [number(values["final_val_loss"], 3) for values in sites]
         ),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 
 import pytest
 
@@ -45,7 +45,13 @@ def loss_at(kind: Kind, step: int, num_steps: int, offset: float = 0.0) -> float
 
 
 def site_events(
-    kind: Kind, site: str, *, peers: tuple[str, ...] = (), seed: int = 0, num_steps: int = 2000
+    kind: Kind,
+    site: str,
+    *,
+    peers: tuple[str, ...] = (),
+    seed: int = 0,
+    num_steps: int = 2000,
+    metrics: Mapping[str, float] | None = None,
 ) -> Iterator[Event]:
     """The events of one uneventful life of a site."""
     offset = 0.012 * (sum(site.encode()) % 3 - 1) + 0.004 * seed
@@ -68,7 +74,7 @@ def site_events(
                 yield TeacherSwapped(step, peer, 1, teacher_step)
         if step % 50:
             continue
-        yield Evaluated(step, loss_at(kind, step, num_steps, offset), 0.2)
+        yield Evaluated(step, loss_at(kind, step, num_steps, offset), 0.2, dict(metrics or {}))
         if peers:
             frame_kind = "keyframe" if step == 50 else "delta"
             yield FramePublished(1, step, frame_kind, FRAME_BYTES, 2 * NUM_PARAMETERS)
@@ -95,8 +101,9 @@ def run_arms(
     sites: tuple[str, ...] = ("berlin", "tokyo"),
     seeds: tuple[int, ...] = (0,),
     num_steps: int = 2000,
+    metrics: Mapping[Kind, Mapping[str, float]] | None = None,
 ) -> list[ArmResult]:
-    """The arms of a run in which everything went well."""
+    """The arms of a run in which everything went well. `metrics`: what evaluations of each kind measure beside the loss."""
     arms = []
     for seed in seeds:
         for kind in kinds:
@@ -104,7 +111,9 @@ def run_arms(
             histories = {}
             for name in names:
                 peers = tuple(other for other in names if other != name) if kind == "codistilled" else ()
-                events = site_events(kind, name, peers=peers, seed=seed, num_steps=num_steps)
+                events = site_events(
+                    kind, name, peers=peers, seed=seed, num_steps=num_steps, metrics=(metrics or {}).get(kind)
+                )
                 histories[name] = SiteHistory.of(records_of(events))
             arms.append(ArmResult(kind, kind, seed, histories))
     return arms

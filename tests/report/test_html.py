@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from html.parser import HTMLParser
 
@@ -84,7 +85,7 @@ def test_several_seeds_get_a_column_and_a_band(make_arms, write):
     _, page = write(make_arms(seeds=(0, 1)))
     assert "means over 2 seeds" in page.text
     assert page.text.count(", mean of 2 seeds") == 2, "the tiles say so too"
-    assert page.tags.count("tr") == 1 + 2 * 5 + 1
+    assert page.tags.count("tr") == (1 + 2 * 5) + (1 + 2 * 2) + 1, "all sites, those that exchange, a version"
 
 
 def test_missing_arms_are_told_and_what_cannot_be_drawn_is_left_out(make_arms, write):
@@ -159,3 +160,19 @@ def test_a_site_that_did_not_finish_is_marked(make_arms, write):
     _, page = write(arms)
     assert "1200 (not finished)" in page.text
     assert "tokyo (codistilled) did not finish: it got to step 1200 of 2000." in page.text
+
+
+@pytest.mark.usefixtures("without_curves")
+def test_a_classifiers_page_leads_with_accuracy_and_its_tables_of_sites_are_narrow(make_arms, write):
+    measured = {"accuracy": 0.9, "balanced_accuracy": 0.85, "calibration_error": 0.05, "data_passes": 4.0}
+    metrics = {"codistilled": measured, "alone": measured | {"accuracy": 0.8}, "pooled": {"data_passes": 2.0}}
+    text, _ = write(make_arms(seeds=(0, 1), metrics=metrics))
+
+    tiles = re.findall(r"<dt>(.*?)</dt><dd>(.*?)</dd></div>", text)
+    assert tiles[0] == ("held-out accuracy; alone 80.0%", "90.0%")
+    assert tiles[1][0].endswith("the pooled site has read less")
+    training, exchange = text.partition("<h2>Sites</h2>")[2].split("</table>")[:2]
+    headings = [re.findall(r'scope="col">(.*?)<', table) for table in (training, exchange)]
+    assert headings[0][:4] == ["arm", "seed", "site", "accuracy"] and "sent" in headings[1]
+    assert max(map(len, headings)) <= 11, "more do not fit the page"
+    assert ">alone<" in training and ">alone<" not in exchange

@@ -109,3 +109,35 @@ def test_the_table_marks_what_did_not_finish(make_arms):
     history.finished, history.evaluations = False, history.evaluations[:3]
     text = "\n".join(rendered(summarise("pair", arms, 2000)))
     assert "tokyo*" in text and "* did not finish" in text
+
+
+def test_a_classifier_leads_with_its_accuracy(make_arms):
+    metrics = {"codistilled": {"accuracy": 0.9}, "alone": {"accuracy": 0.8}, "pooled": {"accuracy": 0.925}}
+    arms = make_arms(metrics=metrics)
+    summary = summarise("pair", arms, 2000)
+    assert headline(summary).startswith(
+        "The final held-out accuracy is 90.0% for codistilled sites, 80.0% for lone sites, 92.5% for one site with all "
+        "data pooled. The final held-out loss"
+    )
+    assert "95% of the gap in loss" in headline(summary)
+    row = next(line for line in rendered(summary, 60) if "berlin" in line)
+    assert row.split()[:4] == ["codistilled", "berlin", "90.0%", "1.473"]
+
+    own = replace(arms[0], sites={"berlin": arms[0].sites["berlin"]})
+    assert headline(summarise("berlin", [own], 2000, is_compared=False)) == (
+        "The held-out accuracy of berlin is 90.0% in the end; its loss is 1.473 nats/byte."
+    )
+
+
+@pytest.mark.parametrize(("pooled_passes", "is_told"), [(2.56, True), (5.1, False)])
+def test_the_headline_says_if_the_pooled_site_has_read_less(make_arms, pooled_passes, is_told):
+    arms = make_arms(metrics={"codistilled": {"data_passes": 5.12}, "pooled": {"data_passes": pooled_passes}})
+    told = headline(summarise("pair", arms, 2000))
+    assert ("flatters" in told) == is_told
+    assert ("read the data only 2.56 times, the codistilled sites 5.12 times" in told) == is_told
+
+
+def test_the_headline_names_its_arm_if_there_are_several_of_the_kind(make_arms):
+    arms = make_arms()
+    told = headline(summarise("pair", [replace(arms[0], name="averaged"), *arms], 2000))
+    assert "for codistilled sites (arm averaged), 1.601 for lone sites, " in told
