@@ -17,8 +17,8 @@ import pytest
 from p2pcodistill import peer_check
 from p2pcodistill.config import NodeConfig, PeerConfig
 from p2pcodistill.gossip.codec import encode_message
-from p2pcodistill.gossip.membership import Membership
 from p2pcodistill.gossip.messages import Ballast, Lane
+from p2pcodistill.gossip.protocol import Membership
 from p2pcodistill.identity import Identity
 from p2pcodistill.node import Node
 from p2pcodistill.peer_check import PeerCheck, Stage, try_peers

@@ -21,8 +21,6 @@ MODEL_DIGEST_BYTES = 16
 MAX_WANT_INDICES = 1024
 MAX_HAVE_BYTES = MAX_MANIFEST_BYTES // DIGEST_BYTES // 8 + 1
 """A bit for every chunk that a manifest can name."""
-MAX_FOLLOWERS = 256
-"""Of one origin, at the origin itself or at a relay: any further `Follow` is declined."""
 MAX_REASON_CHARS = 32
 MAX_WHY_CHARS = 1000
 

@@ -5,8 +5,7 @@ from links in memory or from a simulation in virtual time. Nothing that a peer s
 is refused, reported and forgotten.
 
 This module keeps who may speak, and hands what is said to whoever keeps the state that it concerns: `origins` what others
-have announced, `transfer` what is being fetched, `sharing` what is passed on, `publishing` this site's own frames, and
-`serving` who is fetching from here.
+have signed, `transfer` which frames are here and which chunks under way, and `sharing` who is told of them.
 
 **Sessions.** A session begins when the transport opens it, and is *ready* once the peer's hello has been accepted. A hello
 counts once its second half (`Terms`) is there; releases that only speak version 6 send something else instead, or nothing.
@@ -26,11 +25,14 @@ begins and at long intervals after that, whatever the traffic, to measure the ro
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
+
+import msgpack
 
 from p2pcodistill.allowance import Allowance
 from p2pcodistill.checkpoint.manifest import (
@@ -58,13 +60,10 @@ from p2pcodistill.flow import LinkEstimate
 from p2pcodistill.gossip import events, messages
 from p2pcodistill.gossip.codec import decode_message, is_about_session, send, terms_in
 from p2pcodistill.gossip.events import Action, Report
-from p2pcodistill.gossip.membership import Membership
-from p2pcodistill.gossip.messages import Announce, Hello
-from p2pcodistill.gossip.origins import Accepted, Announcements, Verify
-from p2pcodistill.gossip.publishing import Publishing
-from p2pcodistill.gossip.serving import Serving
-from p2pcodistill.gossip.sharing import Finishing, Sharing
-from p2pcodistill.gossip.transfer import Transfers
+from p2pcodistill.gossip.messages import HELLO_VERSION, Announce, Hello, Terms
+from p2pcodistill.gossip.origins import Accepted, Announcements, Finishing, Verify
+from p2pcodistill.gossip.sharing import Publishing, Sharing
+from p2pcodistill.gossip.transfer import Serving, Transfers
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.telemetry import node_events
 
@@ -105,6 +104,72 @@ machines share a key, the older one is told so whenever it dials, and the newer 
 an honest site runs into again and again until somebody corrects a file or installs another release: `unknown-peer`,
 `unresolved`, `revoked`, `hello-mismatch`."""
 _REASONS = frozenset(error.reason for error in RefusedError.__subclasses__())
+_OLD_TERMS = Terms(HELLO_VERSION, HELLO_VERSION)
+"""Those of a peer that states none."""
+
+
+def common_version(ours: Terms, theirs: Terms | None) -> int | None:
+    """The newest version of the protocol that both sides speak; None if there is none."""
+    theirs = theirs or _OLD_TERMS
+    newest = min(ours.newest_version, theirs.newest_version)
+    return newest if newest >= max(ours.oldest_version, theirs.oldest_version) else None
+
+
+def members_digest(members: Iterable[str]) -> bytes:
+    """SHA-256 of the members' names in order: equal exactly when two sites list the same members.
+
+    Keys are not part of it: whose keys to trust is each site's own decision, and may change during a run.
+    """
+    return hashlib.sha256(msgpack.packb(["p2pcodistill-members-2", list(members)])).digest()
+
+
+class Membership:
+    """The run that one site belongs to, as its hellos state it."""
+
+    def __init__(
+        self, *, run: str, members: Iterable[str], topology_digest: bytes, model_digest: bytes
+    ) -> None:
+        self.run = run
+        self.terms = Terms(model_digest=model_digest)
+        """What follows each hello of this site."""
+        self._members_digest = members_digest(members)
+        self._topology_digest = topology_digest
+
+    def hello(self, incarnation: int, known_incarnation: int = 0) -> Hello:
+        """The hello to send, ahead of `terms`. `known_incarnation` is the highest known of the peer."""
+        return Hello(
+            HELLO_VERSION,
+            self.run,
+            self._members_digest,
+            self._topology_digest,
+            incarnation,
+            known_incarnation,
+        )
+
+    def check(self, peer: str, hello: Hello) -> None:
+        """Raise HelloMismatchError, which names every difference and what to do about it, unless both agree."""
+        if hello.protocol_version != HELLO_VERSION or common_version(self.terms, hello.terms) is None:
+            theirs = hello.terms.newest_version if hello.terms else hello.protocol_version
+            ours = self.terms
+            raise HelloMismatchError(
+                f"{peer} speaks version {theirs} of the protocol, this site versions {ours.oldest_version} to "
+                f"{ours.newest_version}: install a newer release of p2pcodistill on the older of the two"
+            )
+        differences = []
+        if hello.run != self.run:
+            differences.append(
+                f"{peer} belongs to run {hello.run!r}, this site to run {self.run!r}: give both the same run name"
+            )
+        if hello.members_digest != self._members_digest:
+            differences.append(
+                f"{peer} lists different members: both sites must list the same names in the same order"
+            )
+        elif hello.topology_digest != self._topology_digest:  # with different members it would differ anyway
+            differences.append(
+                f"{peer} has a different topology: use the same topology, with the same weights, on both sites"
+            )
+        if differences:
+            raise HelloMismatchError("; ".join(differences))
 
 
 class _State(Enum):
@@ -223,14 +288,13 @@ class Gossip:
         is_student = frozenset(students)
         students = [member for member in members if member in is_student]
         self._publishing = Publishing(site, run, students, own_frames, incarnation=incarnation, sign=sign)
-        self._serving = Serving(self._transfers.downloads, window_bytes=window_bytes)
+        self._serving = Serving(self._transfers.downloads, chains or {}, window_bytes=window_bytes)
         self._serving.hold(site, self._publishing.kept, now_s=0.0)
         self._sharing = Sharing(
             site,
             members,
             teachers,
             {} if students_of is None else students_of,
-            chains or {},
             ready=self._ready,
             announcements=self._announcements,
             transfers=self._transfers,
@@ -282,7 +346,7 @@ class Gossip:
         or by a peer."""
         chains = [
             self._publishing.kept,
-            *(self._sharing.chains.get(origin, []) for origin in self._sharing.relayed),
+            *(self._serving.chains.get(origin, []) for origin in self._sharing.relayed),
         ]
         kept = [signed.frame_id for chain in chains for signed in chain]
         return frozenset((*kept, *self._transfers.downloads, *self._serving.in_use(now_s)))
@@ -311,12 +375,9 @@ class Gossip:
                 self._transfers.tick(now_s)
                 return [*self._tick_health(now_s), *self._tick_sessions(now_s), *self._sharing.tick(now_s)]
             case events.FrameLost(frame_id):
-                if (origin := self._serving.origin_of(frame_id)) is not None:
-                    if origin == self._site:
-                        self._publishing.lose(frame_id)
-                    else:
-                        self._sharing.lose(frame_id, origin)
-                    self._serving.lose(frame_id, origin, now_s)
+                if self._serving.origin_of(frame_id) == self._site:
+                    self._publishing.lose(frame_id)
+                self._serving.lose(frame_id, now_s)
             case events.FramePublished(signed):
                 actions = self._publishing.publish(signed)
                 self._serving.hold(self._site, self._publishing.kept, now_s)
@@ -390,10 +451,8 @@ class Gossip:
             return actions + self._count_refusal(peer, ChecksumError.reason, now_s)
         self._count_message(peer, message, now_s)
         match message:
-            case messages.Want(frame_id, indices):
-                if not self._serving.want(peer, message, now_s):
-                    return [send(peer, messages.Gone(frame_id))]
-                return [events.ServeChunk(peer, frame_id, index) for index in indices]
+            case messages.Want():
+                return self._serving.answer(peer, message, now_s)
             case Announce():
                 return self._hear(peer, message, now_s)
             case messages.Have():
@@ -499,7 +558,7 @@ class Gossip:
 
     def _remind(self, origin: str) -> list[Action]:
         """`origin` may have lost its memory: show it the newest frame that it once signed."""
-        session, chain = self._ready.get(origin), self._sharing.chains.get(origin)
+        session, chain = self._ready.get(origin), self._serving.chains.get(origin)
         newest = self._announcements.newest.get(origin) or (chain[-1] if chain else None)
         if newest is None or session is None or session.reminder == newest.frame_id:
             return []
@@ -539,7 +598,7 @@ class Gossip:
             return []
         message = decode_message(payload)
         if isinstance(message, Hello):
-            if message.protocol_version != messages.HELLO_VERSION:  # nothing follows that could be understood
+            if message.protocol_version != HELLO_VERSION:  # nothing follows that could be understood
                 return self._take_hello(peer, message, now_s)
             self._half_hellos[peer] = message, now_s
         elif is_refused:

@@ -1,18 +1,6 @@
-"""What this site passes on for others: the frames of its teachers and of origins that it relays, and who has finished.
+"""Who is told of which frames: of this site's own (`Publishing`), and of those of other origins (`Sharing`).
 
-Students of one origin that are connected tell each other what they have of it, so that the origin need not send every frame
-to each of them: the manifest of a frame once it is stored, and, while it is being fetched, which chunks have arrived. Each
-tells only a few others about chunks, chosen so that whatever one has is only a few steps away from all.
-
-A frame of a single chunk is not worth sharing: most others have it from the origin by then, or soon will. They are only told
-of the newest such frame once the origin cannot be reached from here, because it may be gone. A peer that *follows* an origin
-here, because the two cannot connect, hears of a frame as soon as this site does. A peer that is behind may ask for a path.
-The answer is made of what is held here, to which only the origin can add.
-
-A student that has had no session with a teacher for a while asks its ready peers to let it follow the teacher there. A peer
-that has a session with the teacher agrees, and becomes a *relay*: it follows the teacher itself, fetches its frames, and
-passes them on. Either side may end that at any time (`Unfollow`). A member may only follow its own teachers. There can be no
-loops, because a relay follows only the origin itself, and only while it has a session with it.
+Peers are told of a frame by its manifest, and of a path if they are behind. Then they ask for chunks: see `transfer`.
 """
 
 from __future__ import annotations
@@ -20,36 +8,49 @@ from __future__ import annotations
 from bisect import bisect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 
+from p2pcodistill.allowance import Allowance
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES, cheapest_path, worth_keeping
-from p2pcodistill.checkpoint.manifest import MAX_INCARNATION, SignedManifest, Version
-from p2pcodistill.errors import FloodedError, MalformedError, SignatureError, UnknownPeerError
-from p2pcodistill.gossip.codec import finished_text, send
-from p2pcodistill.gossip.events import Action, OfferFrame, Report
+from p2pcodistill.checkpoint.manifest import MAX_RECALLED_INCARNATION, SignedManifest, Version
+from p2pcodistill.errors import MalformedError, ReplayedError, UnknownPeerError
+from p2pcodistill.gossip.codec import encode_message, finished_text, send
+from p2pcodistill.gossip.events import (
+    Action,
+    OfferFrame,
+    RaiseIncarnation,
+    Report,
+    RequestKeyframe,
+    SendPayload,
+)
 from p2pcodistill.gossip.messages import (
-    MAX_FOLLOWERS,
     Announce,
     CatchUp,
     Finished,
     Follow,
     Gone,
     Have,
+    Lane,
     NoPath,
+    Payload,
     Unfollow,
 )
-from p2pcodistill.gossip.origins import MAX_PLAN_MANIFEST_BYTES, Accepted, Announcements, Download
-from p2pcodistill.gossip.serving import Serving
-from p2pcodistill.gossip.transfer import Transfers
+from p2pcodistill.gossip.origins import MAX_PLAN_MANIFEST_BYTES, Accepted, Announcements, Download, Finishing
+from p2pcodistill.gossip.transfer import Serving, Transfers
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.telemetry import node_events
 
+MAX_FOLLOWERS = 256
+"""Of one origin, at the origin itself or at a relay: any further `Follow` is declined."""
+MAX_ANSWERS = 32
+"""How often a peer is told a path of one origin before this site holds something new of it; honest ones stop far earlier."""
+MAX_FRAMES_PER_REQUEST = 2
+"""A keyframe that has not come after this many other frames is requested again, if somebody is still waiting for it."""
+BELIEVE_AGAIN_AFTER_S = 3600.0
+"""How often a peer's mere word that this site has forgotten a past life is believed: each time, students need a keyframe."""
 MAX_PARTS_TOLD = 16
 """The progress of a frame being fetched is reported in this many parts, whatever its size; the rest waits for a tick."""
 MAX_NEAR = 4
 """If there are no more others than this, all of them are told of chunks."""
-MAX_ANSWERS = 32
-"""How often a peer is told a path of one origin before this site holds something new of it."""
 KEYFRAME_REST_VERSIONS = 8
 """A teacher is asked for a keyframe on behalf of its followers here at most once in this many new versions."""
 RELAY_GRACE_S = 60.0
@@ -60,9 +61,225 @@ MAX_RELAYED_ORIGINS = 16
 NEWS_FACTOR = 6
 """A relay is replaced if it has brought nothing new for this many times as long as a student waits before it asks for one.
 Each further relay gets twice as long, until there is news: a teacher may simply publish rarely."""
-MAX_STATEMENTS = 20
-"""How many statements of a member are accepted between two of its hellos, each under a higher incarnation: it signs a new
-one for each past life that it is told of."""
+
+
+class Publishing:
+    """What one site says of itself, to its students and to the peers that follow it to relay its frames.
+
+    A new version is announced to every student when it is published, and the newest one again at the beginning of a session.
+    A student that cannot build on what it holds asks to catch up, and is told the cheapest path. If a keyframe of the newest
+    version would be cheaper, or there is no path, the ranks are asked for one. The student is then answered with the next
+    frame that is published, whichever it is, or with what there is if the ranks cannot make one.
+
+    A peer would refuse frames of an earlier incarnation than the one that it knows of this site, so it is told nothing until
+    the incarnation has been raised.
+    """
+
+    def __init__(
+        self,
+        site: str,
+        run: str,
+        students: Sequence[str],
+        frames: Sequence[SignedManifest],
+        *,
+        incarnation: int,
+        sign: Callable[[bytes], bytes],
+    ) -> None:
+        """`frames` are all frames of this site in its store. `sign` signs with its identity."""
+        self._site, self._run, self._sign = site, run, sign
+        self.students = tuple(students)
+        self.incarnation = incarnation
+        """The one that this site publishes under."""
+        self.kept: list[SignedManifest] = []
+        """The frames that are announced and served, by version."""
+        # If there are two frames of the newest version, the delta frame: everybody is told of the same one.
+        self._newest: SignedManifest | None = None
+        self._announcement: Payload = ()  # of that frame
+        self._keyframe_bytes: int | None = None
+        self._keep(frames)
+        # The highest incarnation that the store remembers or that anybody was told of: peers tell each other.
+        self._told_incarnation = self._newest.version.incarnation if self._newest else 0
+        self._statement: Finished | None = None  # once training is over
+        self._known: dict[str, int] = {}  # the highest incarnation that each ready peer has seen of this site
+        self._credit: dict[str, Allowance] = {}  # of peers that claim to know a past life of this site
+        self._followers: dict[str, None] = {}
+        self._waiting: dict[str, CatchUp] = {}
+        self._num_answers: dict[str, int] = {}  # since the last frame was published
+        self._num_published_since_request: int | None = None
+
+    # --- who is told -------------------------------------------------------------------------------------------------
+
+    def open(self, peer: str, known_incarnation: int, now_s: float) -> list[Action]:
+        """`peer` became ready. It has seen `known_incarnation` of this site (0: none)."""
+        self._known[peer] = known_incarnation
+        actions = self._believe(peer, known_incarnation, now_s)
+        if peer in self.students:
+            actions += self._announce_to(peer)
+        if self._statement is not None:
+            actions.append(send(peer, self._statement))
+        return actions
+
+    def close(self, peer: str) -> None:
+        """The session with `peer` is over: if it was waiting for an answer, it will ask again."""
+        del self._known[peer]
+        self._waiting.pop(peer, None)
+        self._followers.pop(peer, None)
+
+    def follow(self, peer: str, known_incarnation: int, now_s: float) -> list[Action]:
+        """`peer` asks to be told of this site's frames, to relay them to somebody who has seen `known_incarnation`."""
+        if peer not in self._followers and len(self._followers) >= MAX_FOLLOWERS:
+            return [send(peer, Unfollow(self._site))]
+        if peer in self._followers and known_incarnation <= self._known[peer]:
+            return []  # it has been told
+        self._followers[peer] = None
+        self._known[peer] = max(self._known[peer], known_incarnation)
+        return [*self._believe(peer, known_incarnation, now_s), *self._announce_to(peer)]
+
+    def unfollow(self, peer: str) -> None:
+        """`peer` no longer needs to be told."""
+        self._followers.pop(peer, None)
+
+    def _announce_to(self, peer: str) -> list[Action]:
+        newest = self._newest
+        if newest is None or newest.version.incarnation < self._known[peer]:
+            return []
+        self._told_incarnation = max(self._told_incarnation, newest.version.incarnation)
+        return [SendPayload(peer, Lane.CONTROL, self._announcement)]
+
+    # --- frames ------------------------------------------------------------------------------------------------------
+
+    def publish(self, signed: SignedManifest) -> list[Action]:
+        """A frame of this site is in the store. It counts if it is new, or a keyframe of the newest version."""
+        newest = self._newest
+        is_new = newest is None or signed.version > newest.version
+        if is_new or (newest is not None and signed.version == newest.version and signed.base is None):
+            self._keep([*self.kept, signed])
+            self._num_answers.clear()
+            if self._num_published_since_request is not None:
+                self._num_published_since_request += 1
+            if signed.base is None or self._num_published_since_request == MAX_FRAMES_PER_REQUEST:
+                self._num_published_since_request = None
+        actions: list[Action] = []
+        if is_new:
+            for peer in dict.fromkeys((*self.students, *self._followers)):
+                if peer in self._known:
+                    actions += self._announce_to(peer)
+        return actions + self._answer_waiting()
+
+    def lose(self, frame_id: str) -> None:
+        """A frame is no longer in the store, or is damaged: no path may include it."""
+        self._set_kept([signed for signed in self.kept if signed.frame_id != frame_id])
+
+    def _keep(self, frames: Sequence[SignedManifest]) -> None:
+        keyframe = max((s for s in frames if s.base is None), key=lambda s: s.version, default=None)
+        if keyframe is not None:
+            self._keyframe_bytes = keyframe.num_bytes
+        self._set_kept(worth_keeping(frames, keyframe_bytes=self._keyframe_bytes))
+
+    def _set_kept(self, frames: list[SignedManifest]) -> None:
+        self.kept = frames
+        of_newest = [signed for signed in frames[-2:] if signed.version == frames[-1].version]
+        self._newest = of_newest[0] if of_newest else None
+        if self._newest is not None:
+            self._announcement = encode_message(Announce(self._newest.body, self._newest.signature))
+
+    # --- catching up -------------------------------------------------------------------------------------------------
+
+    def answer(self, peer: str, request: CatchUp) -> list[Action]:
+        """`peer` asks for a path to this site's newest version. Raises MalformedError if it keeps asking."""
+        if peer not in self.students and peer not in self._followers:
+            return [send(peer, NoPath(self._site))]  # a relay may ask before it follows this site again
+        self._num_answers[peer] = self._num_answers.get(peer, 0) + 1
+        if self._num_answers[peer] > MAX_ANSWERS:
+            raise MalformedError(f"{peer} keeps asking to catch up")
+        return self._answer(peer, request, at_any_price=self._statement is not None)
+
+    def forgo_keyframe(self) -> list[Action]:
+        """The ranks will not make the keyframe that they may have been asked for: those who wait get what there is."""
+        # Those for whom there is nothing go on waiting. To ask the ranks again for them would never end.
+        actions = [action for action in self._answer_waiting() if action != RequestKeyframe()]
+        self._num_published_since_request = None  # who asks next must not wait for it
+        return actions
+
+    def _answer_waiting(self) -> list[Action]:
+        waiting = list(self._waiting.items())
+        return [action for peer, asked in waiting for action in self._answer(peer, asked, at_any_price=True)]
+
+    def _answer(self, peer: str, request: CatchUp, *, at_any_price: bool) -> list[Action]:
+        """Announce a path. If there is none yet, `peer` waits. Unless the path may go `at_any_price`, it also waits if a
+        keyframe of the newest version would be cheaper, or is what it asks for."""
+        self._waiting.pop(peer, None)
+        newest = self._newest
+        if newest is not None and request.held is not None and request.held >= newest.version:
+            return [send(peer, NoPath(self._site))]  # it is not behind
+        path = self._find_path(request, self._known[peer], at_any_price)
+        if path is None:
+            self._waiting[peer] = request
+            if newest is None or self._num_published_since_request is not None:
+                return []
+            self._num_published_since_request = 0
+            return [RequestKeyframe()] if self._statement is None else []
+        self._told_incarnation = max(self._told_incarnation, path[-1].version.incarnation)
+        return _announce_path(peer, path, has_all=True)
+
+    def _find_path(
+        self, request: CatchUp, known_incarnation: int, at_any_price: bool
+    ) -> list[SignedManifest] | None:
+        newest = self._newest
+        if newest is None or newest.version.incarnation < known_incarnation:
+            return None
+        path = cheapest_path(self.kept, request.held)
+        if path is None or at_any_price:
+            return path
+        if request.afresh:
+            keyframes = (s for s in self.kept if s.version == newest.version and s.base is None)
+            return [keyframe] if (keyframe := next(keyframes, None)) else None
+        # A new keyframe would be a lossless one of the reference, whatever this chain began with.
+        num_fresh_bytes = max(newest.manifest.num_fp16_bytes, self._keyframe_bytes or 0)
+        is_cheap = len(path) == 1 or sum(signed.num_bytes for signed in path) <= num_fresh_bytes
+        return path if is_cheap else None
+
+    # --- incarnations, and the end of training -----------------------------------------------------------------------
+
+    def finish(self) -> list[Action]:
+        """This site's training is over."""
+        return [*self._say_finished(), *self._answer_waiting()]
+
+    def recall(self, peer: str, recalled: SignedManifest) -> list[Action]:
+        """`peer` shows what this site once signed. If this site has no memory of it, it begins a new incarnation."""
+        version, newest = recalled.version, self._newest
+        is_past = version.incarnation < self.incarnation or (newest is not None and version < newest.version)
+        if is_past or any(signed.frame_id == recalled.frame_id for signed in self.kept):
+            return []
+        why = (
+            f"{peer} knows step {version.step} of incarnation {version.incarnation} of this site, which has no memory "
+            "of it: unless its store was lost, another node runs with its identity"
+        )
+        raised: list[Action] = []
+        if version.incarnation <= MAX_RECALLED_INCARNATION:
+            raised = self._raise_to(version.incarnation + 1)
+        else:
+            why = f"{peer} knows an incarnation that this site cannot have had: its key was stolen, make a new identity"
+        return [Report(node_events.Refused(None, ReplayedError.reason, why)), *raised]
+
+    def _believe(self, peer: str, known_incarnation: int, now_s: float) -> list[Action]:
+        """`peer` says that it has seen this incarnation. If that belongs to a life that the store does not remember, begin
+        a higher one: what was published then must not be mistaken for what is published next."""
+        if known_incarnation < self.incarnation or known_incarnation <= self._told_incarnation:
+            return []
+        if not self._credit.setdefault(peer, Allowance(1 / BELIEVE_AGAIN_AFTER_S, 1)).take(now_s):
+            self._known[peer] = 0  # it is told what there is, and may show proof
+            return []
+        return self._raise_to(known_incarnation + 1)
+
+    def _raise_to(self, incarnation: int) -> list[Action]:
+        self.incarnation = incarnation
+        return [RaiseIncarnation(incarnation), *(self._say_finished() if self._statement else ())]
+
+    def _say_finished(self) -> list[Action]:
+        signature = self._sign(finished_text(self._run, self._site, self.incarnation))
+        self._statement = Finished(self._site, self.incarnation, signature)
+        return [send(peer, self._statement) for peer in self._known]
 
 
 @dataclass(slots=True)
@@ -80,7 +297,22 @@ class _Waiting:
 
 
 class Sharing:
-    """The frames of other origins that this site holds, for whom it fetches them, and what ready peers have been told."""
+    """What this site passes on for others: the frames of its teachers and of origins that it relays, and who has finished.
+
+    Students of one origin that are connected tell each other what they have of it, so that the origin need not send every
+    frame to each of them: the manifest of a frame once it is stored, and, while it is being fetched, which chunks have
+    arrived. Each tells only a few others about chunks, chosen so that whatever one has is only a few steps away from all.
+
+    A frame of a single chunk is not worth sharing: most others have it from the origin by then, or soon will. They are only
+    told of the newest such frame once the origin cannot be reached from here, because it may be gone. A peer that *follows*
+    an origin here, because the two cannot connect, hears of a frame as soon as this site does. A peer that is behind may ask
+    for a path. The answer is made of what is held here, to which only the origin can add.
+
+    A student that has had no session with a teacher for a while asks its ready peers to let it follow the teacher there. A
+    peer that has a session with the teacher agrees, and becomes a *relay*: it follows the teacher itself, fetches its
+    frames, and passes them on. Either side may end that at any time (`Unfollow`). A member may only follow its own teachers.
+    There can be no loops, because a relay follows only the origin itself, and only while it has a session with it.
+    """
 
     def __init__(
         self,
@@ -88,7 +320,6 @@ class Sharing:
         members: Mapping[str, PublicIdentity],
         teachers: Collection[str],
         students_of: Mapping[str, Collection[str]],
-        chains: Mapping[str, Sequence[SignedManifest]],
         *,
         ready: Collection[str],
         announcements: Announcements,
@@ -104,8 +335,7 @@ class Sharing:
         self._announcements, self._transfers = announcements, transfers
         self._serving, self._finishing = serving, finishing
         self._orphans = _Orphans(teachers, relay_after_s=relay_after_s)
-        self.chains = {origin: list(frames) for origin, frames in chains.items()}
-        """The frames of each origin that are held here, by version."""
+        self._chains = serving.chains
         self.relayed: dict[str, _Relayed] = {}
         """The origins whose frames are fetched only for others."""
         self._once_relayed: set[str] = set()
@@ -120,10 +350,6 @@ class Sharing:
         self._num_untold: dict[str, int] = {}  # chunks that have arrived since the last report, by frame
         self._num_answers: dict[tuple[str, str], int] = {}
         self._untold: dict[str, None] = {}  # origins of frames that not everyone has been told of
-        self._num_manifest_bytes: dict[str, int] = {}  # of what is held, by origin
-        for origin in self.chains:
-            serving.hold(origin, chains[origin], now_s=0.0)
-            self._cap_manifests(origin)
 
     def is_over(self, origin: str) -> bool:
         """Whether `origin` was relayed once and no longer is: frames of it that still arrive are not an offence."""
@@ -149,9 +375,9 @@ class Sharing:
             for key in [key for key in known if key[0] == peer]:
                 del known[key]
         actions: list[Action] = []
-        if peer in self._untold and self.chains.get(peer):  # it may be gone for good
+        if peer in self._untold and self._chains.get(peer):  # it may be gone for good
             del self._untold[peer]
-            actions += self._tell(self._listeners.get(peer, ()), self.chains[peer][-1], has_all=True)
+            actions += self._tell(self._listeners.get(peer, ()), self._chains[peer][-1], has_all=True)
         actions += self._turn_away(peer)
         if peer in self.relayed:  # it is dropped after a while, unless it is followed again
             self.relayed[peer].is_followed, self.relayed[peer].idle_s = False, now_s
@@ -211,7 +437,7 @@ class Sharing:
         for origin in origins:
             if peer != origin and peer in self._students_of.get(origin, ()):
                 self._listeners.setdefault(origin, {})[peer] = None
-                if frames := self.chains.get(origin):
+                if frames := self._chains.get(origin):
                     actions += self._tell([peer], frames[-1], has_all=True)
         return actions
 
@@ -220,7 +446,8 @@ class Sharing:
         return [send(relay, Unfollow(teacher))] if relay is not None and relay in self._ready else []
 
     def _drop(self, origin: str) -> None:
-        for known in (self.chains, self._listeners, self._followers, self._untold, self._num_manifest_bytes):
+        self._serving.withdraw(origin)
+        for known in (self._listeners, self._followers, self._untold):
             known.pop(origin, None)
 
     # --- following ---------------------------------------------------------------------------------------------------
@@ -342,7 +569,7 @@ class Sharing:
         newest = self._announcements.newest.get(origin)
         if newest is None:
             return []
-        has_all = any(held.frame_id == newest.frame_id for held in self.chains.get(origin, ()))
+        has_all = any(held.frame_id == newest.frame_id for held in self._chains.get(origin, ()))
         return self._tell([peer], newest, has_all=has_all)
 
     def receive(self, download: Download) -> list[Action]:
@@ -366,7 +593,9 @@ class Sharing:
         is_relayed = origin in self.relayed
         # Relayed frames need not form a chain here: the next one builds on this one all the same.
         self._transfers.store(frame_id, signed.version if is_relayed else held)
-        self._keep(signed, now_s)
+        self._serving.keep(signed, now_s)
+        for asker in [asker for asker in self._num_answers if asker[1] == origin]:
+            del self._num_answers[asker]
         kind = node_events.FrameRelayed if is_relayed else node_events.FrameFetched
         fetched = kind(
             origin=origin,
@@ -397,41 +626,6 @@ class Sharing:
             if told.pop(frame_id, self) is None:
                 listeners.append(peer)
         return [send(peer, Gone(frame_id)) for peer in dict.fromkeys(listeners)]
-
-    def lose(self, frame_id: str, origin: str) -> None:
-        """A frame is no longer in the store, or is damaged."""
-        frames = self.chains.get(origin)
-        if frames is not None:
-            self.chains[origin] = [signed for signed in frames if signed.frame_id != frame_id]
-            self._cap_manifests(origin)
-
-    def _keep(self, signed: SignedManifest, now_s: float) -> None:
-        """Offer a complete frame from now on, and no longer those that it makes worthless."""
-        origin = signed.manifest.origin
-        frames = self.chains.setdefault(origin, [])
-        is_newest = not frames or frames[-1].version <= signed.version
-        frames.append(signed)
-        for asker in [asker for asker in self._num_answers if asker[1] == origin]:
-            del self._num_answers[asker]
-        if not is_newest:
-            frames.sort(key=lambda frame: frame.version)
-        num_manifest_bytes = self._num_manifest_bytes.get(origin, 0) + len(signed.body)
-        self._num_manifest_bytes[origin] = num_manifest_bytes
-        is_long = len(frames) > MAX_CHAIN_FRAMES or num_manifest_bytes > MAX_PLAN_MANIFEST_BYTES
-        if signed.base is not None and not is_long:
-            self._serving.add(signed)
-            return
-        self.chains[origin] = worth_keeping(frames, keyframe_bytes=signed.manifest.num_fp16_bytes)
-        self._cap_manifests(origin)
-        self._serving.hold(origin, self.chains[origin], now_s)
-
-    def _cap_manifests(self, origin: str) -> None:
-        """Forget the oldest frames of an origin whose manifests take too much memory: no path may be that long."""
-        frames = self.chains[origin]
-        num_bytes = sum(len(signed.body) for signed in frames)
-        while num_bytes > MAX_PLAN_MANIFEST_BYTES:
-            num_bytes -= len(frames.pop(0).body)
-        self._num_manifest_bytes[origin] = num_bytes
 
     # --- catching up -------------------------------------------------------------------------------------------------
 
@@ -486,13 +680,13 @@ class Sharing:
 
     def _find_path(self, peer: str, request: CatchUp, origin: str) -> list[SignedManifest]:
         """The frames held here that lead `peer` on; [] if there are none, or if it keeps asking."""
-        frames = self.chains.get(origin)
+        frames = self._chains.get(origin)
         num_answers = self._num_answers.get((peer, origin), 0)
         if not frames or num_answers >= MAX_ANSWERS:
             return []
         if request.afresh:
             frames = [signed for signed in frames if signed.base is None][-1:]
-            path = frames if frames and frames[0].version == self.chains[origin][-1].version else None
+            path = frames if frames and frames[0].version == self._chains[origin][-1].version else None
         else:
             path = cheapest_path(frames, request.held)
         is_news = path and (request.held is None or path[-1].version > request.held)
@@ -530,13 +724,9 @@ class Sharing:
         return actions
 
     def _tell_path(self, peer: str, path: Sequence[SignedManifest], *, has_all: bool) -> list[Action]:
-        actions: list[Action] = []
-        for index, signed in enumerate(path):
+        for signed in path:
             self._note_told(peer, signed)
-            actions.append(
-                send(peer, Announce(signed.body, signed.signature, len(path) - 1 - index, has_all))
-            )
-        return actions
+        return _announce_path(peer, path, has_all=has_all)
 
     def _tell_parts(self, download: Download) -> list[Action]:
         self._num_untold[download.frame_id] = 0
@@ -652,86 +842,8 @@ class _Orphans:
         return asked
 
 
-class Finishing:
-    """Which other members have finished training. Each says so itself in a signed statement, which others pass on unchanged.
-
-    The signature covers the run, the member and its incarnation. So a statement counts in no other run and for nobody else,
-    and no longer once the member has been launched again.
-    """
-
-    def __init__(
-        self, site: str, run: str, members: Mapping[str, PublicIdentity], versions: Mapping[str, Version]
-    ) -> None:
-        """`versions` are the newest ones that members are known to have published; they change outside, as do the keys."""
-        self._site, self._run, self._members, self._versions = site, run, members, versions
-        self._statements: dict[str, Finished] = {}
-        self._incarnations: dict[str, int] = {}  # from each member's last hello
-        self._heard: dict[str, int] = {}  # the highest that was known of each member before its last hello
-        self._num_statements: dict[str, int] = {}  # accepted since each member's last hello
-
-    def greet(self, peer: str, incarnation: int) -> None:
-        """`peer` itself said hello under this incarnation: a statement made under another one no longer counts."""
-        statement = self._statements.get(peer)
-        said = -1 if statement is None else statement.incarnation
-        self._heard[peer] = max(said, self._incarnations.get(peer, -1), self._heard.get(peer, -1))
-        self._incarnations[peer] = incarnation
-        self._num_statements.pop(peer, None)
-        if statement is not None and said != incarnation:
-            del self._statements[peer]
-
-    def disown(self, member: str) -> None:
-        """`member` has new keys: what it said under the old ones does not count."""
-        for known in (self._statements, self._incarnations, self._heard, self._num_statements):
-            known.pop(member, None)
-
-    def hear(self, peer: str, statement: Finished) -> bool:
-        """`peer` brings this statement, its own or another member's. Returns whether it is news.
-
-        Raises UnknownPeerError, MalformedError, FloodedError or SignatureError.
-        """
-        member, incarnation = statement.member, statement.incarnation
-        public = self._members.get(member)
-        if public is None:
-            raise UnknownPeerError(
-                f"{peer} says that {member!r} has finished, but the run has no such member"
-            )
-        known = self._statements.get(member)
-        is_known = known is not None and known.incarnation >= incarnation
-        # A new machine may finish under a lower incarnation than the old one: that of its hello, or a later one.
-        is_past = incarnation <= self._heard.get(member, -1) and incarnation != self._incarnations[member]
-        if is_known or is_past or member == self._site or incarnation < self._launched(member):
-            return False  # whoever passes it on may be behind
-        if incarnation > max(MAX_INCARNATION, self._launched(member)):
-            raise MalformedError(
-                f"{peer} says that {member} has finished under incarnation {incarnation}, which is impossible"
-            )
-        num_statements = self._num_statements.get(member, 0)
-        if num_statements >= MAX_STATEMENTS:
-            if peer == member:
-                raise FloodedError(f"{peer} has said more than {MAX_STATEMENTS} times that it has finished")
-            return False  # the peer that passes it on did not sign it
-        try:
-            _verify_statement(public, statement.signature, finished_text(self._run, member, incarnation))
-        except SignatureError:
-            raise SignatureError(
-                f"{peer} says that {member} has finished, but {member} has not signed that"
-            ) from None
-        self._statements[member] = statement
-        self._num_statements[member] = num_statements + 1
-        return True
-
-    def statement_of(self, member: str) -> Finished | None:
-        """The statement that the training of `member` is over; None while it trains, as far as is known."""
-        statement = self._statements.get(member)
-        return None if statement is None or statement.incarnation < self._launched(member) else statement
-
-    def _launched(self, member: str) -> int:
-        """The highest incarnation under which `member` is known to have been launched."""
-        version = self._versions.get(member)
-        return max(self._incarnations.get(member, 0), version.incarnation if version else 0)
-
-
-@lru_cache(maxsize=4096)
-def _verify_statement(public: PublicIdentity, signature: bytes, text: bytes) -> None:
-    """Raise SignatureError unless it verifies. Successes are cached, for all sites in this process."""
-    public.verify(signature, text)
+def _announce_path(peer: str, path: Sequence[SignedManifest], *, has_all: bool) -> list[Action]:
+    return [
+        send(peer, Announce(signed.body, signed.signature, len(path) - 1 - index, has_all))
+        for index, signed in enumerate(path)
+    ]

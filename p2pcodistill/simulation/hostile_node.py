@@ -16,8 +16,8 @@ from typing import cast, get_args
 from p2pcodistill.checkpoint.store import FrameStore
 from p2pcodistill.config import NodeConfig
 from p2pcodistill.errors import ConfigError, UserError
-from p2pcodistill.gossip.membership import members_digest
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
+from p2pcodistill.gossip.protocol import members_digest
 from p2pcodistill.group.lifeline import die_with_parent
 from p2pcodistill.simulation.fault_config import Misdeed
 from p2pcodistill.simulation.hostile import TICK_S, Deed, HostileSite, Spoken

@@ -18,7 +18,6 @@ from p2pcodistill.gossip.events import (
     Ticked,
     TransportRefused,
 )
-from p2pcodistill.gossip.membership import members_digest
 from p2pcodistill.gossip.messages import (
     HELLO_VERSION,
     Announce,
@@ -41,6 +40,7 @@ from p2pcodistill.gossip.protocol import (
     MAX_QUARANTINE_S,
     MAX_REFUSALS,
     REFUSAL_MEMORY_S,
+    members_digest,
 )
 from p2pcodistill.telemetry import node_events
 

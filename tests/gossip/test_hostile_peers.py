@@ -23,7 +23,6 @@ from p2pcodistill.gossip.events import (
     PeerOpened,
     Ticked,
 )
-from p2pcodistill.gossip.membership import members_digest
 from p2pcodistill.gossip.messages import (
     HELLO_VERSION,
     Announce,
@@ -38,10 +37,9 @@ from p2pcodistill.gossip.messages import (
     Unfollow,
     Want,
 )
-from p2pcodistill.gossip.protocol import MAX_BURST_SESSIONS, MAX_REFUSALS
-from p2pcodistill.gossip.publishing import BELIEVE_AGAIN_AFTER_S
-from p2pcodistill.gossip.serving import READER_IDLE_S
-from p2pcodistill.gossip.sharing import NEWS_FACTOR, PATH_PATIENCE_S, RELAY_GRACE_S
+from p2pcodistill.gossip.protocol import MAX_BURST_SESSIONS, MAX_REFUSALS, members_digest
+from p2pcodistill.gossip.sharing import BELIEVE_AGAIN_AFTER_S, NEWS_FACTOR, PATH_PATIENCE_S, RELAY_GRACE_S
+from p2pcodistill.gossip.transfer import READER_IDLE_S
 from p2pcodistill.telemetry import node_events
 
 STUDENTS = ("berlin", "lima")
