@@ -45,7 +45,7 @@ SPEC is a graph:
   small-world:20,4,0.1[,SEED]  a ring with 4 neighbours per site, and a tenth of
                                the edges rewired
   graph.json                   a file: edge list, GraphML, GML or node-link JSON;
-                               see topologies/ for examples
+                               those in topologies/ are found from any folder
 or a schedule, which changes from exchange to exchange:
   one-peer-exponential         in exchange k, site i teaches site i + 2^k
   random-matching[:SEED[,N]]   random pairs; repeats after N exchanges (default: 1024)
@@ -322,7 +322,16 @@ def _report(options: argparse.Namespace) -> int:
     return report_runs(options.runs, baseline=options.baseline, out=options.out, stream=sys.stdout)
 
 
+def _find_graph_file(given: str) -> str:
+    """`given`; but if there is no such file, and one of that name comes with the package, that one."""
+    path = Path(given)
+    installed = Path(__file__).with_name("topologies") / path.name
+    is_by_name = path.parent in (Path(), Path("topologies"))
+    return str(installed) if is_by_name and not path.exists() and installed.is_file() else given
+
+
 def _topology(options: argparse.Namespace) -> int:
+    from p2pcodistill.topology.build import map_files
     from p2pcodistill.topology.description import Assumptions, describe
 
     bits = CODEC_BITS[options.codec] if options.bits is None else options.bits
@@ -337,7 +346,7 @@ def _topology(options: argparse.Namespace) -> int:
         exchange_interval_s=options.exchange_interval_s,
     )
     return describe(
-        options.spec,
+        map_files(options.spec, _find_graph_file),
         members=None if options.members is None else options.members.split(","),
         num_sites=options.num_sites,
         assumptions=assumptions,
