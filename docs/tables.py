@@ -1,14 +1,22 @@
-"""Writes the tables of keys in configuration.md and scenarios.md from the docstrings of the models: `make docs`."""
+"""Writes what the pages repeat of the code: `make docs`.
+
+These are the tables of keys, flags and functions, and each block of Python that follows a comment such as
+`<!-- examples/minimal.py -->` (the file without its docstring) or `<!-- examples/next_token.py forward -->` (one function).
+"""
 
 from __future__ import annotations
 
+import argparse
+import ast
 import re
 import sys
 from collections.abc import Iterator
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
-from p2pcodistill import config, task_configs
+import p2pcodistill
+from p2pcodistill import cli, config, task_configs
 from p2pcodistill.simulation import (
     arm_config,
     fault_config,
@@ -57,6 +65,17 @@ TABLES: dict[str, dict[str, type[StrictModel]]] = {
 """For each page and heading, the model whose keys the table there lists."""
 WITH_TABLES = (config.NodeConfig, scenario.ScenarioConfig, search_config.SearchConfig)
 """Models whose nested tables have headings of their own."""
+FUNCTIONS = {
+    **{name: p2pcodistill._HOMES[name] for name in ("join", "Codistiller", "Shared", "evaluate_teachers")},
+    "transformers.codistil": "p2pcodistill.transformers",
+    "lightning.Codistillation": "p2pcodistill.lightning",
+}
+"""What scripts call, with its module. These are parsed, not imported: that would take torch, transformers and Lightning."""
+PAGES = [*TABLES, "reference.md", "training-loop.md", "../README.md"]
+_REFERENCE_MARK = "<!-- `make docs` writes what follows from the code. -->\n"
+_INCLUDED = re.compile(
+    r"^(<!-- (examples/\S+)(?: (\w+))? -->\n```python\n).*?^```$", re.MULTILINE | re.DOTALL
+)
 HEAD = "| key | default | what it is |\n|---|---|---|\n"
 CHOICES_HEAD = "\n| `{}` | what it means |\n|---|---|\n"
 _TABLES = re.escape(HEAD) + r"(?:\|.*\n)*(?:\n\| `\w+` \| what it means \|\n(?:\|.*\n)*)*"
@@ -64,9 +83,15 @@ _CHOICES = re.compile(r"(?:^|(?<=\. ))(`[\w-]+`(?:, `[\w-]+`)*): ")
 
 
 def with_tables(page: str) -> str:
-    """The text of a page, with the tables that the code has now."""
+    """The text of a page, with the tables and examples that the code has now."""
     text = (FOLDER / page).read_text(encoding="utf-8")
-    for heading, model in TABLES[page].items():
+    text = _INCLUDED.sub(lambda match: f"{match[1]}{_example(match[2], match[3])}\n```", text)
+    if page == "reference.md":
+        introduction = text[: text.index(_REFERENCE_MARK)] + _REFERENCE_MARK
+        return "".join(
+            [introduction, "\n## Commands\n", *_tables_of_flags(cli._parser()), *_table_of_functions()]
+        )
+    for heading, model in TABLES.get(page, {}).items():
         before = rf"(^#+ {re.escape(heading)}\n(?:(?!#).*\n)*?)"
         written = "".join(_tables_of(model))
         text, found = re.subn(
@@ -74,6 +99,71 @@ def with_tables(page: str) -> str:
         )
         assert found == 1, f"{page} has {found} tables of keys under the heading {heading!r}"
     return text
+
+
+def _example(path: str, function: str | None) -> str:
+    source = (FOLDER.parent / path).read_text(encoding="utf-8")
+    module = ast.parse(source)
+    if function is None:
+        return "\n".join(source.splitlines()[module.body[0].end_lineno :]).strip()
+    return ast.get_source_segment(source, _defined(function, module)) or ""
+
+
+def _defined(name: str, scope: ast.Module | ast.ClassDef) -> Any:
+    return next((node for node in scope.body if getattr(node, "name", None) == name), None)
+
+
+def _cell(text: str) -> str:
+    return " ".join(text.split()).replace("|", "\\|")
+
+
+def _tables_of_flags(parser: argparse.ArgumentParser) -> Iterator[str]:
+    """A section for each command, with a row for each argument that its help shows."""
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for command in action.choices.values():
+                yield from _tables_of_flags(command)
+            return
+    yield f"\n### `{parser.prog}`\n\n{_cell(parser.description or '')}\n\n| argument | what it is |\n|---|---|\n"
+    for action in parser._actions:
+        if action.dest != "help" and action.help != argparse.SUPPRESS:
+            value = "" if action.nargs == 0 else action.metavar or f"{{{','.join(action.choices or ())}}}"
+            shown = " ".join([*action.option_strings, str(value), "..." * (action.nargs == "+")])
+            yield f"| `{_cell(shown)}` | {_cell(action.help or '')} |\n"
+
+
+def _table_of_functions() -> Iterator[str]:
+    """A row for each of `FUNCTIONS`; for the codistiller, which only `join` creates, one for each public member."""
+    yield "\n## Functions\n\n| name | what it does |\n|---|---|\n"
+    for name, module in FUNCTIONS.items():
+        spec = find_spec(module)
+        assert spec is not None and spec.origin is not None, f"there is no module {module}"
+        found = _defined(name.rpartition(".")[2], ast.parse(Path(spec.origin).read_text(encoding="utf-8")))
+        if name != "Codistiller":
+            yield _row_of_function(f"p2pcodistill.{name}", found)
+            continue
+        for member in found.body:
+            if isinstance(member, ast.FunctionDef) and not member.name.startswith("_"):
+                yield _row_of_function(f"codistiller.{member.name}", member)
+
+
+def _row_of_function(name: str, found: ast.FunctionDef | ast.ClassDef) -> str:
+    """How it is called, and the first paragraph of its docstring."""
+    docstring = ast.get_docstring(found)
+    assert docstring, f"{name} has no docstring"
+    called = (_defined("__init__", found) or found) if isinstance(found, ast.ClassDef) else found
+    if isinstance(called, ast.ClassDef):  # a dataclass
+        fields = [field for field in called.body if isinstance(field, ast.AnnAssign)]
+        shown = [ast.unparse(of.target) + (f"={ast.unparse(of.value)}" if of.value else "") for of in fields]
+        name += f"({', '.join(shown)})"
+    elif "property" not in map(ast.unparse, called.decorator_list):
+        for argument in ast.walk(called.args):
+            if isinstance(argument, ast.arg):
+                argument.annotation = None
+        name += f"({re.sub('^self(, )?', '', ast.unparse(called.args))})"
+    name = name.replace("MappingProxyType({})", "{}")
+    summary = docstring.partition("\n\n")[0]
+    return f"| `{name}` | {_cell(summary)} |\n"
 
 
 def _tables_of(model: type[StrictModel]) -> Iterator[str]:
@@ -90,7 +180,7 @@ def _tables_of(model: type[StrictModel]) -> Iterator[str]:
             continue
         assert field.description, f"{model.__name__}.{key} has no docstring"
         meaning, *more = (" ".join(part.split()) for part in field.description.split("\n\n"))
-        yield f"| `{key}` | {_show_default(field)} | {meaning.replace('|', chr(92) + '|')} |\n"
+        yield f"| `{key}` | {_show_default(field)} | {_cell(meaning)} |\n"
         if more and _CHOICES.match(more[0]):
             explained[key] = _CHOICES.split(more[0])[1:]
     for key, parts in explained.items():
@@ -133,6 +223,6 @@ def _show(value: Any) -> str:
 
 
 if __name__ == "__main__":
-    for name in TABLES:
+    for name in PAGES:
         (FOLDER / name).write_text(with_tables(name), encoding="utf-8")
-        print(f"wrote the tables of {FOLDER / name}", file=sys.stderr)
+        print(f"wrote {(FOLDER / name).resolve()}", file=sys.stderr)

@@ -143,7 +143,7 @@ def _add_topology(commands: Commands) -> None:
         epilog=_TOPOLOGY_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    topology.add_argument("spec", metavar="SPEC", help="a graph or schedule, by name or file; see below")
+    topology.add_argument("spec", metavar="SPEC", help="a graph or schedule, by name or file, such as ring:8")
     sites = topology.add_mutually_exclusive_group()
     sites.add_argument("-n", dest="num_sites", metavar="SITES", type=int, help="number of sites")
     sites.add_argument("--members", metavar="A,B,...", help="names of the sites, in the order of the run")

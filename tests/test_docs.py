@@ -34,8 +34,8 @@ LINKED_PAGES = [
 ]
 
 
-@pytest.mark.parametrize("page", tables.TABLES)
-def test_the_tables_of_keys_are_those_of_the_code(page: str) -> None:
+@pytest.mark.parametrize("page", tables.PAGES)
+def test_tables_and_included_examples_are_those_of_the_code(page: str) -> None:
     assert (ROOT / "docs" / page).read_text() == tables.with_tables(page), "run `make docs`"
 
 
@@ -88,7 +88,7 @@ def run_as_a_user_does(folder: Path) -> tuple[int, str]:
 
 
 @pytest.mark.parametrize(
-    ("page", "code"), [*examples("python"), *scripts("ddp.py", "fsdp.py", "restarts.py")]
+    ("page", "code"), [*examples("python"), *scripts("ddp.py", "fsdp.py", "restarts.py", "next_token.py")]
 )
 def test_python_examples_run_as_printed(page: Path, code: str, tmp_path: Path, run_in_fork: Run) -> None:
     """With fewer steps; a second time if the first run leaves something to resume from."""
