@@ -237,7 +237,6 @@ class Loopback:
         self._chain: tuple[ChainFile, ...] = ()
         self._sender = FrameSender(folder, FramesConfig(), self._take)
         self._receiver = FrameReceiver(folder, MAX_FRAME_BYTES, None, pin_memory=scale.is_gpu)
-        self._sender.start()
         self.publish, self.prepare = self._sender.publish, self._receiver.prepare
 
     def _take(self, message: FrameReady | EventHappened) -> None:

@@ -3,26 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import BinaryIO, Protocol, TypeVar
+from typing import BinaryIO
 
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.checkpoint.decoder import decode_frame
 from p2pcodistill.checkpoint.encoder import EncodedFrame, encode_reference_keyframe
 from p2pcodistill.checkpoint.manifest import Version
+from p2pcodistill.checkpoint.offer import ChainFile
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Schema
 from p2pcodistill.errors import MalformedError
 
 MAX_DELTAS = MAX_CHAIN_FRAMES // 2
 """A chain with more delta frames than this is long, however small they are."""
-
-
-class _ChainFrame(Protocol):
-    @property
-    def version(self) -> Version: ...
-
-
-T = TypeVar("T", bound=_ChainFrame)
 
 
 class ChainFollower:
@@ -46,7 +39,7 @@ class ChainFollower:
         assert self._reference is not None, "no frame has been applied"
         return self._reference
 
-    def remaining(self, chain: Sequence[T]) -> Sequence[T]:
+    def remaining(self, chain: Sequence[ChainFile]) -> Sequence[ChainFile]:
         """The frames of `chain` that still have to be applied, in this order.
 
         A chain that does not pass through the version held has to be applied from its keyframe; the reference is dropped.
@@ -71,7 +64,7 @@ class ChainFollower:
             )
         self.version, self._reference = version, reference
 
-    def is_long(self, chain: Sequence[T], sizes_bytes: Sequence[int]) -> bool:
+    def is_long(self, chain: Sequence[ChainFile], sizes_bytes: Sequence[int]) -> bool:
         """Whether a new keyframe should replace `chain`, whose frames have these sizes.
 
         It should if the delta frames since the last call of `write_keyframe` (or else since the chain's own keyframe) number

@@ -2,7 +2,8 @@
 
 The training thread only hands things over: one thread encodes (rank 0, `sending`), one decodes (every rank, `receiving`),
 and the link has its own. Frames are files, which are complete before they get their name. Ranks that their node has
-launched share its folder; for those of a job, `job_link` and `courier` carry the files.
+launched share its folder; for those of a job, `job_link` and `courier` carry the files. Ranks in virtual time run the same
+`RankExchange` on another `machine`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
@@ -66,8 +67,118 @@ def _failure(error: BaseException | None) -> str:
     return told.encode(errors="replace").decode()  # names of files may not be Unicode
 
 
-class GroupExchange:
-    """The `Exchange` of one rank. Rank 0 (`is_lead`) talks to the node; the others only read and decode frames.
+class RankExchange:
+    """The `Exchange` of one rank, real or in virtual time. Whoever connects it to a node calls `greet`, and then `obey`
+    from any thread. Only rank 0 has a `sender`."""
+
+    def __init__(
+        self, sender: FrameSender | None, receiver: FrameReceiver, clock: Callable[[], float]
+    ) -> None:
+        self._sender, self._receiver, self._clock = sender, receiver, clock
+        self._lock = threading.Lock()
+        self._offers: dict[str, Offer] = {}
+        self._announced: dict[str, Version] = {}
+        # When the versions listed in the node's welcome were announced.
+        self._known_since_s: dict[str, dict[Version, float]] = {}
+        # Teachers that may not teach now; and for teachers whose key has been replaced, the first version signed with the
+        # new one.
+        self._revoked: set[str] = set()
+        self._trusted_from: dict[str, Version] = {}
+        self._stop_requested = False
+
+    def publish(self, snapshot: Snapshot) -> None:
+        """Encode `snapshot` on the sending thread and give the frame to the node."""
+        if self._sender is not None:
+            self._sender.publish(snapshot)
+
+    def inbox(self) -> Inbox:
+        """The newest offers, the versions that teachers have announced, who may be trusted, and whether to stop."""
+        now_s = self._clock()
+        with self._lock:
+            known_ages_s = {
+                teacher: {version: now_s - time_s for version, time_s in since_s.items()}
+                for teacher, since_s in self._known_since_s.items()
+            }
+            return Inbox(
+                dict(self._offers),
+                self._stop_requested,
+                dict(self._announced),
+                self._trusted_from | dict.fromkeys(self._revoked, NO_VERSION),
+                known_ages_s,
+            )
+
+    def prepare(self, offer: Offer) -> Future[Reference]:
+        """Read and decode a teacher's frames on the decoding thread; see `FrameReceiver.prepare` for what the caller must
+        ensure."""
+        return self._receiver.prepare(offer)
+
+    def report(self, event: Event) -> None:
+        """Send an event to the node. Ranks other than 0 drop it."""
+        if self._sender is not None:
+            self._sender.report(event)
+
+    def close(self) -> None:
+        """Encode and send what has been handed over, then end the threads. Safe to call twice."""
+        self._end_threads(CLOSE_TIMEOUT_S)
+
+    def _end_threads(self, timeout_s: float) -> None:
+        self._receiver.close()
+        if self._sender is not None:
+            self._sender.close(timeout_s)
+
+    def greet(self, welcome: Welcome) -> None:
+        """Take what the node holds and knows when the ranks join it."""
+        with self._lock:
+            for offer in welcome.offers:
+                self._take(offer)
+            for known in welcome.known:
+                self._note(known)
+                since_s = self._known_since_s.setdefault(known.origin, {})
+                since_s.setdefault(Version(known.incarnation, known.step), self._clock() - known.age_s)
+            self._revoked.update(welcome.revoked)
+
+    def obey(self, order: NodeOrder) -> None:
+        """Take a message of the node."""
+        assert self._sender is not None
+        match order:
+            case FrameTaken():
+                self._sender.mark_taken(order)
+            case LinksMeasured(rate_bytes_per_s):
+                self._sender.set_link_rate(rate_bytes_per_s)
+            case KeyframeWanted():
+                self._sender.want_keyframe()
+            case StopRequested():
+                self._stop_requested = True
+            case FrameOffered(offer):
+                with self._lock:
+                    self._take(offer)
+            case VersionKnown():
+                with self._lock:
+                    self._note(order)
+            case TrustChanged(teacher, is_trusted):
+                with self._lock:
+                    (self._revoked.discard if is_trusted else self._revoked.add)(teacher)
+
+    def _note(self, known: VersionKnown) -> None:
+        version = Version(known.incarnation, known.step)
+        last = self._announced.get(known.origin)
+        if last is None or is_overtaken(last, version):
+            self._announced[known.origin] = version
+
+    def _take(self, offer: Offer) -> None:
+        if offer.teacher in self._revoked:  # its key has been replaced, or nothing new would be offered
+            self._revoked.remove(offer.teacher)
+            self._trusted_from[offer.teacher] = offer.version
+        known = self._offers.get(offer.teacher)
+        if known is not None and offer.version == known.version:
+            # Its files may have been damaged, and fetched again.
+            self._offers[offer.teacher] = replace(offer, num_repairs=known.num_repairs + 1)
+        elif known is None or is_overtaken(known.version, offer.version):
+            self._offers[offer.teacher] = offer
+
+
+class GroupExchange(RankExchange):
+    """A real rank's exchange. Rank 0 (`is_lead`) talks to the node; the others only read and decode frames.
 
     With the `schema` of the student, frames of other models are refused before they are decoded; teachers in `schemas` have
     one of their own. `pin_memory` is for teachers on a GPU (see `FrameReceiver`). Raises MachineError if the node does not
@@ -86,86 +197,50 @@ class GroupExchange:
     ) -> None:
         self.spec: ExchangeSpec = node if isinstance(node, GroupSpec) else node.spec
         """What the node has told the ranks."""
-        self._lock = threading.RLock()
-        self._offers: dict[str, Offer] = {}
-        self._announced: dict[str, Version] = {}
-        # When the versions listed in the node's welcome were announced.
-        self._known_since_s: dict[str, dict[Version, float]] = {}
-        # Teachers that may not teach now; and for teachers whose key has been replaced, the first version signed with the
-        # new one.
-        self._revoked: set[str] = set()
-        self._trusted_from: dict[str, Version] = {}
-        self._stop_requested = False
         self._told_s = -math.inf
         self._link: RankLink | JobLink | None = None
-        self._sender: FrameSender | None = None
         self._courier: Courier | None = None
         if isinstance(node, GroupSpec):
             self._outbox = node.outbox_folder
-            self._link = RankLink(node.link_address, node.link_token, self._obey) if is_lead else None
+            self._link = RankLink(node.link_address, node.link_token, self.obey) if is_lead else None
         else:
             self._outbox = Path(tempfile.mkdtemp(prefix="p2pcodistill-outbox-") if is_lead else os.devnull)
             self._link, self._courier = node.link, Courier(node.group, node.link, max_frame_bytes)
-        if self._link is not None:
-            self._sender = FrameSender(self._outbox, self.spec.frames, self._link.send)
-            if isinstance(self._link, RankLink):
-                self._greet(self._link.connect(CONNECT_TIMEOUT_S))
-            else:
-                self._greet(self._link.first_welcome)
-                self._link.start(self._obey, self._greet_again)
-            self._sender.start()
-        self._receiver = FrameReceiver(
-            self._outbox,
-            max_frame_bytes,
-            self._link.send if self._link else None,
-            schema,
-            schemas,
-            pin_memory=pin_memory,
-            source=self._courier,
+        send = self._link.send if self._link else None
+        receiver = FrameReceiver(
+            self._outbox, max_frame_bytes, send, schema, schemas, pin_memory=pin_memory, source=self._courier
         )
+        super().__init__(
+            FrameSender(self._outbox, self.spec.frames, send) if send else None, receiver, time.monotonic
+        )
+        if isinstance(self._link, RankLink):
+            try:
+                self.greet(self._link.connect(CONNECT_TIMEOUT_S))
+            except BaseException:
+                super().close()
+                raise
+        elif self._link is not None:
+            self.greet(self._link.first_welcome)
+            self._link.start(self.obey, self._greet_again)
         atexit.register(self._close_at_exit)  # a user's script may end without closing it
 
-    def publish(self, snapshot: Snapshot) -> None:
-        """Encode `snapshot` on the sending thread and give the frame to the node."""
-        if self._sender is not None:
-            self._sender.publish(snapshot)
-
     def inbox(self) -> Inbox:
-        """The newest offers, the versions that teachers have announced, who may be trusted, and whether to stop."""
+        """Also tells the node that training goes on."""
         now_s = time.monotonic()
         if self._link is not None and now_s - self._told_s >= SIGN_INTERVAL_S:
             self._link.send(Stepping())
             self._told_s = now_s
-        with self._lock:
-            known_ages_s = {
-                teacher: {version: now_s - time_s for version, time_s in since_s.items()}
-                for teacher, since_s in self._known_since_s.items()
-            }
-            return Inbox(
-                dict(self._offers),
-                self._stop_requested,
-                dict(self._announced),
-                self._trusted_from | dict.fromkeys(self._revoked, NO_VERSION),
-                known_ages_s,
-            )
+        return super().inbox()
 
     def prepare(self, offer: Offer) -> Future[Reference]:
-        """Read and decode a teacher's frames on the decoding thread; see `FrameReceiver.prepare` for what the caller must
-        ensure. Raises MachineError if the ranks of a job can no longer pass frames on."""
+        """Raises MachineError if the ranks of a job can no longer pass frames on."""
         if self._courier is not None:
             self._courier.require_working()
-        return self._receiver.prepare(offer)
-
-    def report(self, event: Event) -> None:
-        """Send an event to the node. Ranks other than 0 drop it."""
-        if self._sender is not None:
-            self._sender.report(event)
+        return super().prepare(offer)
 
     def close(self) -> None:
-        """Encode and send what has been handed over, then end the threads. Safe to call twice.
-
-        To the node of a job, this says that training has finished, unless it was stopped or an exception is being handled.
-        """
+        """To the node of a job, this says that training has finished, unless it was stopped or an exception is being
+        handled."""
         self._close(
             _failure(sys.exception()) or ("has stopped, as it was asked to" if self._stop_requested else "")
         )
@@ -177,73 +252,20 @@ class GroupExchange:
 
     def _close(self, why_unfinished: str) -> None:
         atexit.unregister(self._close_at_exit)
-        self._receiver.close()
-        if self._sender is None or self._link is None:
-            return
-        if isinstance(self._link, RankLink):
-            self._sender.close(CLOSE_TIMEOUT_S)
-            self._link.close(CLOSE_TIMEOUT_S)
-            return
-        self._sender.close(CLOSE_TIMEOUT_S if why_unfinished else RETURN_TIMEOUT_S)
-        self._link.close(0 if why_unfinished else CLOSE_TIMEOUT_S, why_unfinished)
-        shutil.rmtree(self._outbox, ignore_errors=True)
-
-    def _greet(self, welcome: Welcome) -> None:
-        with self._lock:
-            for offer in welcome.offers:
-                self._take(offer)
-            for known in welcome.known:
-                self._note(known)
-                since_s = self._known_since_s.setdefault(known.origin, {})
-                since_s.setdefault(Version(known.incarnation, known.step), time.monotonic() - known.age_s)
-            self._revoked.update(welcome.revoked)
-
-    # --- on the link's thread --------------------------------------------------------------------------------------
+        if isinstance(self._link, JobLink):
+            self._end_threads(CLOSE_TIMEOUT_S if why_unfinished else RETURN_TIMEOUT_S)
+            self._link.close(0 if why_unfinished else CLOSE_TIMEOUT_S, why_unfinished)
+            shutil.rmtree(self._outbox, ignore_errors=True)
+        else:
+            self._end_threads(CLOSE_TIMEOUT_S)
+            if self._link is not None:
+                self._link.close(CLOSE_TIMEOUT_S)
 
     def _greet_again(self, welcome: Welcome) -> None:
         """The node of a job is back, and may have forgotten everything."""
         assert self._sender is not None and isinstance(self._link, JobLink)
-        self._greet(welcome)
+        self.greet(welcome)
         self._sender.begin_again(self._link.take_frames)
-
-    def _obey(self, order: NodeOrder) -> None:
-        assert self._sender is not None
-        match order:
-            case FrameOffered(offer):
-                self._take(offer)
-            case VersionKnown():
-                self._note(order)
-            case TrustChanged(teacher, is_trusted):
-                with self._lock:
-                    (self._revoked.discard if is_trusted else self._revoked.add)(teacher)
-            case FrameTaken():
-                self._sender.mark_taken(order)
-            case LinksMeasured(rate_bytes_per_s):
-                self._sender.set_link_rate(rate_bytes_per_s)
-            case KeyframeWanted():
-                self._sender.want_keyframe()
-            case StopRequested():
-                with self._lock:
-                    self._stop_requested = True
-
-    def _note(self, known: VersionKnown) -> None:
-        with self._lock:
-            version = Version(known.incarnation, known.step)
-            last = self._announced.get(known.origin)
-            if last is None or is_overtaken(last, version):
-                self._announced[known.origin] = version
-
-    def _take(self, offer: Offer) -> None:
-        with self._lock:
-            if offer.teacher in self._revoked:  # its key has been replaced, or nothing new would be offered
-                self._revoked.remove(offer.teacher)
-                self._trusted_from[offer.teacher] = offer.version
-            known = self._offers.get(offer.teacher)
-            if known is not None and offer.version == known.version:
-                # Its files may have been damaged, and fetched again.
-                self._offers[offer.teacher] = replace(offer, num_repairs=known.num_repairs + 1)
-            elif known is None or is_overtaken(known.version, offer.version):
-                self._offers[offer.teacher] = offer
 
 
 def __getattr__(name: str) -> object:

@@ -8,35 +8,29 @@ from pinned memory while training goes on.
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import logging
 import mmap
 import os
-import queue
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Protocol, TypeVar
+from typing import Protocol
 
 from p2pcodistill.checkpoint.follower import ChainFollower
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.checkpoint.reference import Reference, keep_denormals
+from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Schema
 from p2pcodistill.errors import MalformedError, OversizedError, RefusedError, SchemaMismatchError
 from p2pcodistill.group.link_messages import ChainBroken, ReferenceReady
-from p2pcodistill.group.sending import outbox_file
+from p2pcodistill.group.machine import THIS_MACHINE, Machine, submit
 
 _BLOCK_BYTES = 1 << 20
 
 _logger = logging.getLogger("p2pcodistill")
-
-
-Result = TypeVar("Result")
 
 
 class NotDeliveredError(FileNotFoundError):
@@ -107,40 +101,6 @@ class StoredFrames:
             return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
 
 
-class _DecodingThread:
-    """Makes calls in order. Not an executor: Python waits for those before the handlers at exit, and so before this thread
-    could be told not to wait for other ranks."""
-
-    def __init__(self) -> None:
-        self._calls: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = queue.SimpleQueue()
-        self.is_closed = False
-        self._thread = threading.Thread(target=self._run, name="p2pcodistill-decode", daemon=True)
-        self._thread.start()
-
-    def submit(self, call: Callable[[], Result]) -> Future[Result]:
-        """Raises RuntimeError after `close`."""
-        if self.is_closed:
-            raise RuntimeError("the exchange has been closed")
-        future: Future[Result] = Future()
-        self._calls.put((future, call))
-        return future
-
-    def close(self) -> None:
-        """Make the calls that are waiting, and end."""
-        self.is_closed = True
-        self._calls.put(None)
-        self._thread.join()
-
-    def _run(self) -> None:
-        keep_denormals()
-        for future, call in iter(self._calls.get, None):
-            try:
-                future.set_result(call())
-            except BaseException as error:  # also the panic of an extension: somebody may be waiting
-                future.set_exception(error)
-            del future, call  # a result may be a copy of a whole model
-
-
 class FrameReceiver:
     """The decoding thread of one rank. `send` passes a message to the node; it is None on ranks other than 0.
 
@@ -159,15 +119,16 @@ class FrameReceiver:
         *,
         pin_memory: bool = False,
         source: FrameSource | None = None,
+        machine: Machine = THIS_MACHINE,
     ) -> None:
         self._outbox, self._max_frame_bytes, self._send = outbox, max_frame_bytes, send
         self._schema, self._schemas, self._pin_memory = schema, schemas, pin_memory
-        self._source = source or StoredFrames(max_frame_bytes)
+        self._source, self._machine = source or StoredFrames(max_frame_bytes), machine
         # Only the decoding thread uses these.
         self._followers: dict[str, ChainFollower] = {}
         self._unreadable: set[str] = set()
         self._missing: dict[str, Version] = {}
-        self._thread = _DecodingThread()
+        self._thread = machine.start_thread("p2pcodistill-decode")
 
     def prepare(self, offer: Offer) -> Future[Reference]:
         """Apply the frames of an offer's chain that have not been applied yet.
@@ -175,7 +136,7 @@ class FrameReceiver:
         The caller must no longer be using the reference of the teacher's previous offer. The future raises RefusedError if a
         frame is not acceptable, FileNotFoundError if newer frames have replaced one, and OSError.
         """
-        return self._thread.submit(lambda: self._advance(offer))
+        return submit(self._thread, lambda: self._advance(offer))
 
     def close(self) -> None:
         """Finish what is being decoded and end the thread. Safe to call twice."""
@@ -198,8 +159,7 @@ class FrameReceiver:
         self._unreadable.discard(offer.teacher)
         self._missing.pop(offer.teacher, None)
         if self._send is not None and self._is_long(follower, offer):
-            with contextlib.suppress(RuntimeError):  # closed meanwhile
-                self._thread.submit(lambda: self._replace_chain(offer.teacher))
+            self._thread.put(lambda: self._replace_chain(offer.teacher))
         if not self._pin_memory:
             return follower.reference
         pinned = {name: tensor.pin_memory() for name, tensor in follower.reference.tensors.items()}
@@ -241,7 +201,7 @@ class FrameReceiver:
         incarnation, step = follower.version
         path = self._outbox / f"{teacher}-{incarnation}-{step}.reference"
         try:
-            with outbox_file(path) as file:
+            with self._machine.create(path) as file:
                 frame = follower.write_keyframe(file)
         except Exception as error:  # such as a full disk: the chain will do for a while
             _logger.warning("the checkpoint of %s could not be written as a keyframe: %s", teacher, error)

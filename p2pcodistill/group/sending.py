@@ -11,12 +11,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-import queue
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import BinaryIO
 
 import torch
 from torch import Tensor
@@ -24,34 +21,19 @@ from torch import Tensor
 from p2pcodistill.allowance import MAX_FRAMES_PER_S, publishing_allowance
 from p2pcodistill.checkpoint.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.checkpoint.rate import LinkBudget
-from p2pcodistill.checkpoint.reference import keep_denormals
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.config import FramesConfig
 from p2pcodistill.errors import NonFiniteError
 from p2pcodistill.group.link_messages import EventHappened, FrameReady, FrameTaken
+from p2pcodistill.group.machine import THIS_MACHINE, Machine, submit
 from p2pcodistill.runfolder import FULL_DISK, is_full_disk
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.training_events import SnapshotSkipped
 
-_PARTIAL_SUFFIX = ".part"
 _SLOW_DISK_BYTES_PER_S = 20e6
 
 _logger = logging.getLogger("p2pcodistill")
-
-
-@contextlib.contextmanager
-def outbox_file(path: Path) -> Iterator[BinaryIO]:
-    """A file to write, which gets its name when it is complete, and is removed if writing fails. Raises OSError."""
-    partial = path.with_name(path.name + _PARTIAL_SUFFIX)
-    try:
-        with partial.open("wb") as file:
-            yield file
-        partial.replace(path)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            partial.unlink(missing_ok=True)
-        raise
 
 
 class FrameSender:
@@ -59,13 +41,18 @@ class FrameSender:
     the node."""
 
     def __init__(
-        self, outbox: Path, config: FramesConfig, send: Callable[[FrameReady | EventHappened], None]
+        self,
+        outbox: Path,
+        config: FramesConfig,
+        send: Callable[[FrameReady | EventHappened], None],
+        machine: Machine = THIS_MACHINE,
     ) -> None:
-        self._outbox, self._send = outbox, send
+        self._outbox, self._send, self._machine = outbox, send, machine
         self._lock = threading.Lock()
         self._waiting: Snapshot | None = None
         self._budget = LinkBudget()
-        self._tasks: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._is_closing = False
+        self._answered = threading.Event()
         # Only the sending thread uses the following.
         self._encoder = FrameEncoder(config)
         self._stream: torch.cuda.Stream | None = None  # for snapshots on a GPU
@@ -73,40 +60,33 @@ class FrameSender:
         self._untaken: FrameReady | None = None
         self._num_untaken_bytes = 0
         self._keyframe_wanted = False
-        self._patience_s: float | None = None  # None (wait for ever) until `close` is called
-        # A daemon thread, not one of an executor, because it has to keep working after a user's script has ended, until
-        # `close` is called at exit.
-        self._thread = threading.Thread(target=self._run, name="p2pcodistill-send", daemon=True)
-
-    def start(self) -> None:
-        """Start processing what has been, and will be, handed over."""
-        self._thread.start()
+        self._thread = machine.start_thread("p2pcodistill-send")
 
     def publish(self, snapshot: Snapshot) -> None:
         """Encode `snapshot` as soon as the node has taken the previous frame, unless a newer snapshot comes first."""
-        if not self._thread.is_alive():
+        if self._thread.is_closed:
             return
         with self._lock:
             skipped, self._waiting = self._waiting, snapshot
-            self._budget.publish(time.monotonic())
+            self._budget.publish(self._machine.clock())
         if skipped is not None:
             why = f"the encoder or the node was busy until step {snapshot.step}"
             self.report(SnapshotSkipped(skipped.step, "busy", why))
-        self._tasks.put(self._encode_next)
+        self._thread.put(self._encode_next)
 
     def report(self, event: Event) -> None:
         """Send an event after everything handed over before it, but without waiting for the node to take a frame."""
         message = EventHappened(to_record(event))
-        self._tasks.put(functools.partial(self._send, message))
+        self._thread.put(functools.partial(self._send, message))
 
     def want_keyframe(self) -> None:
         """Send a keyframe of the current reference, because a student has no other way to it."""
-        self._tasks.put(self._encode_keyframe_soon)
+        self._thread.put(self._encode_keyframe_soon)
 
     def begin_again(self, before: Callable[[], None]) -> None:
         """Begin a new chain with the newest checkpoint, for a node that knows nothing of the last one, and will not answer
         for its frames. `before` is called between the last frame of the old chain and the first of the new."""
-        self._tasks.put(functools.partial(self._begin_again, before))
+        self._thread.put(functools.partial(self._begin_again, before))
 
     def set_link_rate(self, rate_bytes_per_s: float) -> None:
         """Set the capacity of the links to the students, which limits frames to what can be sent between two snapshots."""
@@ -114,7 +94,7 @@ class FrameSender:
 
     def mark_taken(self, taken: FrameTaken) -> None:
         """Take the node's answer to a `FrameReady`."""
-        self._tasks.put(functools.partial(self._go_on, taken))
+        self._thread.put(functools.partial(self._go_on, taken))
 
     def close(self, timeout_s: float) -> None:
         """Send what is waiting, and a last keyframe if the chain needs one. Waits at most `timeout_s` for each answer of the
@@ -122,37 +102,19 @@ class FrameSender:
 
         Safe to call twice. Anything that the node has not taken by then is skipped.
         """
-        if self._thread.is_alive():
-            self._tasks.put(functools.partial(self._finish, timeout_s))
-            self._thread.join()
+        self._is_closing = True
+        self._thread.put(self._encode_next)
+        while not self._thread.is_closed and submit(self._thread, self._awaits_answer).result():
+            if not self._answered.wait(timeout_s + self._num_untaken_bytes / _SLOW_DISK_BYTES_PER_S):
+                break  # the node has ended or is too slow
+        self._thread.put(self._say_farewell)
+        self._thread.close()
 
     # --- on the sending thread -----------------------------------------------------------------------------------
 
-    def _run(self) -> None:
-        keep_denormals()
-        while not self._is_finished():
-            try:
-                task = self._tasks.get(timeout=self._answer_timeout_s)
-            except queue.Empty:  # the node has ended or is too slow
-                break
-            try:
-                task()
-            except Exception:
-                # This thread must survive: without it, nobody could learn from this site any more.
-                _logger.exception("a checkpoint or event could not be sent to the node")
-        self._say_farewell()
-
-    def _is_finished(self) -> bool:
-        return self._patience_s is not None and self._untaken is None and self._waiting is None
-
-    @property
-    def _answer_timeout_s(self) -> float | None:
-        if self._patience_s is None:
-            return None
-        return self._patience_s + self._num_untaken_bytes / _SLOW_DISK_BYTES_PER_S
-
-    def _finish(self, patience_s: float) -> None:
-        self._patience_s = patience_s
+    def _awaits_answer(self) -> bool:
+        self._answered.clear()
+        return self._untaken is not None
 
     def _encode_next(self) -> None:
         """Send what is due, unless the node has yet to take the previous frame."""
@@ -161,8 +123,9 @@ class FrameSender:
         # If nothing is waiting, a newer snapshot has already been sent.
         if self._untaken is not None or self._waiting is None:
             return
-        while not self._allowance.take(time.monotonic()):
-            time.sleep(1 / MAX_FRAMES_PER_S)
+        while not (self._is_closing or self._allowance.take(self._machine.clock())):
+            if not self._thread.sleep(1 / MAX_FRAMES_PER_S):
+                return
         with self._lock:
             snapshot, self._waiting = self._waiting, None
         assert snapshot is not None, "only this thread takes it"
@@ -173,7 +136,7 @@ class FrameSender:
             self._encoder.limit(limit_bytes)
         path = self._outbox / f"step-{snapshot.step:08d}.frame"
         try:
-            with outbox_file(path) as file, self._beside_training(snapshot.tensors):
+            with self._machine.create(path) as file, self._beside_training(snapshot.tensors):
                 frame = self._encoder.encode(snapshot, file)
         except NonFiniteError as error:  # nothing has been written, so the chain can continue
             why = f"{error}. Either training has diverged, or a constant buffer needs persistent=False"
@@ -204,6 +167,7 @@ class FrameSender:
     def _begin_again(self, before: Callable[[], None]) -> None:
         before()
         self._untaken, self._keyframe_wanted = None, False
+        self._answered.set()
         if self._waiting is not None:
             self._encoder.restart()
             self._encode_next()
@@ -224,7 +188,7 @@ class FrameSender:
             return
         path = self._outbox / f"step-{self._encoder.reference.step:08d}.keyframe"
         try:
-            with outbox_file(path) as file, self._beside_training(self._encoder.reference.tensors):
+            with self._machine.create(path) as file, self._beside_training(self._encoder.reference.tensors):
                 frame = self._encoder.encode_keyframe_of_reference(file)
         except Exception as error:  # usually a full disk; retried with the next snapshot
             self._keyframe_wanted = True
@@ -245,6 +209,7 @@ class FrameSender:
         if untaken is None or (taken.step, taken.base_step) != (untaken.step, untaken.base_step):
             return
         self._untaken = None
+        self._answered.set()
         if not taken.accepted:
             self._encoder.restart()
         self._encode_next()

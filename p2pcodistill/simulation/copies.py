@@ -47,10 +47,10 @@ from p2pcodistill.group.training import Join
 from p2pcodistill.simulation.fault_config import FaultConfig
 from p2pcodistill.simulation.faults import absentees, impostor_of
 from p2pcodistill.simulation.virtual.clock import VirtualClock
-from p2pcodistill.simulation.virtual.inline_exchange import InlineExchange
 from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.simulation.virtual.run import Shapes, VirtualRun
 from p2pcodistill.simulation.virtual.surroundings import OnEvent, VirtualSettings
+from p2pcodistill.simulation.virtual.wiring import VirtualExchange
 from p2pcodistill.topology.graph import Topology
 
 STUCK_S = 3600.0
@@ -214,7 +214,7 @@ class _TrainingRanks:
         self._clock, self._seed = clock, seed
         self._factor = 1.0
         self._launch = 0
-        self._exchange: InlineExchange | None = None
+        self._exchange: VirtualExchange | None = None
         self._codistiller: Codistiller | None = None
         self._device = _CPU
         self._random_states: dict[str, Any] = {}
@@ -237,7 +237,7 @@ class _TrainingRanks:
         self._launch += 1
         self._on_stopped = None
         self.has_finished = False
-        self._exchange = InlineExchange(self._site, self._frames, offers)
+        self._exchange = VirtualExchange(self._site, self._frames, offers)
         torch.manual_seed(self._seed)
         random.seed(self._seed)
         np.random.seed(self._seed)

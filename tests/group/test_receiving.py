@@ -27,6 +27,7 @@ from p2pcodistill.errors import (
     SchemaMismatchError,
 )
 from p2pcodistill.group.link_messages import ChainBroken, ReferenceReady
+from p2pcodistill.group.machine import submit
 from p2pcodistill.group.receiving import FrameReceiver
 
 MAX_FRAME_BYTES = 1 << 20
@@ -259,7 +260,7 @@ def test_decoding_keeps_the_smallest_numbers(receiver: FrameReceiver, tokyo: Tok
     try:
         tokyo.learn(50)
         prepare(receiver, tokyo.offer())
-        assert receiver._thread.submit(lambda: (torch.tensor(1e-40) * 1).item()).result() > 0
+        assert submit(receiver._thread, lambda: (torch.tensor(1e-40) * 1).item()).result() > 0
     finally:
         torch.set_flush_denormal(False)
 

@@ -6,14 +6,14 @@ import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
 import pytest
 import torch
 from patience import GENEROUS_S
 from torch import nn
 
+from p2pcodistill.allowance import Allowance
 from p2pcodistill.checkpoint.decoder import decode_frame
 from p2pcodistill.checkpoint.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.checkpoint.reference import Reference
@@ -27,9 +27,10 @@ from p2pcodistill.group.link_messages import (
     KeyframeWanted,
     LinksMeasured,
 )
+from p2pcodistill.group.machine import THIS_MACHINE, Machine
 from p2pcodistill.group.sending import FrameSender
 from p2pcodistill.runfolder import FULL_DISK
-from p2pcodistill.simulation.virtual.inline_exchange import InlineExchange
+from p2pcodistill.simulation.virtual.wiring import VirtualExchange
 from p2pcodistill.telemetry.records import from_record
 from p2pcodistill.telemetry.training_events import Evaluated, SnapshotSkipped
 
@@ -39,14 +40,13 @@ MAX_FRAME_BYTES = 1 << 24
 class Outgoing:
     """A sender, and its messages. Answers each frame immediately with `accepts`, unless that is None."""
 
-    def __init__(self, outbox: Path, config: FramesConfig) -> None:
+    def __init__(self, outbox: Path, config: FramesConfig, machine: Machine = THIS_MACHINE) -> None:
         outbox.mkdir()
         self.outbox = outbox
         self.accepts: bool | None = True
         self.messages: list[FrameReady | EventHappened] = []
         self._changed = threading.Condition()
-        self.sender = FrameSender(outbox, config, self.say)
-        self.sender.start()
+        self.sender = FrameSender(outbox, config, self.say, machine)
 
     def say(self, message: FrameReady | EventHappened) -> None:
         with self._changed:
@@ -431,16 +431,40 @@ def test_a_node_that_is_back_need_not_answer_for_the_last_and_gets_what_has_wait
 # --- simulated ranks -------------------------------------------------------------------------------------------
 
 
-def test_simulated_ranks_send_the_same_frames_as_real_ones(
-    outgoing: Outgoing, monkeypatch: pytest.MonkeyPatch
+class Simulated:
+    """Ranks in virtual time, and a node that takes all of their frames."""
+
+    store = None
+
+    def __init__(self) -> None:
+        self.now_s = 0.0
+        self.taken: list[tuple[FrameReady, bytes]] = []
+        self.events: list[SnapshotSkipped] = []
+        self.report = self.events.append
+        self.exchange = VirtualExchange(self, FramesConfig(), ())
+
+    def take(self, ready: FrameReady, data: bytes) -> None:
+        self.taken.append((ready, data))
+        self.exchange.obey(FrameTaken(ready.step, ready.base_step, accepted=True))
+
+
+def test_simulated_ranks_hold_back_what_comes_too_often_until_more_comes_or_they_end(
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    taken: list[tuple[FrameReady, bytes]] = []
-    events: list[SnapshotSkipped] = []
-    site: Any = SimpleNamespace(
-        now_s=0.0, teachers=(), take=lambda *frame: taken.append(frame), report=events.append
-    )
-    monkeypatch.setattr(sending, "time", SimpleNamespace(monotonic=lambda: site.now_s))
-    simulated = InlineExchange(site, FramesConfig(), ())
+    monkeypatch.setattr(sending, "publishing_allowance", lambda: Allowance(per_s=1, burst=1))
+    site = Simulated()
+    for site.now_s, snapshot in zip((0.0, 0.5, 1.0, 1.5), snapshots(1, 2, 3, 4), strict=True):
+        site.exchange.publish(snapshot)
+    assert [ready.step for ready, _ in site.taken] == [1, 3]
+    site.exchange.close()
+    assert [ready.step for ready, _ in site.taken] == [1, 3, 4]
+    assert [(event.step, event.reason) for event in site.events] == [(2, "busy")]
+
+
+def test_simulated_ranks_send_the_same_frames_as_real_ones(tmp_path: Path) -> None:
+    site = Simulated()
+    simulated, taken, events = site.exchange, site.taken, site.events
+    outgoing = Outgoing(tmp_path / "outbox", FramesConfig(), replace(THIS_MACHINE, clock=lambda: site.now_s))
     published = snapshots(*range(1, 31), change=0.5)
     published[1].tensors["weight"][0, 0] = float("nan")
     for snapshot in published:
@@ -458,7 +482,10 @@ def test_simulated_ranks_send_the_same_frames_as_real_ones(
     simulated.close()
     outgoing.sender.close(GENEROUS_S)
 
-    assert taken == [(replace(ready, path=""), Path(ready.path).read_bytes()) for ready in outgoing.frames]
+    assert taken == [
+        (replace(ready, path=Path(ready.path).name), Path(ready.path).read_bytes())
+        for ready in outgoing.frames
+    ]
     assert [step for step, base_step in outgoing.steps if base_step is None] == [1, 3, 30]
     assert len(taken[4][1]) < 0.75 * len(taken[3][1]), "the links limit it"
     for skipped in (events, outgoing.skipped):

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from p2pcodistill.checkpoint.manifest import SignedManifest
 from p2pcodistill.checkpoint.medium import Frame
-from p2pcodistill.checkpoint.offer import Offer
+from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.site_record import SiteRecord
 from p2pcodistill.checkpoint.store import Store
 
@@ -81,9 +81,8 @@ class _Memory:
         return stored.chunks[index]
 
     def describe(self, chain: Sequence[MemoryFrame]) -> Offer:
-        """There are no files: ranks in virtual time take the chain from the store."""
-        newest = chain[-1].signed
-        return Offer(newest.manifest.origin, *newest.version, "", ())
+        files = tuple([ChainFile(*frame.signed.version, frame.signed.frame_id) for frame in chain])
+        return Offer(chain[-1].signed.manifest.origin, *chain[-1].version, "", files)
 
     def unlink(self, frame_id: str) -> None:
         self._begun.pop(frame_id, None)
