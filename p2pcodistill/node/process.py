@@ -32,7 +32,6 @@ from p2pcodistill.group.link_messages import (
     TrustChanged,
     Welcome,
 )
-from p2pcodistill.group.supervise import StopSwitch, first_of
 from p2pcodistill.metrics_server import MetricsServer, open_metrics
 from p2pcodistill.node.linger import linger
 from p2pcodistill.node.reload import Reload, compare
@@ -50,6 +49,7 @@ from p2pcodistill.transport.shaper import UploadCaps
 from p2pcodistill.transport.sockets import Timing
 from p2pcodistill.transport.zeromq import ZeroMQTransport
 from p2pcodistill.workers import NodeHooks, RankNews, workers_of
+from p2pcodistill.workers.supervise import StopSwitch, first_of
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from p2pcodistill.config import NodeConfig
-from p2pcodistill.group.supervise import StopSwitch
 from p2pcodistill.runfolder import RunPaths
 from p2pcodistill.site_plan import SitePlan
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.workers.base import NodeHooks, RankNews, Workers
 from p2pcodistill.workers.launched import LaunchedWorkers
+from p2pcodistill.workers.supervise import StopSwitch
 
 __all__ = ["NodeHooks", "RankNews", "Workers", "workers_of"]
 

@@ -56,7 +56,6 @@ from p2pcodistill.group.link_messages import (
     Stepping,
     StopRequested,
 )
-from p2pcodistill.group.supervise import STALL_TOLD_S, StopSwitch
 from p2pcodistill.runfolder import FULL_DISK, RunPaths, is_full_disk
 from p2pcodistill.site_plan import SitePlan
 from p2pcodistill.telemetry.log import EventLog
@@ -70,6 +69,7 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.transport.sockets import Route, answer_zap, bind_socket, has_arrivals, open_zap, send_now
 from p2pcodistill.workers.base import NodeHooks
+from p2pcodistill.workers.supervise import STALL_TOLD_S, StopSwitch
 
 RELAUNCH_S = 120.0
 """How long a node that was killed after its job had finished waits for another."""

@@ -16,10 +16,11 @@ import pytest
 
 from p2pcodistill.config import GroupConfig, GroupSpec
 from p2pcodistill.errors import CrashLoopError, GroupError, MachineError
-from p2pcodistill.group import launch, lifeline, supervise
-from p2pcodistill.group.launch import Group, command_of, restart_delay_s, shorten_log
-from p2pcodistill.group.supervise import GroupEnd, StopSwitch, Supervisor
+from p2pcodistill.group import lifeline
 from p2pcodistill.telemetry.log import EventLog, EventTail
+from p2pcodistill.workers import group_process, supervise
+from p2pcodistill.workers.group_process import Group, command_of, restart_delay_s, shorten_log
+from p2pcodistill.workers.supervise import GroupEnd, StopSwitch, Supervisor
 
 
 class Spec:
@@ -91,7 +92,7 @@ async def test_workers_that_make_no_step_are_reported_with_what_they_said_last(m
 
 
 def test_a_long_log_of_the_workers_is_shortened_while_they_write_to_it(monkeypatch, tmp_path):
-    monkeypatch.setattr(launch, "MAX_LOG_BYTES", 12)
+    monkeypatch.setattr(group_process, "MAX_LOG_BYTES", 12)
     path = tmp_path / "group.log"
     with path.open("ab", buffering=0) as log:
         for line in (b"first\n", b"second\n", b"third\n"):

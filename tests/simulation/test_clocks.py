@@ -90,7 +90,7 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
         if (found := wall_clock.findall(path.read_text())) and path.name != "clocks.py"
     }
     assert readers == {
-        "group/launch.py": 1,
+        "workers/group_process.py": 1,
         "metrics_server.py": 1,
         "report/plain.py": 1,
         "report/status.py": 1,

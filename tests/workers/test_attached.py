@@ -52,7 +52,6 @@ from p2pcodistill.group.link_messages import (
     Welcome,
 )
 from p2pcodistill.group.receiving import NotDeliveredError
-from p2pcodistill.group.supervise import StopSwitch
 from p2pcodistill.identity import Identity
 from p2pcodistill.runfolder import RunPaths
 from p2pcodistill.site_plan import SitePlan
@@ -62,6 +61,7 @@ from p2pcodistill.telemetry.node_events import GroupJoined
 from p2pcodistill.telemetry.records import Record, to_record
 from p2pcodistill.telemetry.training_events import Evaluated
 from p2pcodistill.workers import NodeHooks, RankNews, attached, workers_of
+from p2pcodistill.workers.supervise import StopSwitch
 
 BERLIN = Identity.from_secrets(b"b" * 32, b"B" * 32)
 KEY = JobKey.of(BERLIN, run="trial", site="berlin")
