@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
@@ -12,7 +13,7 @@ from rich.text import Text
 
 from p2pcodistill.report.columns import Column, FittedTable, markdown_table
 from p2pcodistill.report.reaching import Point
-from p2pcodistill.report.table import ABSENT, byte_count, number
+from p2pcodistill.report.table import ABSENT, byte_count, number, percent
 from p2pcodistill.simulation.report.arm_figures import ArmFigures, over_common_sites
 from p2pcodistill.simulation.report.claim_config import ClaimConfig, MeasureName
 from p2pcodistill.simulation.report.claims import Settled, settle, strongest
@@ -42,6 +43,8 @@ class ArmRow:
     """The number of sites that the difference is taken over, if the baseline lacks some of this arm's; None: all."""
     data_passes: float | None = None
     """How often a site has read its data, mean over sites and seeds; None if the task does not report it."""
+    accuracy: Spread | None = None
+    """The share of held-out examples that a classifier gets right in the end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +68,11 @@ class Comparison:
     def has_data_passes(self) -> bool:
         """Whether any arm reports how often it has read its data."""
         return any(row.data_passes is not None for row in self.rows)
+
+    @property
+    def has_accuracy(self) -> bool:
+        """Whether any arm is a classifier that reports its accuracy."""
+        return any(row.accuracy is not None for row in self.rows)
 
     def to_record(self) -> dict[str, Any]:
         """For `summary.json`."""
@@ -135,6 +143,7 @@ def _row(arm: ArmFigures, baseline: ArmFigures | None) -> ArmRow:
         sum(point.num_bytes for point in lasts) / num_seeds,
         num_compared,
         _data_passes(lasts),
+        _spread(arm.final(lambda point: point.metrics.get("accuracy", math.nan))),
     )
 
 
@@ -160,6 +169,12 @@ def with_spread(figure: Spread | None, digits: int = 3, *, signed: bool = False)
         return ABSENT
     mean = f"{figure.mean:+z.{digits}f}" if signed else f"{figure.mean:z.{digits}f}"
     return f"{mean} ± {figure.half_range:.{digits}f}" if figure.num > 1 else mean
+
+
+def _percent_with_spread(share: Spread | None) -> str:
+    if share is None:
+        return ABSENT
+    return percent(share.mean, 1) + (f" ± {100 * share.half_range:.1f}" if share.num > 1 else "")
 
 
 def bound_in_words(claim: ClaimConfig) -> str:
@@ -268,7 +283,19 @@ def arm_headings(comparison: Comparison) -> list[str]:
     seeds = ["seeds"] if comparison.has_unlike_seeds else []
     passes = [_DATA_PASSES] if comparison.has_data_passes else []
     others = [measure.replace("-", " ") for measure in _other_measures(comparison)]
-    return ["arm", "final held-out loss", minus, *others, *seeds, "steps", *passes, "seconds", "sent"]
+    accuracy = ["accuracy"] if comparison.has_accuracy else []
+    return [
+        "arm",
+        *accuracy,
+        "final held-out loss",
+        minus,
+        *others,
+        *seeds,
+        "steps",
+        *passes,
+        "seconds",
+        "sent",
+    ]
 
 
 def _other_measures(comparison: Comparison) -> list[MeasureName]:
@@ -277,8 +304,8 @@ def _other_measures(comparison: Comparison) -> list[MeasureName]:
 
 
 def arm_cells(row: ArmRow, comparison: Comparison) -> list[str]:
-    """Name, final loss, difference to the baseline, other measures, seeds (if arms have different ones), steps, passes over
-    the data (if known), seconds, bytes."""
+    """Name, accuracy (of classifiers), final loss, difference to the baseline, other measures, seeds (if arms have different
+    ones), steps, passes over the data (if known), seconds, bytes."""
     difference = with_spread(row.difference, signed=True)
     if row.name == comparison.baseline:
         difference = "baseline"
@@ -288,6 +315,7 @@ def arm_cells(row: ArmRow, comparison: Comparison) -> list[str]:
         difference += f" ({row.num_compared_sites} of its sites)"
     return [
         row.name,
+        *([_percent_with_spread(row.accuracy)] if comparison.has_accuracy else []),
         with_spread(row.final_loss) + ("" if row.is_finished else "*"),
         difference,
         *(
