@@ -26,7 +26,6 @@ from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport.backoff import Backoff
 from p2pcodistill.transport.base import split_address
 from p2pcodistill.transport.channels import Channel
-from p2pcodistill.transport.inbox import Inbox
 from p2pcodistill.transport.lanes import Lanes
 from p2pcodistill.transport.sockets import (
     Route,
@@ -34,7 +33,6 @@ from p2pcodistill.transport.sockets import (
     has_arrivals,
     make_socket,
     monitor_socket,
-    receive_now,
     resolve_address,
 )
 
@@ -74,13 +72,12 @@ class Dialler:
         identity: Identity,
         endpoints: Mapping[str, PeerEndpoint],
         lanes: Lanes,
-        inbox: Inbox,
         timing: Timing,
         rng: random.Random,
     ) -> None:
         """`rng` draws how long to wait between dials."""
         self._identity, self._endpoints = identity, endpoints
-        self._lanes, self._inbox = lanes, inbox
+        self._lanes = lanes
         self._timing, self._rng = timing, rng
         self._change = {name: asyncio.Event() for name in endpoints}
 
@@ -148,7 +145,9 @@ class Dialler:
                         dial.dealers[lane] = dealer
                         monitor = monitor_socket(resources, dealer, zmq.EVENT_ALL)
                         workers.append(tasks.create_task(self._watch(dial, lane, monitor)))
-                        workers.append(tasks.create_task(self._read(dial.channel, lane, dealer)))
+                        workers.append(
+                            tasks.create_task(self._lanes.read_dialled(dial.channel, lane, dealer))
+                        )
                         dealer.connect(target)
                     await dial.over.wait()
                 except zmq.ZMQError as error:
@@ -208,16 +207,6 @@ class Dialler:
             is_read = not any(has_arrivals(dealer) for dealer in dial.dealers.values())
         assert dial.channel.broken is not None, "set when the first of them broke"
         self._lanes.lose(dial.channel, dial.channel.broken)
-
-    async def _read(self, channel: Channel, lane: Lane, dealer: zmq.asyncio.Socket) -> None:
-        while True:
-            await self._inbox.room()
-            self._lanes.hear(channel, lane, await dealer.recv_multipart(copy=False))
-            for frames in receive_now(dealer):
-                self._lanes.hear(channel, lane, frames)
-                if self._inbox.full:
-                    break
-            await asyncio.sleep(0)  # receiving what is already there never yields; others need a turn
 
 
 def _unanswered(peer: str, address: str) -> str:

@@ -1,21 +1,23 @@
 """What is said and heard on the lanes of every channel: greetings, payloads, receipts, signs of life.
 
 `channels` decides which channel carries the session, and `wire` defines what is said beneath the payloads; this module does
-the talking. Messages come from `zeromq`, for the address that is listened on, and from `dialling`.
+the talking, on sockets that `zeromq` opens for the address that is listened on, and `dialling` for each dial.
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
+import functools
 import hashlib
 import itertools
 import os
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import cast
 
 import zmq
+import zmq.asyncio
 from zmq.utils import z85
 
 from p2pcodistill.allowance import Allowance
@@ -32,6 +34,9 @@ from p2pcodistill.transport.sockets import Route, cut_connection, send_now
 
 FRAME_ENVELOPE_BYTES = 42
 """What CURVE and ZMTP add to each part of a message (7 less for one below 256 bytes)."""
+MAX_BURST = 16
+MAX_BURST_BYTES = 1 << 20
+"""What is read in one go, in messages and in bytes: other sockets, which may have control messages, need their turn."""
 MAX_HEADERS_PER_S = 100.0
 MAX_BURST_HEADERS = 1000.0
 """Of messages that carry nothing: an honest peer sends an occasional sign of life, and receipts for what it is sent."""
@@ -113,13 +118,38 @@ class Lanes:
         self.peers[peer].add(channel)
         return channel, over
 
-    def hear(self, channel: Channel, lane: Lane, frames: list[zmq.Frame]) -> None:
-        """A message came on a connection that this side has made."""
+    async def read_dialled(self, channel: Channel, lane: Lane, dealer: zmq.asyncio.Socket) -> None:
+        """Take what arrives on a connection that this side has made, until cancelled."""
+        await self._read(dealer, functools.partial(self._hear_dialled, channel, lane))
+
+    async def read_accepted(self, router: zmq.asyncio.Socket) -> None:
+        """Take what arrives at the address that is listened on, until cancelled."""
+        await self._read(
+            router, lambda frames: self._hear_accepted(Route(router, (frames[0].bytes,)), frames[1:])
+        )
+
+    async def _read(self, source: zmq.asyncio.Socket, hear: Callable[[list[zmq.Frame]], None]) -> None:
+        """Wait for a message, and take those with it that have arrived by then, while the inbox has room."""
+        while True:
+            await self._inbox.room()
+            hear(await source.recv_multipart(copy=False))
+            num_bytes = 0
+            for _ in range(MAX_BURST):
+                try:  # with DONTWAIT, pyzmq returns a future that is already done
+                    frames = await source.recv_multipart(zmq.DONTWAIT, copy=False)
+                except zmq.Again:
+                    break
+                hear(frames)
+                num_bytes += _num_bytes(frames)
+                if num_bytes >= MAX_BURST_BYTES or self._inbox.full:
+                    break
+            await asyncio.sleep(0)  # receiving what is already there never yields; others need a turn
+
+    def _hear_dialled(self, channel: Channel, lane: Lane, frames: list[zmq.Frame]) -> None:
         self._num_received[channel.peer] += _num_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
         self._on_message(channel, lane, frames)
 
-    def hear_accepted(self, route: Route, frames: list[zmq.Frame]) -> None:
-        """A message came on the address that we listen on."""
+    def _hear_accepted(self, route: Route, frames: list[zmq.Frame]) -> None:
         # The key that was admitted identifies the peer, whatever the routing id and the message say.
         user_id = cast(str, frames[0].get("User-Id"))
         peer = self._names.get(user_id.encode())

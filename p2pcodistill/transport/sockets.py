@@ -8,7 +8,7 @@ import errno
 import os
 import socket
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
@@ -25,9 +25,6 @@ MAX_QUEUED_SENDS = 256
 """Messages that libzmq holds for a connection that does not take them. Bulk without a receipt is limited to far fewer bytes;
 but a member that sends receipts for what it has not taken can fill this with the largest chunks, 1 GiB."""
 MAX_QUEUED_RECEIVES = 16
-MAX_BURST = 16
-MAX_BURST_BYTES = 1 << 20
-"""What is read in one go, in messages and in bytes: other sockets, which may have control messages, need their turn."""
 _CURVE_OVERHEAD_BYTES = 64
 
 
@@ -147,21 +144,6 @@ def cut_connection(frame: zmq.Frame) -> None:
 def has_arrivals(source: zmq.asyncio.Socket) -> bool:
     """Whether there is a message to receive."""
     return bool(cast(int, source.get(zmq.EVENTS)) & zmq.POLLIN)
-
-
-def receive_now(source: zmq.asyncio.Socket) -> Iterator[list[zmq.Frame]]:
-    """The messages that have arrived by now, up to MAX_BURST or MAX_BURST_BYTES."""
-    num_bytes = 0
-    for _ in range(MAX_BURST):
-        received = cast("asyncio.Future[list[zmq.Frame]]", source.recv_multipart(zmq.DONTWAIT, copy=False))
-        try:
-            frames = received.result()
-        except zmq.Again:
-            return
-        yield frames
-        num_bytes += sum(map(len, frames))
-        if num_bytes >= MAX_BURST_BYTES:
-            return
 
 
 async def resolve_address(address: str, attempt: int) -> str | None:

@@ -31,14 +31,12 @@ from p2pcodistill.transport.inbox import Inbox
 from p2pcodistill.transport.lanes import Lanes, revoked
 from p2pcodistill.transport.refusals import RefusalLog
 from p2pcodistill.transport.sockets import (
-    Route,
     Timing,
     answer_zap,
     bind_socket,
     make_socket,
     monitor_socket,
     open_zap,
-    receive_now,
     scramble_routing_ids,
 )
 
@@ -93,9 +91,7 @@ class ZeroMQTransport:
         self._refusals = RefusalLog(self._inbox.put, self._timing.refusal_interval_s)
         keys = {name: peer.public for name, peer in peers.items()}
         self._lanes = Lanes(identity, keys, self._inbox, self._refusals, denied=denied, run=run)
-        self._dialler = Dialler(
-            identity, self._endpoints, self._lanes, self._inbox, self._timing, rng or random.Random()
-        )
+        self._dialler = Dialler(identity, self._endpoints, self._lanes, self._timing, rng or random.Random())
         self._admissions: defaultdict[str, Allowance] = defaultdict(
             lambda: Allowance(MAX_CONNECTIONS_PER_S, MAX_BURST_CONNECTIONS)
         )
@@ -202,7 +198,7 @@ class ZeroMQTransport:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._admit(zap), name="admit")
                 tasks.create_task(self._watch_router(monitor), name="watch-router")
-                tasks.create_task(self._read_router(router), name="read-router")
+                tasks.create_task(self._lanes.read_accepted(router), name="read-router")
                 tasks.create_task(self._keep_alive(), name="keep-alive")
                 for peer in self._endpoints:
                     tasks.create_task(self._dialler.keep_dialling(context, peer), name=f"dial-{peer}")
@@ -238,17 +234,6 @@ class ZeroMQTransport:
             await monitor.recv_multipart()
             why = "somebody tried to connect without encryption, or expecting a key other than ours"
             self._lanes.refuse(None, MalformedError.reason, why)
-            await asyncio.sleep(0)  # as in `_admit`
-
-    async def _read_router(self, router: zmq.asyncio.Socket) -> None:
-        while True:
-            await self._inbox.room()
-            routing_id, *frames = await router.recv_multipart(copy=False)
-            self._lanes.hear_accepted(Route(router, (routing_id.bytes,)), frames)
-            for routing_id, *frames in receive_now(router):
-                self._lanes.hear_accepted(Route(router, (routing_id.bytes,)), frames)
-                if self._inbox.full:
-                    break
             await asyncio.sleep(0)  # as in `_admit`
 
     async def _keep_alive(self) -> None:

@@ -351,7 +351,7 @@ async def test_a_failure_inside_surfaces_from_receive(
     transports: list[ZeroMQTransport], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     b = await open_site(transports, HIGH, a=PeerEndpoint(LOW.public))
-    monkeypatch.setattr(b._lanes, "hear_accepted", broken := Broken())
+    monkeypatch.setattr(b._lanes, "_hear_accepted", broken := Broken())
     a = await open_site(transports, LOW, b=reached_at(HIGH, b))
     with pytest.raises(ExceptionGroup) as raised:
         await next_event(b)
