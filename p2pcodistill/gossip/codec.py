@@ -186,7 +186,7 @@ def decode_message(payload: Sequence[bytes]) -> Message:
 
 def terms_in(payload: Payload) -> Terms | None:
     """The terms in a payload; None if it is anything else."""
-    if _TERMS_MARK not in payload[0][: _TERMS.size]:  # spares decoding most others
+    if len(payload) != 1 or _TERMS_MARK not in payload[0][: _TERMS.size]:  # spares decoding most others
         return None
     try:
         message = decode_message(payload)

@@ -427,18 +427,19 @@ class Gossip:
 
     def _receive(self, peer: str, payload: messages.Payload, now_s: float) -> list[Action]:
         session = self._ready.get(peer)
+        actions: list[Action] = []
         try:
             if session is None:
                 return self._await_hello(peer, payload, now_s)
             message = decode_message(payload)
-            silent_s, session.heard_s = now_s - session.heard_s, now_s
-            if not session.is_suspect:
-                return self._obey(peer, message, now_s)
-            session.is_suspect = False
-            self._transfers.suspect(peer, is_suspect=False)
-            return [Report(node_events.PeerRecovered(peer, silent_s)), *self._obey(peer, message, now_s)]
+            if session.is_suspect:
+                session.is_suspect = False
+                self._transfers.suspect(peer, is_suspect=False)
+                actions.append(Report(node_events.PeerRecovered(peer, now_s - session.heard_s)))
+            session.heard_s = now_s
+            return actions + self._obey(peer, message, now_s)
         except RefusedError as error:
-            return self._refuse(peer, error, now_s)
+            return actions + self._refuse(peer, error, now_s)
 
     def _obey(self, peer: str, message: messages.Message, now_s: float) -> list[Action]:
         """What follows from `message` of a ready peer. Raises RefusedError."""
@@ -597,12 +598,13 @@ class Gossip:
         if state is None or (is_refused and not is_about_session(payload)):
             return []
         message = decode_message(payload)
+        self._unanswered.pop(peer, None)  # it says hello anew, or has refused the session itself
         if isinstance(message, Hello):
             if message.protocol_version != HELLO_VERSION:  # nothing follows that could be understood
                 return self._take_hello(peer, message, now_s)
             self._half_hellos[peer] = message, now_s
         elif is_refused:
-            self._unanswered.pop(peer, None)  # it has refused the session itself
+            return []
         elif isinstance(message, messages.Ballast):  # somebody checks the link, and wants no more than that
             self._count_message(peer, message, now_s)
         else:

@@ -449,6 +449,7 @@ class Sharing:
         self._serving.withdraw(origin)
         for known in (self._listeners, self._followers, self._untold):
             known.pop(origin, None)
+        self._told_parts_of = {frame_id: of for frame_id, of in self._told_parts_of.items() if of != origin}
 
     # --- following ---------------------------------------------------------------------------------------------------
 

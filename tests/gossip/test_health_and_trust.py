@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from p2pcodistill.checkpoint.manifest import MIN_CHUNK_BYTES, Version
+from p2pcodistill.gossip.codec import encode_message
 from p2pcodistill.gossip.events import (
     ChainBroken,
     FetchRefused,
@@ -27,6 +28,7 @@ from p2pcodistill.gossip.messages import (
     Ping,
     Pong,
     Refusal,
+    Terms,
     Want,
 )
 from p2pcodistill.gossip.protocol import (
@@ -40,6 +42,7 @@ from p2pcodistill.gossip.protocol import (
     MAX_QUARANTINE_S,
     MAX_REFUSALS,
     REFUSAL_MEMORY_S,
+    TERMS_TIMEOUT_S,
     members_digest,
 )
 from p2pcodistill.telemetry import node_events
@@ -448,3 +451,46 @@ def test_a_revoked_member_is_served_nothing_and_not_waited_for(sites: Any) -> No
 
     assert tokyo.num_chunks_served == 0 and tokyo.take_messages() == []
     assert tokyo.gossip.students_finished
+
+
+def test_a_suspect_has_recovered_even_if_what_it_says_is_refused(sites: Any) -> None:
+    tokyo = greeted(sites)
+    seconds_of_pings(tokyo, 29)
+
+    tokyo.receive("lima", Pong(1000))
+
+    assert [type(event) for event in tokyo.events[1:]] == [
+        node_events.PeerSuspected,
+        node_events.PeerRecovered,
+        node_events.Refused,
+    ]
+
+
+def test_a_hello_that_is_half_there_when_the_refusal_ends_replaces_the_one_before(sites: Any) -> None:
+    tokyo = greeted(sites)
+    hello = Hello(HELLO_VERSION, "run", members_digest(sites.members), bytes(32), 0, 0)
+    tokyo.feed(MemberRevoked("lima", "stolen"))
+    tokyo.receive("lima", hello)
+    tokyo.feed(PayloadReceived("lima", encode_message(hello)))
+
+    tokyo.feed(MemberRestored("lima"))
+    tokyo.receive("lima", Terms())
+    assert tokyo.gossip.peers_ready == ("lima",)
+    tokyo.receive("lima", Refusal("revoked", "now it is the other way round"))
+    tokyo.take_messages()
+    tokyo.now_s += TERMS_TIMEOUT_S
+    tokyo.feed(Ticked())
+
+    assert tokyo.gossip.peers_ready == (), "only lima can end its refusal"
+    assert tokyo.take_messages() == []
+
+
+def test_a_payload_without_parts_between_the_halves_of_a_hello_is_refused(sites: Any) -> None:
+    tokyo = sites.node("tokyo")
+    tokyo.feed(PeerOpened("lima"))
+    hello = Hello(HELLO_VERSION, "run", members_digest(sites.members), bytes(32), 0, 0)
+
+    for payload in (encode_message(hello), ()):
+        tokyo.feed(PayloadReceived("lima", payload))
+
+    assert tokyo.refusals() == [("lima", "malformed")]

@@ -714,3 +714,20 @@ def test_a_message_runs_code_of_at_most_five_modules(sites: Any, monkeypatch: py
 
     assert lima.store.held("tokyo") == Version(1, 3)
     assert {Announce, Chunk, Have, Follow, CatchUp, Finished} <= most.keys() and max(most.values()) == 5
+
+
+def test_nothing_is_kept_of_a_frame_that_was_half_passed_on_when_the_relay_stopped(sites: Any) -> None:
+    tokyo, oslo, _, net = relayed(sites)
+    for _ in range(2):
+        net.wait(RELAY_AFTER_S)
+    frame = sites.frame("tokyo", 1, num_chunks=8)
+    tokyo.publish(frame)
+    while not any(isinstance(message, Have) for message in net.history["oslo", "lima"]):
+        assert net.turn()
+    net.cut("oslo", "tokyo")
+    net.cut("oslo", "lima")
+
+    net.wait(RELAY_GRACE_S)
+
+    assert oslo.gossip.relayed_origins == ()
+    assert frame.frame_id not in repr(vars(oslo.gossip._sharing))
