@@ -52,7 +52,7 @@ class Question(NamedTuple):
     row_length: int = 1
 
     def take_share(self, share: float) -> tuple[Question, int]:
-        """See `codistill.distillation.Divisible`. It takes more rows if the first have nothing to compare."""
+        """The first `share` of the rows, or more if these have nothing to compare; and how many logits belong to them."""
         num_rows = num_compared = max(1, round(self.num_rows * share))
         positions_P = self.positions_P
         if positions_P is not None:

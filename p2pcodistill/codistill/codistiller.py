@@ -33,7 +33,7 @@ from p2pcodistill.codistill.criterion import Criterion
 from p2pcodistill.codistill.distillation import Distillation
 from p2pcodistill.codistill.final_mean import FinalMean
 from p2pcodistill.codistill.freshness import Limits
-from p2pcodistill.codistill.gate import NUM_COLUMNS, Gate
+from p2pcodistill.codistill.gate import Gate
 from p2pcodistill.codistill.mean_trials import MeanTrials
 from p2pcodistill.codistill.outside import Exchange
 from p2pcodistill.codistill.part import ModelPart, Published
@@ -46,6 +46,7 @@ from p2pcodistill.codistill.schedule import (
 from p2pcodistill.codistill.sharding import has_shards
 from p2pcodistill.codistill.shared import SharedPredictions
 from p2pcodistill.codistill.table_judge import TableJudge
+from p2pcodistill.codistill.tally import NUM_COLUMNS
 from p2pcodistill.codistill.teachers import Forward, TeacherBank, forward_stateless
 from p2pcodistill.codistill.training_log import Number, TrainingLog, to_float
 from p2pcodistill.codistill.weight_averaging import WeightAveraging

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-import torch
 from torch import Tensor
 from torch.nn import functional
 
-from p2pcodistill.codistill.losses import part_positions
+from p2pcodistill.codistill.losses import in_parts
 
 Criterion: TypeAlias = Callable[[Tensor, Any], Tensor]
 """(logits, targets) -> the mean loss of a batch, a scalar."""
@@ -31,16 +30,11 @@ def cross_entropy(logits_C: Tensor, targets: Any) -> Tensor:
         targets_P = targets.flatten(0, -2).float()
     else:
         targets_P = targets.flatten().long().where(is_labelled_P, IGNORED_CLASS)
-    sum_losses = torch.zeros((), dtype=torch.float32, device=logits_C.device)
-    num_positions = part_positions(logits_PC)
-    # Not by slices: the backward pass of each would allocate a gradient as large as all the logits.
-    for part_PC, targets in zip(
-        torch.split(logits_PC, num_positions), torch.split(targets_P, num_positions), strict=True
-    ):
-        sum_losses = sum_losses + functional.cross_entropy(
-            part_PC.float(), targets, ignore_index=IGNORED_CLASS, reduction="sum"
-        )
-    return sum_losses / is_labelled_P.sum()
+    first, *others = (
+        functional.cross_entropy(part_PC.float(), labels_P, ignore_index=IGNORED_CLASS, reduction="sum")
+        for part_PC, labels_P in in_parts(logits_PC, targets_P)
+    )
+    return sum(others, first) / is_labelled_P.sum()
 
 
 def have_labels(targets: Any, logits_C: Tensor) -> Tensor:

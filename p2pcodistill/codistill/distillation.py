@@ -7,29 +7,22 @@ within the limits on staleness and age (`freshness`), and are not gated (`gate`)
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from p2pcodistill.codistill.freshness import Limits, weigh_by_age
-from p2pcodistill.codistill.gate import Gate, keep_sound
+from p2pcodistill.codistill.gate import Gate
 from p2pcodistill.codistill.losses import blank_out, distillation_loss
 from p2pcodistill.codistill.rehearsal import rehearse
 from p2pcodistill.codistill.schedule import distillation_weight, teachers_due
 from p2pcodistill.codistill.shared import SharedPredictions
+from p2pcodistill.codistill.soundness import keep_sound
 from p2pcodistill.codistill.table_judge import TableJudge
 from p2pcodistill.codistill.teachers import TeacherBank, map_tensors
 from p2pcodistill.config import CodistillationConfig
 from p2pcodistill.errors import ConfigError
-
-
-@runtime_checkable
-class Divisible(Protocol):
-    """Inputs whose rows are not those of the logits."""
-
-    def take_share(self, share: float) -> tuple[Any, int]:
-        """The first `share` of these inputs, and how many of the first rows of logits belong to it."""
 
 
 def first_rows(inputs: Any, num_taken: int, *, of: int) -> Any:
@@ -51,7 +44,40 @@ def first_rows(inputs: Any, num_taken: int, *, of: int) -> Any:
 
 
 def _has_rows(tensor: Tensor, num_rows: int) -> bool:
-    return tensor.ndim > 0 and len(tensor) == num_rows
+    return tensor.ndim > 0 and tensor.shape[0] == num_rows
+
+
+class _Batch(NamedTuple):
+    """The rows of a batch on which teachers run. If its `logits` are just the first rows of others, these are `uncut`."""
+
+    logits: Tensor
+    inputs: Any
+    targets: Any
+    mask: Tensor | None
+    uncut: Tensor | None
+
+    @classmethod
+    def of(cls, logits: Tensor, inputs: Any, targets: Any, mask: Tensor | None, share: float) -> _Batch:
+        """The first `share` of a batch, always the same number of rows: teachers may carry a state for each.
+
+        Inputs whose rows are not those of the logits have a method `take_share(share)`. It returns the first `share` of
+        them, and how many of the first rows of logits belong to that.
+        """
+        uncut = None
+        if share < 1:
+            num_rows = len(logits)
+            if hasattr(inputs, "take_share"):
+                inputs, num_taken = inputs.take_share(share)
+            else:
+                num_taken = max(1, round(num_rows * share))
+                inputs = first_rows(inputs, num_taken, of=num_rows)
+            targets = map_tensors(
+                lambda tensor: tensor[:num_taken] if _has_rows(tensor, num_rows) else tensor, targets
+            )
+            uncut, logits, mask = logits, logits[:num_taken], None if mask is None else mask[:num_taken]
+        if mask is not None:
+            uncut, logits = None, blank_out(logits, mask)
+        return cls(logits, inputs, targets, mask, uncut)
 
 
 class Distillation:
@@ -82,31 +108,34 @@ class Distillation:
 
         This leaves aside burn-in, the ramp, and teachers that the gate keeps out of a single batch.
         """
-        teaching = [name for name in self._eligible(num_steps) if name not in self._gate.gated]
-        ages_s = {name: self._limits.age_s(name) for name in teaching}
-        return weigh_by_age(self._due(num_steps), ages_s, self._config.age_half_life_s)
+        return self._weigh(self._eligible(num_steps))
 
     def running(self, num_steps: int) -> set[str]:
         """The teachers that teach, those that are probed, and the mean of weights that is on trial, if there is one."""
-        if distillation_weight(self._config, num_steps) == 0:
-            return set(self._gate.on_trial)
-        eligible = self._eligible(num_steps)
-        probed = {name for name in self._gate.probed if name in eligible}
-        return {*self.teacher_weights(num_steps), *probed, *self._gate.on_trial}
+        return self._cast(num_steps)[1]
 
-    def _due(self, num_steps: int) -> Mapping[str, float]:
-        return teachers_due(self._config, self._schedule, num_steps)
+    def _cast(self, num_steps: int) -> tuple[dict[str, float], set[str]]:
+        """The weights of those who teach in the next update, and all who run in it."""
+        eligible = self._eligible(num_steps) if distillation_weight(self._config, num_steps) > 0 else {}
+        weights = self._weigh(eligible)
+        return weights, {*weights, *self._gate.probed.intersection(eligible), *self._gate.on_trial}
 
-    def _eligible(self, num_steps: int) -> list[str]:
-        """The teachers whose turn it is, and whose checkpoint has been loaded and is within the limits, gated or not."""
-        expired, versions = self._limits.expired, self._bank.versions
-        return [
-            name
-            for name in self._due(num_steps)
-            if name in versions
+    def _eligible(self, num_steps: int) -> dict[str, float]:
+        """The teachers whose turn it is, and whose checkpoint has been loaded and is within the limits, gated or not; with
+        their weights in the schedule."""
+        expired = self._limits.expired
+        return {
+            name: weight
+            for name, weight in teachers_due(self._config, self._schedule, num_steps).items()
+            if self._bank.teachers[name].version is not None
             and name not in expired
             and (self._table_judge is None or self._table_judge.admits(name))
-        ]
+        }
+
+    def _weigh(self, eligible: Mapping[str, float]) -> dict[str, float]:
+        gated = self._gate.gated
+        ages_s = {name: self._limits.age_s(name) for name in eligible if name not in gated}
+        return weigh_by_age(eligible, ages_s, self._config.age_half_life_s)
 
     def shared_loss(self, shared: SharedPredictions, num_steps: int) -> Tensor:
         """The weighted psi of a batch of shared examples, on which the student only runs if somebody teaches."""
@@ -118,54 +147,34 @@ class Distillation:
 
     def loss(self, logits: Tensor, inputs: Any, targets: Any, mask: Tensor | None, num_steps: int) -> Tensor:
         """The weighted psi of this batch; see `Codistiller.loss`."""
-        if mask is not None:
-            if mask.shape != logits.shape[:-1]:
-                raise ValueError(
-                    f"the mask has the shape {tuple(mask.shape)}, but logits of the shape {tuple(logits.shape)} need "
-                    f"{tuple(logits.shape[:-1])}"
-                )
-            logits = blank_out(logits, mask)
-        if self._config.teacher_batch_share < 1 and self._bank.teachers:
-            logits, inputs, targets, mask = self._take_share(logits, inputs, targets, mask)
-        if not self._is_rehearsed:
-            parts = (self._student, self._bank, self._gate, self._config)
-            rehearse(*parts, logits=logits, inputs=inputs, targets=targets, mask=mask)
-            self._is_rehearsed = True
-        psi = None
+        if mask is not None and mask.shape != logits.shape[:-1]:
+            raise ValueError(
+                f"the mask has the shape {tuple(mask.shape)}, but logits of the shape {tuple(logits.shape)} need "
+                f"{tuple(logits.shape[:-1])}"
+            )
         weight = distillation_weight(self._config, num_steps)
-        if self._schedule and (weight > 0 or self._gate.on_trial):
-            psi = self._distil(logits, inputs, targets, mask, num_steps)
+        is_due = bool(self._bank.teachers and (weight > 0 or self._gate.on_trial))
+        psi = None
+        if is_due or not self._is_rehearsed:
+            batch = _Batch.of(logits, inputs, targets, mask, self._config.teacher_batch_share)
+            if not self._is_rehearsed:
+                parts = (self._student, self._bank, self._gate, self._config)
+                rehearse(
+                    *parts, logits=batch.logits, inputs=batch.inputs, targets=batch.targets, mask=batch.mask
+                )
+                self._is_rehearsed = True
+            if is_due:
+                psi = self._distil(batch, num_steps)
         self.last = None if psi is None else psi.detach()
         return logits.new_zeros((), dtype=torch.float32) if psi is None else weight * psi
 
-    def _take_share(
-        self, logits: Tensor, inputs: Any, targets: Any, mask: Tensor | None
-    ) -> tuple[Tensor, Any, Any, Tensor | None]:
-        """The first rows of a batch, always the same number: teachers may carry a state for each."""
-        num_rows, share = len(logits), self._config.teacher_batch_share
-        if isinstance(inputs, Divisible):
-            inputs, num_taken = inputs.take_share(share)
-        else:
-            num_taken = max(1, round(num_rows * share))
-            inputs = first_rows(inputs, num_taken, of=num_rows)
-        return (
-            logits[:num_taken],
-            inputs,
-            map_tensors(
-                lambda tensor: tensor[:num_taken] if _has_rows(tensor, num_rows) else tensor, targets
-            ),
-            None if mask is None else mask[:num_taken],
-        )
-
-    def _distil(
-        self, logits: Tensor, inputs: Any, targets: Any, mask: Tensor | None, num_steps: int
-    ) -> Tensor | None:
+    def _distil(self, batch: _Batch, num_steps: int) -> Tensor | None:
         """The psi of this batch; None if nobody teaches. Also runs the teachers that are being probed."""
-        weights = self.teacher_weights(num_steps) if distillation_weight(self._config, num_steps) > 0 else {}
-        predicted = self._bank.predict(inputs, self.running(num_steps))
-        if mask is not None:
-            predicted = {name: blank_out(theirs, mask) for name, theirs in predicted.items()}
-        watched = self._gate.watch(logits, predicted, targets, mask)
+        weights, running = self._cast(num_steps)
+        predicted = self._bank.predict(batch.inputs, running)
+        if batch.mask is not None:
+            predicted = {name: blank_out(theirs, batch.mask) for name, theirs in predicted.items()}
+        watched = self._gate.watch(batch.logits, predicted, batch.targets, batch.mask)
         if not weights:
             return None
         teachers = [watched[name] for name in weights]
@@ -173,12 +182,13 @@ class Distillation:
             list(weights.values()), [teacher.is_sound for teacher in teachers]
         )
         psi = distillation_loss(
-            logits,
+            batch.logits if batch.uncut is None else batch.uncut,
             [teacher.logits for teacher in teachers],
             sound_weights,
             loss=self._config.loss,
             aggregation=self._config.aggregation,
             temperature=self._config.temperature,
-            mask=mask,
+            mask=batch.mask,
+            num_rows=None if batch.uncut is None else batch.logits.shape[0],
         )
         return psi * is_any_sound

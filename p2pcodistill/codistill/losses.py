@@ -11,9 +11,8 @@ Everything is computed in float32, regardless of autocast and of the logits' pre
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any, Literal, TypeAlias
+from collections.abc import Iterable, Sequence
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
@@ -26,14 +25,18 @@ Weight: TypeAlias = float | Tensor
 _PART_NUMBERS = (1 << 25, 1 << 18)
 """The number of logits processed at a time: on a GPU, more could fill its memory; on a CPU, these fit into its cache."""
 _GRADIENT_SCALE = 2.0**15
-"""The gradient is kept this many times larger: in float16, most of it would be too small, even for a `GradScaler`."""
+"""In float16, the gradient is kept this many times larger: most of it would be too small, even for a `GradScaler`."""
 _LOWEST_LOGIT = -1e30
 """A class with this logit or less has no probability next to any class above it."""
 
 
-def part_positions(logits_PC: Tensor) -> int:
-    """How many positions to process at a time: with a large vocabulary, a float32 copy of all logits would be too large."""
-    return max(1, _PART_NUMBERS[logits_PC.device.type == "cpu"] // logits_PC.shape[-1])
+def in_parts(logits_PC: Tensor, *others_P: Tensor) -> Iterable[tuple[Tensor, ...]]:
+    """These tensors, some positions at a time: with a large vocabulary, a float32 copy of all logits would be too large."""
+    num_positions = max(1, _PART_NUMBERS[logits_PC.is_cpu] // logits_PC.shape[-1])
+    if logits_PC.shape[0] <= num_positions:
+        return [(logits_PC, *others_P)]
+    # Not by slices: the backward pass of each would allocate a gradient as large as all the logits.
+    return zip(*(torch.split(tensor, num_positions) for tensor in (logits_PC, *others_P)), strict=True)
 
 
 def blank_out(logits_C: Tensor, mask: Tensor) -> Tensor:
@@ -51,6 +54,7 @@ def distillation_loss(
     aggregation: Aggregation = "mean-probabilities",
     temperature: float = 1.0,
     mask: Tensor | None = None,
+    num_rows: int | None = None,
 ) -> Tensor:
     """psi(teachers, student): a float32 scalar whose gradient flows only into `logits_C`.
 
@@ -73,6 +77,9 @@ def distillation_loss(
     `mask`, of shape ..., is True (or not 0) at the positions that count, all equally. The logits at the other positions must
     be finite (see `blank_out`). If no position counts, the loss is 0. Nothing waits for the device.
 
+    With `num_rows`, only the student's first rows are compared, and teachers and `mask` have no others. That is cheaper than
+    to pass a slice, whose gradient is copied once more.
+
     Raises ValueError if a teacher's logits have another shape than the student's, or if logits are not a distribution per
     position because they have fewer than two axes or classes (`squared-error` compares any).
     """
@@ -80,21 +87,19 @@ def distillation_loss(
         raise ValueError(
             f"logits of the shape {tuple(logits_C.shape)}: {loss} needs positions, and two or more classes on the last axis"
         )
+    shape = tuple(logits_C.shape if num_rows is None else (num_rows, *logits_C.shape[1:]))
     for teacher_logits_C in teacher_logits_NC:
-        if teacher_logits_C.shape != logits_C.shape:
+        if teacher_logits_C.shape != shape:
             raise ValueError(
-                f"a teacher's logits have the shape {tuple(teacher_logits_C.shape)}, "
-                f"the student's {tuple(logits_C.shape)}"
+                f"a teacher's logits have the shape {tuple(teacher_logits_C.shape)}, the student's {shape}"
             )
-    with torch.autocast(logits_C.device.type, enabled=False):
-        if loss == "squared-error":
-            student_C = logits_C.float() / temperature
-            teachers_NC = [teacher_C.detach().float() / temperature for teacher_C in teacher_logits_NC]
-            psi = _squared_error(student_C, teachers_NC, weights_N, aggregation)
-        else:
-            compared = _Compared(weights_N, aggregation, temperature, minus_entropy=loss == "kl")
-            psi = _CrossEntropy.apply(logits_C, teacher_logits_NC, compared)  # type: ignore[no-untyped-call]
-        return _mean(psi, mask) * temperature**2
+    if loss == "squared-error":  # autocast lowers the precision of none of these operations
+        student_C = (logits_C if num_rows is None else logits_C[:num_rows]).float() / temperature
+        teachers_NC = [teacher_C.detach().float() / temperature for teacher_C in teacher_logits_NC]
+        return _mean(_squared_error(student_C, teachers_NC, weights_N, aggregation), mask) * temperature**2
+    compared = _Compared(shape, weights_N, aggregation, temperature, minus_entropy=loss == "kl")
+    psi: Tensor = _CrossEntropy.apply(logits_C, teacher_logits_NC, mask, compared)  # type: ignore[no-untyped-call]
+    return psi
 
 
 def _mean(values: Tensor, mask: Tensor | None) -> Tensor:
@@ -114,10 +119,10 @@ def _squared_error(
     return (student_C - _weighted_sum(teachers_NC, weights_N)).square().mean(-1)
 
 
-@dataclass(frozen=True, slots=True)
-class _Compared:
-    """How a student is compared with its teachers."""
+class _Compared(NamedTuple):
+    """How a student is compared with its teachers, whose logits have this `shape`."""
 
+    shape: tuple[int, ...]
     weights_N: Sequence[Weight]
     aggregation: Aggregation
     temperature: float
@@ -145,7 +150,7 @@ class _Compared:
 
 
 class _CrossEntropy(torch.autograd.Function):
-    """The cross-entropy at each position, with the teachers as soft targets. Minus their entropy, it is the KL divergence.
+    """The mean cross-entropy, with the teachers as soft targets. Minus their entropy, it is the KL divergence.
 
     Positions are processed in parts: with a large vocabulary, the intermediate tensors would be several times as large as
     the logits. Only the gradient is kept, which costs little to compute while the predictions are at hand.
@@ -153,43 +158,61 @@ class _CrossEntropy(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, logits_C: Tensor, teacher_logits_NC: Sequence[Tensor], compared: _Compared
+        ctx: Any,
+        logits_C: Tensor,
+        teacher_logits_NC: Sequence[Tensor],
+        mask: Tensor | None,
+        compared: _Compared,
     ) -> Tensor:
-        student_PC = logits_C.flatten(0, -2)
-        teachers_NPC = [teacher_C.flatten(0, -2) for teacher_C in teacher_logits_NC]
-        psi_P = student_PC.new_empty(student_PC.shape[:1], dtype=torch.float32)
-        gradient_PC = torch.empty_like(student_PC) if ctx.needs_input_grad[0] else None
+        student_PC = logits_C[: compared.shape[0]].flatten(0, -2)
+        others = [teacher_C.flatten(0, -2) for teacher_C in teacher_logits_NC]
+        if mask is not None:
+            others.append(mask.bool().reshape(-1, 1))
         # A tensor, not a number: so the comparison also makes the logits float32, in the same pass.
         lowest = student_PC.new_full((1,), _LOWEST_LOGIT, dtype=torch.float32)
-        num_positions = part_positions(student_PC)
-        for start in range(0, len(student_PC), num_positions):
-            part = slice(start, start + num_positions)
-            target_PC, entropy_P = compared.target([teacher_PC[part] for teacher_PC in teachers_NPC])
+        is_half = logits_C.dtype == torch.float16
+        sums, gradients = [], []
+        for own_PC, *theirs_NPC in in_parts(student_PC, *others):
+            counts_P1 = None if mask is None else theirs_NPC.pop()
+            target_PC, entropy_P = compared.target(theirs_NPC)
+            if counts_P1 is not None:
+                target_PC *= counts_P1  # loss and gradient are linear in it
             # Masked classes may have a logit of minus infinity, which would become NaN with a probability of 0.
-            log_q_PC = compared.scale(torch.maximum(student_PC[part], lowest)).log_softmax(-1)
-            psi_P[part] = -(target_PC * log_q_PC).sum(-1)
+            log_q_PC = compared.scale(torch.maximum(own_PC, lowest)).log_softmax(-1)
+            sums.append(torch.dot(target_PC.flatten(), log_q_PC.flatten()))
             if entropy_P is not None:
-                psi_P[part] -= entropy_P
-            if gradient_PC is not None:
-                # The scale is a power of two: no bit depends on when it is applied.
-                predicted_PC = log_q_PC.exp_().mul_(_GRADIENT_SCALE * target_PC.sum(-1, keepdim=True))
-                torch.sub(predicted_PC, target_PC, alpha=_GRADIENT_SCALE, out=gradient_PC[part])
-        ctx.save_for_backward(gradient_PC)
-        ctx.scale = _GRADIENT_SCALE * compared.temperature
-        return psi_P.view(logits_C.shape[:-1])
+                sums.append((entropy_P if counts_P1 is None else entropy_P * counts_P1[:, 0]).sum())
+            if ctx.needs_input_grad[0]:
+                # The target minus the prediction, in one pass.
+                gradient_PC = torch._log_softmax_backward_data(target_PC, log_q_PC, -1, torch.float32)
+                gradients.append(
+                    (gradient_PC.mul_(_GRADIENT_SCALE) if is_half else gradient_PC).to(logits_C.dtype)
+                )
+        num_positions = max(1, student_PC.shape[0]) if mask is None else others[-1].sum().clamp_min(1).float()
+        factor = -compared.temperature / num_positions
+        ctx.save_for_backward(*gradients)
+        ctx.shape, ctx.factor = logits_C.shape, factor / _GRADIENT_SCALE if is_half else factor
+        return sum(sums[1:], sums[0]) * (factor * compared.temperature)
 
     @staticmethod
-    def backward(ctx: Any, of_psi: Tensor) -> tuple[Tensor, None, None]:
+    def backward(ctx: Any, of_psi: Tensor) -> tuple[Tensor, None, None, None]:
         if torch.is_grad_enabled():
             raise RuntimeError(
                 "the distillation loss cannot be differentiated twice: leave it out of anything differentiated with "
                 "create_graph=True"
             )
-        (gradient_PC,) = ctx.saved_tensors
-        result_PC = torch.mul(
-            gradient_PC, of_psi.reshape(-1, 1) / ctx.scale, out=torch.empty_like(gradient_PC)
-        )
-        return result_PC.view(*of_psi.shape, gradient_PC.shape[-1]), None, None
+        gradients = ctx.saved_tensors
+        factor = (of_psi * ctx.factor).view(
+            1
+        )  # not a scalar, which would be rounded to the precision of the logits
+        result_C = gradients[0].new_empty(ctx.shape)
+        result_PC, start = result_C.flatten(0, -2), 0
+        for gradient_PC in gradients:
+            end = start + gradient_PC.shape[0]
+            torch.mul(gradient_PC, factor, out=result_PC[start:end])
+            start = end
+        result_PC[start:].zero_()
+        return result_C, None, None, None
 
 
 def _entropy(target_C: Tensor) -> Tensor:

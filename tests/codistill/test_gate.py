@@ -12,20 +12,18 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.nn import functional
 
-from p2pcodistill.codistill import gate as gate_module
 from p2pcodistill.codistill import losses
 from p2pcodistill.codistill.criterion import IGNORED_CLASS, cross_entropy
 from p2pcodistill.codistill.gate import (
-    MAX_DISTANCE,
-    MAX_LOGIT,
     MIN_PREDICTIONS,
-    NUM_COLUMNS,
     PROBE_INTERVAL_ROUNDS,
+    SAMPLE_INTERVAL_BATCHES,
     Gate,
     Verdict,
-    keep_sound,
 )
 from p2pcodistill.codistill.losses import distillation_loss
+from p2pcodistill.codistill.soundness import MAX_DISTANCE, MAX_LOGIT, keep_sound
+from p2pcodistill.codistill.tally import NUM_COLUMNS, read_counts
 from tests.codistill.test_losses import AGGREGATIONS, LOSSES, Operations
 
 CPU = torch.device("cpu")
@@ -237,10 +235,13 @@ def test_whatever_teachers_predict_the_students_gradients_are_finite(
 @pytest.mark.parametrize("loss", ["kl", "squared-error"])
 @pytest.mark.parametrize("targets", [TARGETS, None])
 def test_nothing_waits_for_the_device(targets: Tensor | None, loss: Any) -> None:
-    gate = gate_of("a", "b", loss=loss)
-    student, teachers = logits_with_loss(0.5), {"a": logits_with_loss(0.7), "b": ruined(float("nan"))}
+    """A tensor on this device has no values that could be looked at."""
+    gate = Gate("ab", MARGIN, torch.device("meta"), loss=loss)
+    gate._is_trusted["b"] = True
+    student = logits_with_loss(0.5).to("meta")
+    targets = None if targets is None else targets.to("meta")
     with Operations() as operations:
-        watched = gate.watch(student, dict(teachers), targets)
+        watched = gate.watch(student, {"a": student, "b": student}, targets)
         keep_sound([0.5, 0.5], [teacher.is_sound for teacher in watched.values()])
     assert operations.names
     assert not {"aten::_local_scalar_dense", "aten::nonzero", "aten::lift_fresh"} & set(operations.names)
@@ -293,9 +294,10 @@ def test_targets_may_be_distributions_as_from_mixup() -> None:
     mask[2:] = 0
     watched = gate.watch(logits, {"a": logits}, targets, mask)
     assert watched["a"].is_sound
-    _, _, num_measured, num_predictions, loss, _ = (gate.take_tally()[0, :6] / gate_module._UNITS).tolist()
+    counts, _ = read_counts(gate.take_tally()[0])
     halved = functional.cross_entropy(logits[:2].flatten(0, 1), targets[:2].flatten(0, 1))
-    assert (num_measured, num_predictions) == (1, 6) and loss == pytest.approx(halved.item(), abs=1e-5)
+    assert (counts.num_measured, counts.num_predictions) == (1, 6)
+    assert counts.loss == pytest.approx(halved.item(), abs=1e-5)
 
 
 def test_bytes_are_classes_too() -> None:
@@ -552,6 +554,87 @@ def test_gated_teachers_stay_gated_after_a_resume() -> None:
     resumed.load_state_dict(gate.state_dict() | {"gone": {"rest_rounds": 1}})
     assert resumed.gated == {"a"}
     assert rounds_until_probe(resumed) == rounds_until_probe(gate) == PROBE_INTERVAL_ROUNDS - 1
+
+
+# --- samples -------------------------------------------------------------------------------------------------------
+
+
+class Counted:
+    """The gate of a teacher "a" that has passed one round with this loss, and how many losses it computes."""
+
+    def __init__(self, first_loss: float = 0.6, *, loss: Any = "kl") -> None:
+        self._num_losses = 0
+        self.gate = gate_of("a", criterion=self._criterion, loss=loss)
+        assert one_round(self.gate, {"a": logits_with_loss(first_loss)}) == []
+
+    def _criterion(self, logits: Tensor, targets: Tensor) -> Tensor:
+        self._num_losses += 1
+        return cross_entropy(logits, targets)
+
+    def num_measured(self, loss: float = 0.6) -> int:
+        """On how many batches of an interval, each followed by a round, the teacher is measured."""
+        self._num_losses = 0
+        for _ in range(SAMPLE_INTERVAL_BATCHES):
+            assert one_round(self.gate, {"a": logits_with_loss(loss)}) == []
+        return self._num_losses // 2
+
+
+def test_a_good_version_is_measured_on_a_sample_and_the_next_from_its_first_batch() -> None:
+    counted = Counted()
+    assert [counted.num_measured() for _ in range(3)] == [1, 1, 1]
+    counted.gate.renew("a")
+    for _ in range(SAMPLE_INTERVAL_BATCHES):
+        watched = counted.gate.watch(logits_with_loss(0.5), {"a": logits_with_loss(30.0)}, TARGETS)
+        assert not watched["a"].is_sound
+
+
+def test_a_version_is_not_trusted_for_few_predictions_or_for_those_of_earlier_ones() -> None:
+    gate = gate_of("a")
+    assert small_rounds(gate, 0.6, MIN_PREDICTIONS // 16 - 1) == []
+    gate.watch(logits_with_loss(0.5)[SMALL], {"a": logits_with_loss(0.6)[SMALL]}, TARGETS[SMALL])
+    assert gate.judge(gate.take_tally()) == []
+    for _ in range(2):
+        assert not gate.watch(logits_with_loss(0.5), {"a": logits_with_loss(30.0)}, TARGETS)["a"].is_sound
+
+
+def test_a_version_that_has_come_near_the_margin_is_measured_on_all_batches() -> None:
+    counted = Counted(1.1)
+    assert [counted.num_measured() for _ in range(2)] == [SAMPLE_INTERVAL_BATCHES] * 2
+    counted = Counted()
+    counted.num_measured(1.1)
+    assert counted.num_measured() == SAMPLE_INTERVAL_BATCHES
+    counted.gate.renew("a")
+    assert counted.num_measured() <= 2
+
+
+def test_a_version_that_is_good_on_average_and_bad_on_one_batch_is_measured_on_all() -> None:
+    counted = Counted()
+    counted.gate.renew("a")
+    for loss in (*[0.5] * 20, 4.0):
+        counted.gate.watch(logits_with_loss(0.5), {"a": logits_with_loss(loss)}, TARGETS)
+    assert counted.gate.judge(counted.gate.take_tally()) == []
+    assert counted.num_measured() == SAMPLE_INTERVAL_BATCHES
+
+
+def test_squared_errors_are_measured_on_all_batches() -> None:
+    assert Counted(loss="squared-error").num_measured() == SAMPLE_INTERVAL_BATCHES
+
+
+@pytest.mark.parametrize("num_good", range(SAMPLE_INTERVAL_BATCHES))
+def test_a_trusted_teacher_that_turns_bad_is_gated_within_an_interval(num_good: int) -> None:
+    gate = Counted().gate
+    losses = [0.6] * num_good + [5.0] * SAMPLE_INTERVAL_BATCHES
+    assert any(one_round(gate, {"a": logits_with_loss(loss)}) for loss in losses) and gate.gated == {"a"}
+
+
+@pytest.mark.parametrize("num_good", range(SAMPLE_INTERVAL_BATCHES))
+def test_what_is_not_finite_is_found_on_every_batch_of_a_trusted_teacher(num_good: int) -> None:
+    gate = Counted().gate
+    for _ in range(num_good):
+        one_round(gate, {"a": logits_with_loss(0.6)})
+    watched = gate.watch(logits_with_loss(0.5), {"a": ruined(float("nan"))}, TARGETS)["a"]
+    assert not watched.is_sound and torch.isfinite(watched.logits).all()
+    assert [verdict.why for verdict in gate.judge(gate.take_tally())] == ["its predictions are not finite"]
 
 
 # --- on a GPU ------------------------------------------------------------------------------------------------------

@@ -75,8 +75,10 @@ def test_equals_its_definition(
     definition = expected(student, teachers, loss, aggregation, temperature).float()
     torch.testing.assert_close(psi, definition, rtol=1e-5, atol=1e-6)
     assert psi.dtype == torch.float32
+    [gradient] = torch.autograd.grad(definition, student)
     psi.backward()
-    assert student.grad is not None and student.grad.abs().sum() > 0
+    assert gradient.any()
+    torch.testing.assert_close(student.grad, gradient)
     assert all(teacher.grad is None for teacher in teachers)
 
 
@@ -226,6 +228,21 @@ def test_what_is_masked_has_no_part_in_loss_and_gradient(
     (gradient,) = torch.autograd.grad(psi, padded)
     torch.testing.assert_close(psi, alone)
     torch.testing.assert_close(gradient, expected_gradient)
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+@pytest.mark.parametrize("part_numbers", [1000, 20])
+@pytest.mark.parametrize("mask", [None, torch.tensor([[True, False, True], [False, True, True]])])
+def test_the_first_rows_are_compared_as_a_slice_would_be(
+    loss: DistillationLoss, part_numbers: int, mask: Tensor | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    student, teacher = torch.randn(4, 5, 3, requires_grad=True), torch.randn(2, 3, 5)
+    logits = student.movedim(1, -1)
+    sliced = distillation_loss(logits[:2], [teacher], [1.0], loss=loss, mask=mask)
+    monkeypatch.setattr(losses, "_PART_NUMBERS", (0, part_numbers))
+    psi = distillation_loss(logits, [teacher], [1.0], loss=loss, mask=mask, num_rows=2)
+    torch.testing.assert_close(psi, sliced)
+    torch.testing.assert_close(torch.autograd.grad(psi, student), torch.autograd.grad(sliced, student))
 
 
 def test_an_empty_batch_has_an_empty_gradient() -> None:
