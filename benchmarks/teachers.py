@@ -50,6 +50,7 @@ def main() -> None:
             1.2,
             on,
             whole_batch=round(ratios[1.0], 3),
+            forward_alone=round(ratios["forward"], 3),
         )
     for num_classes in (2, 10):
         on = f"{NUM_SHARED} shared examples, {num_classes} classes"
@@ -114,21 +115,42 @@ def _teacher_memory() -> float:
     return (held[1] - held[0]) / sum(own.nbytes for own in model.parameters() if own.requires_grad)
 
 
-def _step_ratios(config: LanguageModelConfig) -> dict[float, float]:
-    """By the share of each batch that the teacher runs on. The kinds of steps take turns."""
+def _step_ratios(config: LanguageModelConfig) -> dict[float | str, float]:
+    """By the share of each batch that the teacher runs on; under "forward", what a step would cost if half a batch only
+    added the teacher's forward pass. The kinds of steps take turns.
+
+    These are means over whole exchange intervals, each with a new version: not all steps cost the same.
+    """
     model = make_language_model(config, load_vocabulary(None))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.0)
+    seconds: dict[float | str, float] = {}
+
+    def forward(teacher: nn.Module, tokens: Tensor, state: Any) -> tuple[Tensor, None]:
+        start_s = time.process_time()
+        logits, _ = teacher(tokens, None)
+        if len(tokens) < 16:
+            seconds["forward"] += time.process_time() - start_s
+        return logits, None
+
+    board, settings = MemoryBoard(), CodistillationConfig(burn_in_steps=0)
+    teacher = Codistiller(model, settings, exchange=board.exchange("a", []), teachers=[])
     codistillers = {
-        share: _taught(
+        share: Codistiller(
             model,
-            ["a"] if share else [],
             CodistillationConfig(burn_in_steps=0, teacher_batch_share=share or 1),
-            forward=lambda teacher, tokens, state: (teacher(tokens, None)[0], None),
+            exchange=board.exchange("student", ["a"] if share else []),
+            teachers=[{"a": 1.0}] if share else [],
+            num_students=0,
+            forward=forward,
         )
         for share in (0.0, 0.5, 1.0)
     }
-    seconds: dict[float, list[float]] = {share: [] for share in codistillers}
-    for _ in range(150):
+    for step in range(4 * settings.exchange_interval_steps):
+        if step in (0, settings.exchange_interval_steps):  # the first interval only warms up
+            seconds.update(dict.fromkeys([*codistillers, "forward"], 0.0))
+        teacher.step()
+        if step == 0:
+            teacher.publish()
         inputs, targets = torch.randint(256, (2, 16, 32))
         for share, codistiller in codistillers.items():
             start_s = time.process_time()
@@ -139,11 +161,11 @@ def _step_ratios(config: LanguageModelConfig) -> dict[float, float]:
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             codistiller.step()
-            seconds[share].append(time.process_time() - start_s)
+            seconds[share] += time.process_time() - start_s
     assert codistillers[0.5].last_distillation_loss is not None
-    return {
-        share: statistics.median(each) / statistics.median(seconds[0.0]) for share, each in seconds.items()
-    }
+    assert codistillers[0.5].teacher_versions["a"].step >= 3 * settings.exchange_interval_steps
+    seconds["forward"] += seconds[0.0]
+    return {kind: spent_s / seconds[0.0] for kind, spent_s in seconds.items()}
 
 
 class _Classifier:
