@@ -27,33 +27,23 @@ from torch import Tensor, nn
 from p2pcodistill.checkpoint.ages import AgeClock
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.shards import whole
-from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.codistill.agreement import Agreement
 from p2pcodistill.codistill.criterion import Criterion
 from p2pcodistill.codistill.distillation import Distillation
-from p2pcodistill.codistill.final_mean import FinalMean
+from p2pcodistill.codistill.exchanger import NO_STATE, Exchanger
 from p2pcodistill.codistill.freshness import Limits
 from p2pcodistill.codistill.gate import Gate
-from p2pcodistill.codistill.mean_trials import MeanTrials
 from p2pcodistill.codistill.outside import Exchange
 from p2pcodistill.codistill.part import ModelPart, Published
-from p2pcodistill.codistill.publishing import Publisher
-from p2pcodistill.codistill.rounds import Rounds
-from p2pcodistill.codistill.schedule import (
-    agreement_is_due,
-    exchange_is_due,
-)
 from p2pcodistill.codistill.sharding import has_shards
 from p2pcodistill.codistill.shared import SharedPredictions
 from p2pcodistill.codistill.table_judge import TableJudge
 from p2pcodistill.codistill.tally import NUM_COLUMNS
 from p2pcodistill.codistill.teachers import Forward, TeacherBank, forward_stateless
 from p2pcodistill.codistill.training_log import Number, TrainingLog, to_float
-from p2pcodistill.codistill.weight_averaging import WeightAveraging
 from p2pcodistill.config import CodistillationConfig
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import StartTaken
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
 """How long the other ranks wait while rank 0 evaluates. If a rank dies, torchrun notices immediately."""
@@ -107,29 +97,29 @@ class Codistiller:
         if shared is not None:
             config.require_no_weights()
         self._shared = shared
-        self._schedule = [dict(table) for table in teachers] if exchange else []
-        if not all(0 < weight < float("inf") for table in self._schedule for weight in table.values()):
+        schedule = [dict(table) for table in teachers] if exchange else []
+        if not all(0 < weight < float("inf") for table in schedule for weight in table.values()):
             raise ValueError("the weights of teachers must be positive and finite")
-        names = list(dict.fromkeys(name for table in self._schedule for name in table))
+        names = list(dict.fromkeys(name for table in schedule for name in table))
         if exchange is not None:
             _check_teacher_models(teacher_models, names, has_predictions=shared is not None)
         averages = bool(names) and config.averaging_share > 0
         self._agreement = Agreement(
             names, process_group, num_columns=NUM_COLUMNS, num_rows=len(names) + averages
         )
-        self._part = shared.part if shared is not None else ModelPart.of(model, published)
+        part = shared.part if shared is not None else ModelPart.of(model, published)
         if shared is None and make_teacher is not None:
-            self._part = replace(self._part, make_copy=make_teacher)
+            part = replace(part, make_copy=make_teacher)
         # Ranks may join before DDP has given them all the same weights.
-        self._part = self._part.with_digest_of(self._agreement.repeat)
-        self._model = self._part.module if shared is None else shared.student
+        part = part.with_digest_of(self._agreement.repeat)
+        self._model = part.module if shared is None else shared.student
         if exchange is not None and has_shards(self._model):
             _check_for_shards(config, has_predictions=shared is not None)
         self._config = config
         self._run, self._clock = run, clock
         self._exchange = exchange
         self._bank = TeacherBank(
-            self._part,
+            part,
             names,
             forward_stateless if shared is not None or forward is None else forward,
             precision=config.teacher_precision,
@@ -148,54 +138,21 @@ class Codistiller:
         self._limits = Limits(config)
         table_judge = None if shared is None else TableJudge(shared, self._bank, config.gate_margin)
         parts = (self._bank, self._gate, self._limits, table_judge)
-        self._distillation = Distillation(self._model, config, self._schedule, *parts)
-        self._is_lead = process_group is None or dist.get_rank(process_group) == 0
-        self._start: Start | None = None
+        self._distillation = Distillation(self._model, config, schedule, *parts)
+        self._exchanger: Exchanger | None = None
         if exchange is not None:
-            self._start = Start(self._part.read())
-            self._start.take_over(self._agreement.repeat)
-        self._trials: MeanTrials | None = None
-        if self._start is not None and averages:
-            averaging = WeightAveraging(
-                self._part,
-                self._start,
-                self._schedule,
-                share=config.averaging_share,
-                interval_steps=config.exchange_interval_steps,
-            )
-            self._trials = MeanTrials(
-                averaging,
-                self._bank,
-                self._gate,
-                max_steps=max(config.exchange_interval_steps, 4 * config.agreement_interval_steps),
-                report=self.report,
-                on_moved=self._note_move,
-            )
-        self._publisher: Publisher | None = None
-        publishes = num_students > 0 and (self._is_lead or self._part.is_sharded)
-        if exchange is not None and self._start is not None and publishes:
-            self._publisher = Publisher(
-                self._part,
-                config,
+            self._exchanger = Exchanger(
                 exchange,
-                on_device=snapshots_on_device,
-                start=self._start,
+                *(config, schedule, self._agreement, self._bank, self._gate, self._ages, self._limits),
+                shared=shared,
+                table_judge=table_judge,
+                clock=clock,
+                has_students=num_students > 0,
+                snapshots_on_device=snapshots_on_device,
                 tells_start=shared is None and (published == "trained" or config.averaging_share > 0),
-                is_lead=self._is_lead,
             )
         if shared is not None:
             shared.seed(self._agreement.place[0])
-        self._rounds: Rounds | None = None
-        if exchange is not None:
-            self._rounds = Rounds(
-                exchange,
-                *(self._agreement, self._bank, self._gate, self._ages, self._limits),
-                is_lead=self._is_lead,
-                trials=self._trials,
-                table_judge=table_judge,
-            )
-        self._final_mean: FinalMean | None = None
-        self._has_tried_mean = False
         self._num_steps = 0
         self._log = TrainingLog(self._model, self.report, clock=clock)
         self.exchange_s = 0.0
@@ -219,7 +176,7 @@ class Codistiller:
     @property
     def stop_requested(self) -> bool:
         """Whether the ranks have agreed to stop after this step, because the node asked them to."""
-        return self._rounds is not None and self._rounds.stop_requested
+        return self._exchanger is not None and self._exchanger.rounds.stop_requested
 
     @property
     def teacher_versions(self) -> dict[str, Version]:
@@ -290,45 +247,8 @@ class Codistiller:
         """Call this after every update, on every rank. When it is time, it publishes a snapshot, votes, and swaps
         teachers."""
         self._num_steps += 1
-        if self._rounds is None:
-            return
-        if self._rounds.may_swap or exchange_is_due(self._config, self._num_steps):
-            self._wait_for_training()
-        start_s = time.perf_counter()
-        if self._publisher is not None:
-            self._publisher.update_average(self._num_steps)
-        self._rounds.conclude(self._num_steps)
-        if exchange_is_due(self._config, self._num_steps) and self._renew_predictions(self._rounds):
-            self._part.check_frozen()
-            if self._trials is not None:
-                self._trials.averaging.remember(self._num_steps)
-            if self._publisher is not None:
-                self._publisher.publish(self._num_steps)
-        if self._rounds.has_news:
-            self._rounds.run(self._num_steps)
-        elif self._rounds.is_impatient or agreement_is_due(self._config, self._num_steps):
-            self._rounds.begin(self._num_steps)
-        self.exchange_s += time.perf_counter() - start_s
-
-    def _renew_predictions(self, rounds: Rounds) -> bool:
-        """Whether there is something new to publish. With shared examples, this is where the student predicts them."""
-        if self._shared is None:
-            return True
-        if not self._shared.renew(self._agreement, self._clock):
-            return False
-        rounds.judge_tables(self._num_steps)
-        return True
-
-    def _note_move(self, moved: Mapping[str, Tensor]) -> None:
-        if self._publisher is not None:
-            self._publisher.shift(moved)
-
-    def _wait_for_training(self) -> None:
-        """Averaged weights and shared predictions are compared on the host, which waits for all updates that are queued on a
-        GPU. Their time must not count as exchange."""
-        compares = self._trials is not None or self._shared is not None
-        if compares and self._bank.device.type == "cuda":
-            torch.cuda.current_stream(self._bank.device).synchronize()
+        if self._exchanger is not None:
+            self.exchange_s += self._exchanger.step(self._num_steps)
 
     def start_from_teacher(self, *, last_step: int) -> int | None:
         """Before the first update, on every rank: give the student the weights of a teacher's newest checkpoint; of several
@@ -342,30 +262,16 @@ class Codistiller:
             raise ConfigError(
                 "a student with shared examples has no neighbour's weights to start from: train it from its own"
             )
-        if self._rounds is None:
+        if self._exchanger is None:
             return None
-        self._rounds.run(self._num_steps)
-        expired = self._limits.expired
-        found = {
-            name: version
-            for name, version in self._bank.versions.items()
-            if name not in expired and self._bank.is_like_student(name)
-        }
-        if not found:
-            return None
-        # Not the highest step: a single site could claim any.
-        ranked = sorted(found.items(), key=lambda item: (item[1].step, item[1]))
-        name, version = ranked[(len(ranked) - 1) // 2]
-        self._bank.copy_to_student(name)
-        if self._trials is not None:
-            self._trials.skip_present()
-        if self._start is not None:
-            self._start.adopt(self._bank.teachers[name].start)
-        self._num_steps = min(version.step, last_step)
-        self._rounds.restart(self._num_steps)
-        self._log = TrainingLog(self._model, self.report, self._num_steps, self.exchange_s, clock=self._clock)
-        self.report(StartTaken(name, *version))
-        return self._num_steps
+        step = self._exchanger.start_from_teacher(self._num_steps, last_step=last_step)
+        if step is not None:
+            self._count_from(step)
+        return step
+
+    def _count_from(self, step: int) -> None:
+        self._num_steps = step
+        self._log = TrainingLog(self._model, self.report, step, self.exchange_s, clock=self._clock)
 
     def note_held_out_loss(self, loss: Number) -> None:
         """Tell the gate how good the student is on data that it does not train on, in the unit of the gate's criterion.
@@ -373,8 +279,8 @@ class Codistiller:
         It counts on rank 0. Without it, teachers of classes only have to be better than guessing, because the student may
         know its own batches by heart.
         """
-        if self._rounds is not None and math.isfinite(number := to_float(loss)):
-            self._rounds.held_out_loss = number
+        if self._exchanger is not None and math.isfinite(number := to_float(loss)):
+            self._exchanger.rounds.held_out_loss = number
 
     def reset_state(self) -> None:
         """Let every teacher start its next batch without a carried state, as the student does after a document or an
@@ -389,21 +295,13 @@ class Codistiller:
         Does nothing if training was stopped during burn-in: what the student has learned by then would harm its own
         students. If the model is sharded, every rank has to call it.
         """
-        if self._publisher is None or (self.stop_requested and self._num_steps < self._config.burn_in_steps):
-            return
-        self._wait_for_training()
-        start_s = time.perf_counter()
-        step = self._num_steps + has_changed  # each step is published once
-        if self._shared is not None and self._publisher.last_step != step:
-            self._shared.renew_alone()  # some scripts only call this on rank 0
-        self._publisher.publish(step)
-        self.exchange_s += time.perf_counter() - start_s
+        if self._exchanger is not None:
+            self.exchange_s += self._exchanger.publish(self._num_steps, has_changed=has_changed)
 
     @property
     def may_take_final_mean(self) -> bool:
         """Whether `try_final_mean` may still change the student."""
-        is_on = self._trials is not None and self._config.final_average_wait_s > 0
-        return is_on and not self._has_tried_mean and not self.stop_requested
+        return self._exchanger is not None and self._exchanger.may_take_final_mean
 
     def try_final_mean(self, evaluate: Callable[[], float]) -> bool | None:
         """After the last update and `publish`, on every rank: give the student the mean of its own and its teachers' last
@@ -413,24 +311,7 @@ class Codistiller:
         now has the mean. Does nothing without an `averaging_share`, or if training was stopped early. `evaluate` returns the
         held-out loss of the model as it is then; the value on rank 0 counts.
         """
-        if self._rounds is None or self._trials is None or not self.may_take_final_mean:
-            return False
-        if self._final_mean is None:
-            self._final_mean = FinalMean(
-                self._bank,
-                self._rounds,
-                self._trials,
-                self._agreement,
-                num_steps=self._num_steps,
-                wait_s=self._config.final_average_wait_s,
-                clock=self._clock,
-            )
-        tried = self._final_mean.poll(evaluate)
-        if tried is None:
-            return None
-        self._has_tried_mean = True
-        self.report(tried)
-        return tried.is_kept
+        return self._exchanger is not None and self._exchanger.try_final_mean(self._num_steps, evaluate)
 
     def report(self, event: Event) -> None:
         """Add an event to the site's log. Does nothing on ranks other than 0 and without a node."""
@@ -452,7 +333,7 @@ class Codistiller:
             )
         if val_loss is not None and self._gate.compares_classes:
             self.note_held_out_loss(val_loss)
-        if self._exchange is not None and self._is_lead:
+        if self._exchanger is not None and self._exchanger.rounds.is_lead:
             self._log.add(
                 self._num_steps,
                 loss=loss,
@@ -479,11 +360,7 @@ class Codistiller:
             "teacher_batch_share": self._config.teacher_batch_share,
             "gate": self._gate.state_dict(),
             "held_out_loss": self._gate.held_out_loss,
-            # Of this rank alone, until the next round.
-            "noted_held_out_loss": None if self._rounds is None else self._rounds.held_out_loss,
-            "average": None if self._publisher is None else self._publisher.state_dict(),
-            "averaging": None if self._trials is None else self._trials.averaging.state_dict(),
-            "start": None if self._start is None else self._start.state_dict(),
+            **(NO_STATE if self._exchanger is None else self._exchanger.state_dict()),
             **({} if self._shared is None else {"shared": self._shared.state_dict()}),
         }
 
@@ -501,15 +378,14 @@ class Codistiller:
                 f"the ranks resume from different steps, {lowest} and {highest}: let all load states of the same step, from "
                 "a folder that all their machines see"
             )
-        published_step = 0 if self._publisher is None else self._publisher.last_step or 0
+        published_step = 0 if self._exchanger is None else self._exchanger.published_step
         if published_step > highest:
             raise ValueError(
                 f"step {published_step} has been published, and students accept nothing older: to go back to step "
                 f"{highest}, end the script with an error; the node restarts it, and it can load that step"
             )
-        self._num_steps = state["num_steps"]
         self.exchange_s = state["exchange_s"]
-        self._log = TrainingLog(self._model, self.report, self._num_steps, self.exchange_s, clock=self._clock)
+        self._count_from(state["num_steps"])
         # In another run, the versions of other sites start again.
         teachers, ages = (
             (state["teachers"], state["ages"]) if state.get("run", self._run) == self._run else ({}, {})
@@ -521,20 +397,10 @@ class Codistiller:
         self._ages.load_state_dict(ages)
         self._gate.load_state_dict(state["gate"])
         self._gate.held_out_loss = state["held_out_loss"]
-        if self._rounds is not None:
-            self._rounds.held_out_loss = state.get("noted_held_out_loss", state["held_out_loss"])
-        if self._publisher is not None:
-            self._publisher.load_state_dict(state["average"])
-        if self._start is not None and (start := state.get("start")) is not None:
-            self._start.load_state_dict(start)
-        if self._trials is not None and teachers and (averaging := state.get("averaging")) is not None:
-            self._trials.averaging.load_state_dict(averaging)
         if self._shared is not None and (shared := state.get("shared")) is not None:
             self._shared.load_state_dict(shared)
-        if self._rounds is not None:
-            if teachers:
-                self._rounds.find_teachers(self._num_steps)
-            self._rounds.restart(self._num_steps)
+        if self._exchanger is not None:
+            self._exchanger.load_state_dict(state, had_teachers=bool(teachers))
 
     def close(self) -> None:
         """Deliver what was published and end the exchange. Safe to call twice.
