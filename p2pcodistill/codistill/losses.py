@@ -179,9 +179,11 @@ class _CrossEntropy(torch.autograd.Function):
                 target_PC *= counts_P1  # loss and gradient are linear in it
             # Masked classes may have a logit of minus infinity, which would become NaN with a probability of 0.
             log_q_PC = compared.scale(torch.maximum(own_PC, lowest)).log_softmax(-1)
-            sums.append(torch.dot(target_PC.flatten(), log_q_PC.flatten()))
-            if entropy_P is not None:
-                sums.append((entropy_P if counts_P1 is None else entropy_P * counts_P1[:, 0]).sum())
+            if entropy_P is None:
+                sums.append(torch.dot(target_PC.flatten(), log_q_PC.flatten()))
+            else:  # by position, because a small difference of two long sums would be imprecise
+                entropy_P = entropy_P if counts_P1 is None else entropy_P * counts_P1[:, 0]
+                sums.append((target_PC * log_q_PC).sum(-1).add_(entropy_P).sum())
             if ctx.needs_input_grad[0]:
                 # The target minus the prediction, in one pass.
                 gradient_PC = torch._log_softmax_backward_data(target_PC, log_q_PC, -1, torch.float32)

@@ -137,6 +137,16 @@ def test_certain_teachers_have_a_finite_divergence() -> None:
     torch.testing.assert_close(psi, torch.log(torch.tensor(3.0)))
 
 
+def test_a_small_divergence_is_precise_with_a_large_vocabulary() -> None:
+    generator = torch.Generator().manual_seed(0)
+    student = 3 * torch.randn(5, 50_000, generator=generator)
+    teacher = student + 0.2 * torch.randn(student.shape, generator=generator)
+    log_p, log_q = teacher.double().log_softmax(-1), student.double().log_softmax(-1)
+    exact = (log_p.exp() * (log_p - log_q)).sum(-1).mean()
+    psi = distillation_loss(student, [teacher], [1.0], loss="kl")
+    assert psi.item() == pytest.approx(exact.item(), abs=1e-5)
+
+
 def test_computes_in_float32_under_autocast() -> None:
     student, teacher = torch.randn(8, 50), torch.randn(8, 50)
     exact = distillation_loss(student, [teacher], [1.0], loss="squared-error")
