@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import timedelta
 from types import TracebackType
 
 import torch
@@ -22,6 +23,8 @@ from p2pcodistill.group.job_key import read_job
 from p2pcodistill.group.job_link import JobLink
 from p2pcodistill.strict import parse_model
 
+MEETING_TIMEOUT = timedelta(minutes=30)
+"""How long ranks wait for each other to call `join`: as long as torch does for a gloo collective."""
 _ERRORS = {kind.__name__: kind for kind in (AddressError, ConfigError, IdentityError, MachineError)}
 
 _logger = logging.getLogger("p2pcodistill")
@@ -40,7 +43,7 @@ def attach(timeout_s: float) -> Attachment:
     """Call it on every rank. Raises the same UserError on all of them if rank 0 has no key, or if the node refuses or does
     not answer in time.
 
-    No other rank reads the key: if it failed before it has met the others, they would wait for it for hours.
+    No other rank reads the key: if it failed before it has met the others, they would wait for it in vain.
     """
     num_ranks = dist.get_world_size() if dist.is_initialized() else 1
     group = _meet() if num_ranks > 1 else None
@@ -59,19 +62,30 @@ def attach(timeout_s: float) -> Attachment:
 
 
 def _meet() -> dist.ProcessGroup:
-    """A new gloo group of all ranks. It cannot tell a rank that is late from one that will never come."""
-    words = (
-        f"rank {dist.get_rank()} has waited for {WAIT_TOLD_S} s for the others to call p2pcodistill.join. Unless they are "
-        f"still busy, look at the output of each machine: all need {NODE_VARIABLE} and {JOB_KEY_VARIABLE}, and perhaps "
+    """A new gloo group of all ranks. It cannot tell a rank that is late from one that will never come: after
+    MEETING_TIMEOUT, it raises MachineError."""
+    rank = dist.get_rank()
+    advice = (
+        f"look at the output of each machine: all need {NODE_VARIABLE} and {JOB_KEY_VARIABLE}, and perhaps "
         "GLOO_SOCKET_IFNAME"
     )
-    timer = threading.Timer(WAIT_TOLD_S, _logger.warning, [words])
+    words = f"rank {rank} has waited for {WAIT_TOLD_S} s for the others to call p2pcodistill.join."
+    timer = threading.Timer(WAIT_TOLD_S, _logger.warning, [f"{words} Unless they are still busy, {advice}"])
     timer.daemon = True
     timer.start()
-    try:
-        group: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT)
+    try:  # a group of its own, because its timeout would also limit each later transfer
+        meeting = dist.new_group(backend="gloo", timeout=MEETING_TIMEOUT)
+    except RuntimeError as error:
+        why = str(error).strip().partition("\n")[0]
+        raise MachineError(
+            f"rank {rank} has not met the others in p2pcodistill.join, which waits for up to "
+            f"{MEETING_TIMEOUT / timedelta(minutes=1):g} min ({why}). If some need longer to get there, call "
+            f"torch.distributed.barrier() before it; otherwise {advice}"
+        ) from None
     finally:
         timer.cancel()
+    group: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT)
+    dist.destroy_process_group(meeting)
     return group
 
 

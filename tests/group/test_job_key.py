@@ -6,6 +6,7 @@ import socket
 import stat
 import sys
 import threading
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from patience import GENEROUS_S
 
 from p2pcodistill.cli import main
 from p2pcodistill.config import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE
-from p2pcodistill.errors import IdentityError, UserError
+from p2pcodistill.errors import IdentityError, MachineError, UserError
 from p2pcodistill.group import attaching
 from p2pcodistill.group.job_key import JobKey, read_job
 from p2pcodistill.group.joining import find_site, join
@@ -81,6 +82,7 @@ def two_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dist, "is_initialized", lambda: True)
     monkeypatch.setattr(dist, "get_world_size", lambda: 2)
     monkeypatch.setattr(dist, "new_group", lambda **_: "group")
+    monkeypatch.setattr(dist, "destroy_process_group", lambda _: None)
     monkeypatch.setattr(sys, "excepthook", sys.excepthook)
 
 
@@ -105,6 +107,18 @@ def test_a_rank_that_waits_for_others_to_join_says_so(monkeypatch):
     monkeypatch.setattr(dist, "new_group", lambda **_: told.wait(GENEROUS_S))
     attaching._meet()
     assert told.is_set()
+
+
+@pytest.mark.usefixtures("two_ranks")
+def test_a_rank_gives_up_on_others_that_never_join(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo" if sys.platform == "linux" else "lo0")
+    monkeypatch.setattr(attaching, "MEETING_TIMEOUT", timedelta(seconds=0.06))
+    monkeypatch.setattr(dist, "get_rank", lambda: 0)
+    monkeypatch.setattr(
+        dist, "new_group", lambda backend, timeout: dist.ProcessGroupGloo(dist.HashStore(), 0, 2, timeout)
+    )
+    with pytest.raises(MachineError, match=rf"rank 0 has not met the others .* 0\.001 min .*{NODE_VARIABLE}"):
+        attaching.attach(GENEROUS_S)
 
 
 def test_a_key_that_others_can_read_is_refused(key):
