@@ -71,20 +71,28 @@ def split_examples(
     num_shared = min(max_shared_examples, (num_examples - num_held_out) // _SHARED_SHARE)
     rest = order[num_held_out + num_shared :]
     if labels is None:
-        parts = [rest[shard::num_shards] for shard in range(num_shards)]
+        parts = [rest[shard::num_shards][:max_shard_examples] for shard in range(num_shards)]
     else:
-        is_mixed = np.arange(len(rest)) % mixed_share == 0 if mixed_share else np.zeros(len(rest), bool)
-        mixed, sorted_places = np.flatnonzero(is_mixed), np.flatnonzero(~is_mixed)
-        by_label = np.array_split(
-            sorted_places[np.argsort(labels[rest[sorted_places]], kind="stable")], num_shards
-        )
-        parts = [
-            rest[np.sort(np.concatenate([places, mixed[shard::num_shards]]))]
-            for shard, places in enumerate(by_label)
-        ]
-    chosen = [parts[shard][:max_shard_examples] for shard in shards or range(num_shards)]
+        places = _cut_by_label(labels[rest], num_shards, mixed_share, max_shard_examples or len(rest))
+        parts = [rest[each] for each in places]
+    chosen = [parts[shard] for shard in shards or range(num_shards)]
     shared = order[num_held_out : num_held_out + num_shared]
     return ExampleSplit(np.sort(np.concatenate(chosen)), np.sort(order[:num_held_out]), np.sort(shared))
+
+
+def _cut_by_label(labels: Indices, num_shards: int, mixed_share: int, max_examples: int) -> list[Indices]:
+    """Each shard's places in `labels`. One that has more than `max_examples` keeps the share of each of its classes."""
+    places = np.arange(len(labels))
+    is_mixed = places % mixed_share == 0 if mixed_share else np.zeros(len(labels), bool)
+
+    def by_label(chosen: Indices) -> Indices:
+        return chosen[np.argsort(labels[chosen], kind="stable")]
+
+    shards = [
+        by_label(np.concatenate([own, places[is_mixed][shard::num_shards]]))
+        for shard, own in enumerate(np.array_split(by_label(places[~is_mixed]), num_shards))
+    ]
+    return [shard[spread_evenly(max_examples, len(shard)).numpy()] for shard in shards]
 
 
 def _hash_of(numbers: Indices) -> NDArray[np.uint64]:

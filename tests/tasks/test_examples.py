@@ -31,6 +31,25 @@ def split(
 # --- the split ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize(("mixed_share", "expected"), [(0, [0.8, 0.0]), (10, [0.76, 0.04])])
+def test_a_capped_shard_by_label_keeps_the_share_of_each_class(
+    mixed_share: int, expected: list[float]
+) -> None:
+    labels = (np.arange(10_000) % 5 < 2).astype(np.int64) ^ 1  # the cut falls within the second class
+    for shard, share in enumerate(expected):
+        chosen = split_examples(
+            len(labels),
+            shards=[shard],
+            num_shards=2,
+            max_shard_examples=200,
+            max_held_out_examples=None,
+            labels=labels,
+            mixed_share=mixed_share,
+        ).train
+        assert len(chosen) == 200
+        assert np.mean(labels[chosen] == 0) == pytest.approx(share, abs=0.02)
+
+
 @given(st.integers(20, 400), st.integers(1, 8))
 def test_held_out_examples_and_shards_are_disjoint_equal_and_everything(
     num_examples: int, num_shards: int
