@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import argparse
 import ast
+import functools
+import inspect
+import itertools
 import re
 import sys
 from collections.abc import Iterator
@@ -178,8 +181,7 @@ def _tables_of(model: type[StrictModel]) -> Iterator[str]:
             and key in task_configs.DataSource.model_fields
         ):
             continue
-        assert field.description, f"{model.__name__}.{key} has no docstring"
-        meaning, *more = (" ".join(part.split()) for part in field.description.split("\n\n"))
+        meaning, *more = (" ".join(part.split()) for part in _docstring_of(key, model).split("\n\n"))
         yield f"| `{key}` | {_show_default(field)} | {_cell(meaning)} |\n"
         if more and _CHOICES.match(more[0]):
             explained[key] = _CHOICES.split(more[0])[1:]
@@ -187,6 +189,23 @@ def _tables_of(model: type[StrictModel]) -> Iterator[str]:
         yield CHOICES_HEAD.format(key)
         for choices, meaning in zip(parts[::2], parts[1::2], strict=True):
             yield f"| {choices} | {meaning.strip().removesuffix('.')} |\n"
+
+
+def _docstring_of(key: str, model: type[StrictModel]) -> str:
+    """Read here: pydantic could do it, but then every node would parse these sources whenever it starts."""
+    for owner in model.__mro__:
+        if key in inspect.get_annotations(owner):
+            for field, after in itertools.pairwise(_statements_of(owner)):
+                is_documented = isinstance(field, ast.AnnAssign) and isinstance(after, ast.Expr)
+                if is_documented and field.target.id == key:
+                    return inspect.cleandoc(ast.literal_eval(after.value))
+    raise AssertionError(f"{model.__name__}.{key} has no docstring")
+
+
+@functools.cache
+def _statements_of(model: type) -> list[Any]:
+    source = Path(inspect.getfile(model)).read_text(encoding="utf-8")
+    return list(_defined(model.__name__, ast.parse(source)).body)
 
 
 def _is_table(annotation: Any) -> bool:

@@ -36,7 +36,6 @@ class StrictModel(BaseModel):
         extra="forbid",
         frozen=True,
         strict=True,
-        use_attribute_docstrings=True,
         ser_json_inf_nan="constants",  # not null, which tasks would read as None
     )
 
