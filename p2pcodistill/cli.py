@@ -171,7 +171,9 @@ def _parser() -> argparse.ArgumentParser:
         help="who teaches whom (default: pair); see 'p2pcodistill topology --help'",
     )
     node.add_argument(
-        "--task", metavar="TASK", help="what to train: language-model (the default), images or clicks"
+        "--task",
+        metavar="TASK",
+        help="what to train: language-model (the default), text-classification, images or clicks",
     )
     node.add_argument(
         "--data", metavar="PATH", nargs="+", action="extend", help="files or folders to train on"
