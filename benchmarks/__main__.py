@@ -14,6 +14,7 @@ BENCHMARKS = (
     "job_step",
     "fine_tuned_pair",
     "teachers",
+    "skewed_labels",
     "virtual_1000",
     "virtual_steps",
     "faults",
