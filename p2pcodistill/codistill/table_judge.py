@@ -21,8 +21,8 @@ from p2pcodistill.codistill.gate import Verdict
 from p2pcodistill.codistill.shared import SharedPredictions
 from p2pcodistill.codistill.teachers import TeacherBank
 
-MIN_CORRELATION = 0.1
-"""Unlike models have a correlation of 0.25 or more after burn-in."""
+MIN_CORRELATION = 0.05
+"""Sites with the same classes have 0.25 or more after burn-in; those that mostly know different ones, 0.06 to 0.2."""
 CHANCE_DEVIATIONS = 2.0
 """With few examples, the correlation also has to be this many standard deviations above 0, where chance would put it."""
 MIN_LABELS = 50
