@@ -74,7 +74,7 @@ FUNCTIONS = {
     "lightning.Codistillation": "p2pcodistill.lightning",
 }
 """What scripts call, with its module. These are parsed, not imported: that would take torch, transformers and Lightning."""
-PAGES = [*TABLES, "reference.md", "training-loop.md", "../README.md"]
+PAGES = [*TABLES, "reference.md", "training-loop.md", "shared-examples.md", "../README.md"]
 _REFERENCE_MARK = "<!-- `make docs` writes what follows from the code. -->\n"
 _INCLUDED = re.compile(
     r"^(<!-- (examples/\S+)(?: (\w+))? -->\n```python\n).*?^```$", re.MULTILINE | re.DOTALL

@@ -51,7 +51,7 @@ class SharedExamplesConfig(StrictModel):
     """Shared examples per step and rank, beside the site's own; 0: exchange weights all the same, for comparisons."""
     num_labelled: NonNegativeInt = 0
     """For texts: the first this many in `data` have labels, which only serve to judge the neighbours. Label 50 or more if
-    these know other classes than this site."""
+    these have no class in common with this site."""
 
 
 class DataSource(StrictModel):

@@ -152,6 +152,21 @@ def test_a_neighbour_whose_predictions_are_wrong_never_teaches(
     assert isinstance(gated, TeacherGated) and "do not go with" in gated.why
 
 
+@pytest.mark.parametrize(("sign", "teaching"), [(1, {"b": 1.0}), (-1, {})])
+def test_a_neighbour_that_shares_little_with_the_student_teaches_unless_it_is_inverted(
+    sign: int, teaching: dict[str, float]
+) -> None:
+    def faint(logits: Tensor) -> Tensor:
+        """A correlation of about 0.07, as between sites that mostly know different classes."""
+        agrees = torch.arange(len(logits)) % 128 < 70
+        return sign * torch.where(agrees[:, None], logits, -logits)
+
+    examples = torch.randn(12_800, 6, generator=torch.Generator().manual_seed(7))
+    first, second, _ = pair(Shared(examples), lie=faint)
+    train(first, second, num_steps=30)
+    assert first.codistiller.teacher_weights == teaching
+
+
 def test_labels_of_a_single_class_keep_no_honest_neighbour_out() -> None:
     labels = labels_of(EXAMPLES)
     first, second, _ = pair(Shared(EXAMPLES, labels.where(labels == 1, -100)))

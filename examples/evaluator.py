@@ -1,0 +1,9 @@
+"""A site that only evaluates: it publishes its teachers' mean prediction for sites that run shared_examples.py."""
+
+import torch
+
+import p2pcodistill
+
+examples = torch.randn(500, 20, generator=torch.Generator().manual_seed(0))
+model = torch.nn.Linear(20, 4)  # of its teachers' kind; the weights do not matter
+p2pcodistill.evaluate_teachers(model, p2pcodistill.Shared(examples))
