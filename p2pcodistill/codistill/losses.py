@@ -185,16 +185,15 @@ class _CrossEntropy(torch.autograd.Function):
                 entropy_P = entropy_P if counts_P1 is None else entropy_P * counts_P1[:, 0]
                 sums.append((target_PC * log_q_PC).sum(-1).add_(entropy_P).sum())
             if ctx.needs_input_grad[0]:
-                # The target minus the prediction, in one pass.
-                gradient_PC = torch._log_softmax_backward_data(target_PC, log_q_PC, -1, torch.float32)
+                gradient_PC = log_q_PC.exp_().mul_(target_PC.sum(-1, keepdim=True)).sub_(target_PC)
                 gradients.append(
                     (gradient_PC.mul_(_GRADIENT_SCALE) if is_half else gradient_PC).to(logits_C.dtype)
                 )
         num_positions = max(1, student_PC.shape[0]) if mask is None else others[-1].sum().clamp_min(1).float()
-        factor = -compared.temperature / num_positions
         ctx.save_for_backward(*gradients)
-        ctx.shape, ctx.factor = logits_C.shape, factor / _GRADIENT_SCALE if is_half else factor
-        return sum(sums[1:], sums[0]) * (factor * compared.temperature)
+        ctx.shape, ctx.num_positions, ctx.temperature = logits_C.shape, num_positions, compared.temperature
+        ctx.scale = _GRADIENT_SCALE if is_half else 1.0
+        return sum(sums[1:], sums[0]) * (-(compared.temperature**2) / num_positions)
 
     @staticmethod
     def backward(ctx: Any, of_psi: Tensor) -> tuple[Tensor, None, None, None]:
@@ -204,9 +203,9 @@ class _CrossEntropy(torch.autograd.Function):
                 "create_graph=True"
             )
         gradients = ctx.saved_tensors
-        factor = (of_psi * ctx.factor).view(
-            1
-        )  # not a scalar, which would be rounded to the precision of the logits
+        # Not a scalar, which would be rounded to the precision of the logits. Another order would round differently, and
+        # runs would no longer repeat those of earlier releases to the bit.
+        factor = of_psi.view(1) * ctx.temperature**2 / ctx.num_positions / (ctx.scale * ctx.temperature)
         result_C = gradients[0].new_empty(ctx.shape)
         result_PC, start = result_C.flatten(0, -2), 0
         for gradient_PC in gradients:
