@@ -1,6 +1,6 @@
 """A student that is sharded over its ranks learns exactly what one with the whole model on each rank does.
 
-Run as a script, this file is one of the ranks. They start once, and go through all `CASES`.
+Run as a script, this file forks the ranks, which thus import PyTorch once, and go through all `CASES`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ import functools
 import io
 import json
 import os
-import subprocess
 import sys
 import traceback
 from collections.abc import Callable
@@ -20,7 +19,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from codistill.scripted import EACH_STEP, ScriptedExchange, descend
-from patience import GENEROUS_S
+from ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -314,20 +313,7 @@ def rank_main(rank: int, num_ranks: int, folder: Path, names: list[str]) -> None
 
 
 def passed_on(num_ranks: int, names: list[str], folder: Path) -> list[list[str]]:
-    path = os.pathsep.join([os.environ["PYTHONPATH"], str(Path(__file__).parents[1])])
-    environment = os.environ | {"PYTHONPATH": path, "GLOO_SOCKET_IFNAME": "lo"}
-    ranks = [
-        subprocess.Popen(
-            [sys.executable, __file__, str(rank), str(num_ranks), str(folder), *names], env=environment
-        )
-        for rank in range(num_ranks)
-    ]
-    try:
-        assert [rank.wait(timeout=GENEROUS_S) for rank in ranks] == [0] * num_ranks
-    finally:
-        for rank in ranks:
-            rank.kill()
-            rank.wait()
+    run_ranks(__file__, folder, str(num_ranks), *names)
     return [json.loads((folder / f"rank-{rank}.json").read_text()) for rank in range(num_ranks)]
 
 
@@ -342,4 +328,8 @@ def test_four_ranks_with_fsdp2_and_tensor_parallelism_do_so_too(tmp_path: Path) 
 
 
 if __name__ == "__main__":
-    rank_main(int(sys.argv[1]), int(sys.argv[2]), Path(sys.argv[3]), sys.argv[4:])
+    import torch.distributed.fsdp
+    import torch.distributed.tensor.parallel
+
+    num_ranks = int(sys.argv[2])
+    fork_ranks(lambda rank, folder: rank_main(rank, num_ranks, folder, sys.argv[3:]), num_ranks)

@@ -6,8 +6,6 @@ Run as a script, this file is one rank of the test with two (see `rank_main`).
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -16,7 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from codistill.scripted import ScriptedExchange, descend, reference_of
-from patience import GENEROUS_S
+from ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
@@ -380,18 +378,7 @@ def rank_main(rank: int, folder: Path) -> None:
 
 
 def test_two_ranks_share_the_work_and_stay_equal(tmp_path: Path) -> None:
-    path = os.pathsep.join([os.environ["PYTHONPATH"], str(Path(__file__).parents[1])])
-    environment = os.environ | {"PYTHONPATH": path, "GLOO_SOCKET_IFNAME": "lo"}
-    ranks = [
-        subprocess.Popen([sys.executable, __file__, str(rank), str(tmp_path)], env=environment)
-        for rank in range(2)
-    ]
-    try:
-        assert [rank.wait(timeout=GENEROUS_S) for rank in ranks] == [0, 0]
-    finally:
-        for rank in ranks:
-            rank.kill()
-            rank.wait()
+    run_ranks(__file__, tmp_path)
     (first, own, weight, rows), (second, others, same_weight, other_rows) = (
         torch.load(tmp_path / f"{rank}.pt") for rank in range(2)
     )
@@ -402,4 +389,4 @@ def test_two_ranks_share_the_work_and_stay_equal(tmp_path: Path) -> None:
 
 
 if __name__ == "__main__":
-    rank_main(int(sys.argv[1]), Path(sys.argv[2]))
+    fork_ranks(rank_main)

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
@@ -17,7 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from codistill.scripted import EACH_STEP, ScriptedExchange, descend, joined, linear, reference_of
-from patience import GENEROUS_S
+from ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -333,18 +331,7 @@ def rank_main(rank: int, folder: Path) -> None:
 
 
 def test_two_ranks_swap_at_the_same_steps_and_stay_equal(tmp_path: Path) -> None:
-    path = os.pathsep.join([os.environ["PYTHONPATH"], str(Path(__file__).parents[1])])
-    environment = os.environ | {"PYTHONPATH": path, "GLOO_SOCKET_IFNAME": "lo"}
-    ranks = [
-        subprocess.Popen([sys.executable, __file__, str(rank), str(tmp_path)], env=environment)
-        for rank in range(2)
-    ]
-    try:
-        assert [rank.wait(timeout=GENEROUS_S) for rank in ranks] == [0, 0]
-    finally:
-        for rank in ranks:
-            rank.kill()
-            rank.wait()
+    run_ranks(__file__, tmp_path)
     results = [json.loads((tmp_path / f"rank-{rank}.json").read_text()) for rank in range(2)]
     assert results[0]["versions"] == results[1]["versions"]
     assert results[0]["weights"] == results[1]["weights"]
@@ -356,4 +343,4 @@ def test_two_ranks_swap_at_the_same_steps_and_stay_equal(tmp_path: Path) -> None
 
 
 if __name__ == "__main__":
-    rank_main(int(sys.argv[1]), Path(sys.argv[2]))
+    fork_ranks(rank_main)

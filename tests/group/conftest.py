@@ -163,7 +163,7 @@ def spec(stub_node: StubNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
         num_students=1,
         group=GroupConfig(device="cpu"),
         task=LanguageModelConfig(
-            data=(data,), embedding_size=8, hidden_size=16, window_tokens=8, max_held_out_bytes=600
+            data=(data,), embedding_size=8, hidden_size=16, window_tokens=8, max_held_out_bytes=200
         ),
         training=TrainingConfig(
             num_steps=12,

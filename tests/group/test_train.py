@@ -5,8 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-import subprocess
-import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 from patience import GENEROUS_S
+from ranks import run_ranks
 from safetensors.torch import load_file, load_model
 from torch import Tensor, nn
 
@@ -46,6 +45,7 @@ from p2pcodistill.tasks.recurrent import LSTMModel
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
     SnapshotSkipped,
+    StartTaken,
     StepMeasured,
     TeacherExpired,
     TeacherGated,
@@ -417,6 +417,22 @@ def test_a_resumed_run_has_the_teachers_of_the_store_at_its_first_step(
     assert (swap.step, swap.teacher_step) == (10, 100)
 
 
+def test_a_newcomer_that_resumes_does_not_start_from_its_teacher_again(
+    spec: GroupSpec, run: Any, stub_node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stub_node.offers = (write_frame(tmp_path, spec),)
+    newcomer = spec.codistillation.model_copy(update={"start": "teacher"})
+    spec = spec.model_copy(update={"teachers": ({"tokyo": 1.0},), "codistillation": newcomer})
+    spec = with_training(spec, num_steps=108)
+    with monkeypatch.context() as patch, pytest.raises(Crash):
+        crash_at(patch, 3)
+        run(spec)
+    stub_node.wait_for_event(StartTaken)
+    run(spec)
+    assert [event.start_step for event in stub_node.events if isinstance(event, TrainingStarted)] == [102]
+    assert not [event for event in stub_node.events if isinstance(event, StartTaken)]
+
+
 def test_a_finished_run_that_is_started_again_evaluates_and_publishes_once_more(
     spec: GroupSpec, run: Any, stub_node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -483,27 +499,9 @@ def test_a_crash_after_the_model_was_written_is_repaired(
 def test_two_ranks_train_as_one_group_and_resume(
     spec: GroupSpec, launch: Launch, stub_node, tmp_path: Path
 ) -> None:
-    command = [
-        *(sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"),
-        *("--nproc-per-node", "2", "-m", "p2pcodistill.group.train"),
-    ]
-
     def run_group() -> tuple[TrainingStarted, dict[str, Tensor]]:
-        environment = os.environ | {
-            GROUP_SPEC_VARIABLE: str(launch(spec)),
-            "GLOO_SOCKET_IFNAME": "lo",
-            "OMP_NUM_THREADS": "1",
-        }
-        result = subprocess.run(
-            command,
-            env=environment,
-            cwd=Path(__file__).parents[2],
-            timeout=GENEROUS_S,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        assert result.returncode == 0, result.stderr
+        launch(spec)
+        run_ranks(Path(__file__).parents[1] / "children" / "two_ranks.py", tmp_path)
         stub_node.wait_for_event(TrainingEnded)
         started = stub_node.events[0]
         assert isinstance(started, TrainingStarted)

@@ -8,11 +8,8 @@ from __future__ import annotations
 import errno
 import json
 import logging
-import os
 import resource
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,7 +17,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from patience import GENEROUS_S
+from ranks import fork_ranks, run_ranks
 
 from p2pcodistill.errors import GroupError, MachineError
 from p2pcodistill.group import checkpoints as checkpoints_module
@@ -324,20 +321,7 @@ def rank_main(rank: int, folder: Path) -> None:
 
 
 def test_ranks_save_and_load_the_same_step(tmp_path: Path) -> None:
-    path = os.pathsep.join(
-        [os.environ["PYTHONPATH"], *(str(Path(__file__).parents[index]) for index in (1, 2))]
-    )
-    environment = os.environ | {"PYTHONPATH": path, "GLOO_SOCKET_IFNAME": "lo"}
-    ranks = [
-        subprocess.Popen([sys.executable, __file__, str(rank), str(tmp_path)], env=environment)
-        for rank in range(2)
-    ]
-    try:
-        assert [rank.wait(timeout=GENEROUS_S) for rank in ranks] == [0, 0]
-    finally:
-        for rank in ranks:
-            rank.kill()
-            rank.wait()
+    run_ranks(__file__, tmp_path)
     for rank in range(2):
         results = json.loads((tmp_path / f"rank-{rank}.json").read_text())
         assert results == [None, [2, {"rank": rank, "step": 2}], [1, {"rank": rank, "step": 1}]]
@@ -346,4 +330,4 @@ def test_ranks_save_and_load_the_same_step(tmp_path: Path) -> None:
 
 
 if __name__ == "__main__":
-    rank_main(int(sys.argv[1]), Path(sys.argv[2]))
+    fork_ranks(rank_main)

@@ -1,0 +1,19 @@
+"""Two ranks of the reference loop, with what torchrun would tell them."""
+
+import os
+import runpy
+import socket
+from pathlib import Path
+
+import torch  # noqa: F401
+from ranks import fork_ranks
+
+
+def rank_main(rank: int, _folder: Path) -> None:
+    os.environ |= {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}
+    runpy.run_module("p2pcodistill.group.train", run_name="__main__")
+
+
+with socket.create_server(("127.0.0.1", 0)) as probe:
+    os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(probe.getsockname()[1])}
+fork_ranks(rank_main)

@@ -1,0 +1,31 @@
+"""Ranks of a group as processes, which import PyTorch once for all of them."""
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import NoReturn
+
+from patience import GENEROUS_S
+
+from p2pcodistill.group.lifeline import die_with_parent
+
+
+def run_ranks(script: str | Path, folder: Path, *arguments: str) -> None:
+    """Run a script that calls `fork_ranks`. Fails unless all its ranks end well."""
+    tests = Path(__file__).parent
+    path = os.pathsep.join([os.environ["PYTHONPATH"], str(tests), str(tests.parent)])
+    environment = os.environ | {"PYTHONPATH": path, "GLOO_SOCKET_IFNAME": "lo"}
+    command = [sys.executable, script, folder, *arguments]
+    subprocess.run(command, env=environment, timeout=GENEROUS_S, check=True)
+
+
+def fork_ranks(rank_main: Callable[[int, Path], None], num_ranks: int = 2) -> NoReturn:
+    """Call `rank_main` with each rank and the folder, each in a process of its own. One that fails ends the others."""
+    for rank in range(num_ranks):
+        if not os.fork():
+            die_with_parent()
+            rank_main(rank, Path(sys.argv[1]))
+            sys.exit(0)
+    sys.exit(any(os.wait()[1] for _ in range(num_ranks)))
