@@ -21,6 +21,8 @@ sys.dont_write_bytecode = False
 sys.modules.pop("torch._dynamo", None)
 _CHILDREN = str(Path(__file__).with_name("children"))
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [_CHILDREN, os.environ.get("PYTHONPATH")]))
+# No test cuts the power, and those that ask what is synced put their own function here.
+os.fsync = os.fstat  # type: ignore[assignment]
 
 # A busy machine must not fail a test.
 settings.register_profile("p2pcodistill", deadline=None, suppress_health_check=[HealthCheck.too_slow])

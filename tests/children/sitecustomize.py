@@ -34,6 +34,9 @@ class _IdleCompiler(ModuleType):
 
 sys.modules["torch._dynamo"] = _IdleCompiler("torch._dynamo")
 
+# No test cuts the power: what a killed process has written is there without this.
+os.fsync = os.fstat  # type: ignore[assignment]
+
 # At its end, Python looks through all objects several times, and PyTorch brings 170,000. Frozen ones are left out.
 atexit.register(gc.freeze)
 # While they are imported, it would look through them again and again.
