@@ -197,6 +197,7 @@ class GroupExchange(RankExchange):
     ) -> None:
         self.spec: ExchangeSpec = node if isinstance(node, GroupSpec) else node.spec
         """What the node has told the ranks."""
+        self._pid = os.getpid()
         self._told_s = -math.inf
         self._link: RankLink | JobLink | None = None
         self._courier: Courier | None = None
@@ -252,6 +253,8 @@ class GroupExchange(RankExchange):
 
     def _close(self, why_unfinished: str) -> None:
         atexit.unregister(self._close_at_exit)
+        if os.getpid() != self._pid:
+            return  # a forked child has none of the threads to wait for, and link and outbox are its parent's
         if isinstance(self._link, JobLink):
             self._end_threads(CLOSE_TIMEOUT_S if why_unfinished else RETURN_TIMEOUT_S)
             self._link.close(0 if why_unfinished else CLOSE_TIMEOUT_S, why_unfinished)

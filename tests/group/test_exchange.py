@@ -315,6 +315,30 @@ def test_a_script_that_just_ends_has_handed_over_what_it_published(
     stub_node.wait_for(lambda: bool(stub_node.frames) and stub_node.frames[-1].step == 10)
 
 
+FORKING_SCRIPT = """
+import os, signal, sys, warnings
+import torch
+import p2pcodistill
+
+codistiller = p2pcodistill.join(torch.nn.Linear(3, 4))
+warnings.simplefilter("ignore", DeprecationWarning)  # of a fork beside threads
+if os.fork() == 0:
+    signal.alarm({patience_s})  # a child that hangs must not outlive the test
+    sys.exit()
+assert os.wait()[1] == 0, "the child has not ended by itself"
+codistiller.step()
+codistiller.publish()
+"""
+
+
+def test_a_forked_child_ends_and_leaves_the_exchange_to_its_parent(
+    spec: GroupSpec, stub_node, launch: Callable[[GroupSpec], Path]
+) -> None:
+    result = run_script(FORKING_SCRIPT.format(patience_s=int(GENEROUS_S / 2)), launch(spec))
+    assert (result.returncode, result.stderr) == (0, "")
+    stub_node.wait_for(lambda: bool(stub_node.frames) and bool(stub_node.all(Left)))
+
+
 def test_a_node_that_does_not_answer_is_named(
     spec: GroupSpec, launch: Callable[[GroupSpec], Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
