@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import TextIO
 
+from p2pcodistill.checkpoint.manifest import MAX_INCARNATION
 from p2pcodistill.config import NodeConfig
 from p2pcodistill.errors import HelloMismatchError, RefusedError, UnansweredError, UnresolvedError
 from p2pcodistill.gossip.codec import decode_message, encode_message
@@ -36,8 +37,9 @@ HELLO_TIMEOUT_S = 2.0
 """A node says hello at once. Who does not is another check, which waits for this one's."""
 MEASURE_S = 3.0
 BALLAST_BYTES = 64 << 10
-_CHECK_INCARNATION = 0
-"""By this, one check recognises the hello of another: nodes begin with 1 as soon as they launch their workers."""
+_CHECK_MARK = MAX_INCARNATION + 1
+"""A check claims to know this incarnation of its peer, which no site can have and no node believes. By that, another check
+recognises its hello. Its own incarnation of 0 would not do: a node that waits for its first job has the same."""
 _MAX_UNDER_WAY_BYTES = 4 << 20
 
 
@@ -84,7 +86,7 @@ class _Heard:
     @property
     def is_check(self) -> bool:
         """Whether the peer runs `--check-peers` too, and not its node."""
-        return self.hello is not None and self.hello.incarnation == _CHECK_INCARNATION
+        return self.hello is not None and self.hello.known_incarnation_of_you == _CHECK_MARK
 
 
 def try_peers(config: NodeConfig, plan: SitePlan, stream: TextIO) -> int:
@@ -227,7 +229,7 @@ class PeerCheck:
                 f"it connects to this site, which is enough, but not the other way round ({obstacle.what})"
             )
         if not await _happens(heard.has_greeted, HELLO_TIMEOUT_S) or heard.is_check:
-            for message in (self._membership.hello(_CHECK_INCARNATION), self._membership.terms):
+            for message in (self._membership.hello(0, _CHECK_MARK), self._membership.terms):
                 self._transport.send(peer, Lane.CONTROL, encode_message(message))
             if not await _happens(heard.has_greeted, ANSWER_TIMEOUT_S):
                 what = f"{peer} is connected, but says nothing: try again"
@@ -310,7 +312,9 @@ class PeerCheck:
                 await asyncio.sleep(0.005)
         traffic = self._transport.traffic()[peer]
         rate_bytes_per_s = sustained_rate(arrived_s, end_s - 2 / 3 * MEASURE_S)
-        if rate_bytes_per_s is None and heard.is_check and not heard.is_open.is_set():
+        # Of two checks, one ends first. If only just, the other has seen enough to tell a link that carries nothing.
+        is_cut_short = heard.is_check and time.monotonic() < end_s - MEASURE_S / 3
+        if rate_bytes_per_s is None and is_cut_short:
             found.facts.append("its check ended before the upload was measured")
             return
         if traffic.rate_bytes_per_s is None:

@@ -57,7 +57,7 @@ def configure(tmp_path: Path) -> Iterator[Callable[..., NodeConfig]]:
 
 
 @asynccontextmanager
-async def running(config: NodeConfig, folder: Path, *, speaks_terms: bool) -> Any:
+async def running(config: NodeConfig, folder: Path, *, speaks_terms: bool, incarnation: int = 1) -> Any:
     """What a node says when a session begins. Yields the payloads that it receives."""
     plan = SitePlan(config, base_folder=folder)
     membership = Membership(
@@ -73,7 +73,7 @@ async def running(config: NodeConfig, folder: Path, *, speaks_terms: bool) -> An
         while True:
             match await transport.receive():
                 case Opened(peer):
-                    hello = membership.hello(1)
+                    hello = membership.hello(incarnation)
                     for message in (hello, membership.terms) if speaks_terms else (hello,):
                         transport.send(peer, Lane.CONTROL, encode_message(message))
                 case Received() as payload:
@@ -94,10 +94,11 @@ async def check(config: NodeConfig, folder: Path) -> peer_check.PeerFindings:
     return found
 
 
+@pytest.mark.parametrize("incarnation", [0, 1], ids=["waiting for its first job", "training"])
 async def test_a_running_node_is_compared_and_hears_only_ballast(
-    configure: Callable[..., NodeConfig], tmp_path: Path
+    configure: Callable[..., NodeConfig], tmp_path: Path, incarnation: int
 ) -> None:
-    async with running(configure("tokyo"), tmp_path, speaks_terms=True) as received:
+    async with running(configure("tokyo"), tmp_path, speaks_terms=True, incarnation=incarnation) as received:
         found = await check(configure("berlin"), tmp_path)
 
     assert found.faults == []
@@ -185,6 +186,30 @@ async def test_a_check_that_ends_first_is_not_taken_for_a_slow_link(
     (found,), _ = await asyncio.gather(berlin.run(), tokyo.run())
 
     assert found.faults == [] and found.facts[-1] == "its check ended before the upload was measured"
+
+
+async def test_a_check_that_ends_just_before_this_one_does_not_hide_a_link_that_carries_nothing(
+    configure: Callable[..., NodeConfig], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    berlin, tokyo = (
+        PeerCheck(of, SitePlan(of, base_folder=tmp_path)) for of in map(configure, ("berlin", "tokyo"))
+    )
+    send, is_uploading, clock = berlin._transport.send, asyncio.Event(), SimpleNamespace(now_s=0.0)
+    monkeypatch.setattr(peer_check, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+
+    def send_no_bulk(peer: str, lane: Lane, payload: Any) -> bool:
+        if lane is Lane.CONTROL:
+            return send(peer, lane, payload)
+        clock.now_s = 0.9 * peer_check.MEASURE_S
+        is_uploading.set()
+        return False
+
+    monkeypatch.setattr(berlin._transport, "send", send_no_bulk)
+    monkeypatch.setattr(tokyo, "_measure", lambda _: is_uploading.wait())
+    (found,), _ = await asyncio.gather(berlin.run(), tokyo.run())
+
+    (fault,) = found.faults
+    assert "the link to tokyo carries less than" in fault.what
 
 
 def test_what_keeps_sites_apart_is_listed_in_order(
