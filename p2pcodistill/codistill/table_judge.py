@@ -23,6 +23,8 @@ from p2pcodistill.codistill.teachers import TeacherBank
 
 MIN_CORRELATION = 0.05
 """Sites with the same classes have 0.25 or more after burn-in; those that mostly know different ones, 0.06 to 0.2."""
+MIN_LABEL_CORRELATION = 0.1
+"""Even these go with labels by 0.15 or more. Asking more keeps out more of the ruined models that correlate by chance."""
 CHANCE_DEVIATIONS = 2.0
 """With few examples, the correlation also has to be this many standard deviations above 0, where chance would put it."""
 MIN_LABELS = 50
@@ -62,17 +64,17 @@ class TableJudge:
 
     def _compare(self, teacher: str, theirs_NC: Tensor, own_NC: Tensor) -> Verdict:
         loss = student_loss = None
-        what, reference_NC, compared_NC = "this site's", own_NC, theirs_NC
+        what, least, reference_NC, compared_NC = "this site's", MIN_CORRELATION, own_NC, theirs_NC
         if len(self._labels):
             labelled_NC = theirs_NC[self._labelled]
             loss = float(functional.cross_entropy(labelled_NC, self._labels))
             student_loss = float(functional.cross_entropy(own_NC[self._labelled], self._labels))
             if len(self._labels) >= MIN_LABELS and self._labels.min() < self._labels.max():
-                what, compared_NC = "the labels", labelled_NC
+                what, least, compared_NC = "the labels", MIN_LABEL_CORRELATION, labelled_NC
                 reference_NC = functional.one_hot(self._labels, theirs_NC.shape[1]).double()
         correlation = correlate(compared_NC, reference_NC)
         num_free = compared_NC.shape[0] * (compared_NC.shape[1] - 1)
-        needed = max(MIN_CORRELATION, CHANCE_DEVIATIONS * num_free**-0.5)
+        needed = max(least, CHANCE_DEVIATIONS * num_free**-0.5)
         why = ""
         if not correlation >= needed:
             why = (
