@@ -1,8 +1,9 @@
 """What predictions on shared examples gain where two sites have two classes at 90/10 and 10/90.
 
 Each site trains a linear head on a frozen BERT with 300 labelled texts. Both know 2000 others without their labels, and are
-evaluated on what is left, in which the classes are equally frequent. Each arm has the rate with which it ended lowest under
-a seed of its own. The texts are docstrings of the standard library: is a package about talking to other programs?
+evaluated on what is left, in which the classes are equally frequent. For loss and for accuracy, each arm has the rate
+that was best under a seed of its own. The texts are docstrings of the standard library: is a package about talking to other
+programs?
 
 For a table of your own with 1500 or more texts for each of the labels 0 and 1, such as the sentences of SST-2:
 
@@ -36,7 +37,7 @@ TALKING = "asyncio email xml multiprocessing mailbox http urllib xmlrpc wsgiref 
 OTHERS = "tkinter importlib logging unittest turtle _pydecimal inspect typing pydoc"
 NUM_COMMON, NUM_RARE, NUM_SHARED = 270, 30, 2000
 NUM_STEPS, BATCH_SIZE, SHARED_BATCH_SIZE = 600, 32, 16
-RATES = (1e-3, 3e-3, 1e-2, 3e-2)
+RATES = (1e-3, 3e-3, 1e-2, 3e-2, 1e-1)
 SEEDS, SEARCH_SEED = (0, 1, 2), 7
 
 
@@ -58,8 +59,11 @@ def main(arguments: list[str]) -> None:
     on = f"{Path(arguments[0]).name if arguments else 'docstrings'}, a head on {BASE}, three seeds"
 
     def measure(arm: Arm) -> tuple[float, Tensor]:
-        rate = min(RATES, key=lambda rate: float(_train(arm, *data, rate, SEARCH_SEED)[:, 0].mean()))
-        return rate, torch.stack([_train(arm, *data, rate, seed) for seed in SEEDS])
+        """The best rate by loss; and for each seed and site, loss and accuracy at their best rates."""
+        tried = torch.stack([_train(arm, *data, rate, SEARCH_SEED).mean(0) for rate in RATES])
+        best = RATES[tried[:, 0].argmin()], RATES[tried[:, 1].argmax()]
+        runs = {rate: torch.stack([_train(arm, *data, rate, seed) for seed in SEEDS]) for rate in set(best)}
+        return best[0], torch.stack([runs[rate][..., column] for column, rate in enumerate(best)], -1)
 
     pooled = measure(Arm(is_pooled=True))[1].mean(1)
     for is_corrected, least in ((False, 0.7), (True, 0.4)):
