@@ -32,13 +32,13 @@ _KINDS = {
 [task]
 name = "text-classification"
 pretrained = "distilbert/distilbert-base-uncased"   # the same at all sites; or a folder with a copy
-data = ["notes.csv"]                # stays at this site; also .tsv, .jsonl, .parquet
+data = ["notes.csv"]                # stays at this site; in UTF-8; also .tsv, .jsonl, .parquet
 text_column = "text"
 label_column = "label"
 classes = ["negative", "positive"]  # as in the table, in quotes (["0", "1"]); in the same order at all sites
 
 [training]
-num_steps = 300                     # of 16 texts each; more for more than a few thousand
+num_steps = 300                     # of 16 texts each; raise it if you have more than a few thousand texts
 """,
     "language-model": """
 [task]
