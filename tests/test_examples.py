@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import functools
+import re
+import runpy
 import sys
 import warnings
 from collections.abc import Callable
@@ -26,6 +29,7 @@ LOADED: dict[str, tuple[str, Callable[[str], object]]] = {
     "accelerate_loop": ("accelerate/model", AutoModelForSequenceClassification.from_pretrained),
     "loop": ("loop/model", AutoModelForSequenceClassification.from_pretrained),
 }
+read_docstrings = functools.cache(runpy.run_path(str(EXAMPLES / "docstrings.py"))["read"])
 
 
 @pytest.mark.parametrize("name", LOADED)
@@ -38,6 +42,7 @@ def test_examples_learn_from_a_teacher_and_end_with_a_model(
     monkeypatch.setenv("P2PCODISTILL_RUN_FOLDER", str(tmp_path))
     monkeypatch.setattr(sys, "argv", [name])
     monkeypatch.syspath_prepend(EXAMPLES)
+    monkeypatch.setattr("docstrings.read", read_docstrings)
     joined = []
 
     def join(model: nn.Module, classes: Any = None, vocabulary: Any = None, **options: Any) -> Codistiller:
@@ -80,5 +85,17 @@ def test_the_table_that_the_example_on_branches_shows_is_the_one_that_it_prints(
 
 
 def test_every_example_is_tested() -> None:
-    elsewhere = {"ddp", "fsdp", "restarts", "rings"}  # in test_docs.py and group/test_custom_task.py
-    assert {path.stem for path in EXAMPLES.glob("*.py")} == {*LOADED, *elsewhere, "branches", "docstrings"}
+    elsewhere = {
+        "ddp",
+        "fsdp",
+        "next_token",
+        "restarts",
+        "rings",
+    }  # in test_docs.py and group/test_custom_task.py
+    pages = [EXAMPLES.parent / "README.md", *EXAMPLES.parent.glob("docs/*.md")]
+    # test_docs.py runs what pages include.
+    included = re.findall(
+        r"<!-- examples/(\w+)\.py -->\n+```python", "".join(page.read_text() for page in pages)
+    )
+    tested = {*LOADED, *elsewhere, *included, "branches", "docstrings"}
+    assert {path.stem for path in EXAMPLES.glob("*.py")} == tested
