@@ -7,7 +7,10 @@ import os
 import runpy
 import sys
 
-import torch  # noqa: F401
+import torch.distributed.checkpoint.state_dict
+import torch.distributed.fsdp  # noqa: F401
+
+import p2pcodistill.group.joining  # noqa: F401
 
 for line in sys.stdin:
     folder = line.removesuffix("\n")
