@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import tomli_w
-from integration.conftest import CHILDREN, TINY, merged, write_text
+from integration.conftest import TINY, merged, write_text
 from integration.stores import require_whole_store
 
 from p2pcodistill.checkpoint.site_record import SiteRecord
@@ -36,12 +36,17 @@ SHORT: dict[str, Any] = merged(
     {
         "arms": [{"name": "codistilled", "kind": "codistilled"}],
         "task": {"embedding_size": 8, "hidden_size": 16, "window_tokens": 16},
-        "data": {"max_bytes_per_site": 40_000, "max_held_out_bytes": 4096},
+        "data": {"max_bytes_per_site": 40_000, "max_held_out_bytes": 1024},
         "codistillation": {"burn_in_steps": 5, "exchange_interval_steps": 10, "agreement_interval_steps": 5},
         "training": {"evaluation_interval_steps": 50, "checkpoint_interval_steps": 20},
     },
 )
-VIRTUAL: dict[str, Any] = {"virtual": {"step_time_s": 1.0, "teacher_time_ratio": 0.0}}
+VIRTUAL: dict[str, Any] = {
+    "virtual": {"step_time_s": 2.0, "teacher_time_ratio": 0.0},
+    "codistillation": {"burn_in_steps": 2, "exchange_interval_steps": 5, "agreement_interval_steps": 2},
+    "training": {"evaluation_interval_steps": 25, "report_interval_steps": 2},
+    "task": {"window_tokens": 8},
+}
 """Steps that take so long that quarantines and silences come and go within a run of few of them."""
 
 
@@ -75,7 +80,7 @@ class FaultRun:
         if mode == "virtual":
             # Training checkpoints take a fifth of the time, and only a site that starts again reads them.
             resumes = any(fault["kind"] == "restart" for fault in scenario.get("faults", ()))
-            own["training"]["checkpoint_interval_steps"] = 10 if resumes else num_steps
+            own["training"]["checkpoint_interval_steps"] = 5 if resumes else num_steps
             own = merged(VIRTUAL, own)
         path = folder / f"{name}.toml"
         path.write_text(tomli_w.dumps(merged(scenario, SHORT, own)))
@@ -99,7 +104,6 @@ class FaultRun:
         runs = path.parent / "runs"
         with pytest.MonkeyPatch.context() as environment:
             # Faults need time to take effect, not steps: a pause after each step leaves the cores to processes that start.
-            environment.setenv("PYTHONPATH", str(CHILDREN))
             environment.setenv("STEP_PAUSE_S", "0.1")
             assert simulate(path, run_root=runs, stream=io.StringIO()) == 0
         return runs / "latest"

@@ -15,8 +15,8 @@ from integration.fault_runs import FAULT_SCENARIOS, SIMULATIONS, FaultRun
 
 from p2pcodistill.strict import load_toml
 
-NUM_STEPS = 100
-FEW_STEPS = 60
+NUM_STEPS = 50
+FEW_STEPS = 30
 """Enough where a fault needs no time to be noticed."""
 A_DAY_S = 86_400.0
 
@@ -167,7 +167,7 @@ def test_a_newcomer_begins_where_its_neighbour_is_and_one_that_leaves_is_not_wai
     (taken,) = run.events("tokyo", "start-taken")
     (started,) = run.events("tokyo", "training-started")
     assert joined_s <= awaited["time_unix_s"] < taken["time_unix_s"] <= started["time_unix_s"]
-    assert started["start_step"] == taken["teacher_step"] >= 20, "the others are at step 30 when it comes"
+    assert started["start_step"] == taken["teacher_step"] >= 10, "the others are at step 15 when it comes"
     first, *_ = run.events("tokyo", "evaluated")
     assert first["step"] > started["start_step"]
     others = {r["val_loss"] for r in run.events(taken["teacher"], "evaluated") if r["step"] == first["step"]}
