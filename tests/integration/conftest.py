@@ -32,7 +32,7 @@ TINY = {
         "hidden_size": 16,
         "num_layers": 1,
         "window_tokens": 16,
-        "max_held_out_bytes": 4096,
+        "max_held_out_bytes": 512,
     },
     "training": {
         "num_steps": 60,
@@ -122,7 +122,8 @@ class Site:
         training = tomllib.loads(self.file.read_text()).get("training", {})
         environment = dict(os.environ)
         if training.get("num_steps") == ENDLESS:
-            environment |= {"PYTHONPATH": str(CHILDREN), "STEP_PAUSE_S": "0.06"}
+            path = os.pathsep.join(filter(None, [str(CHILDREN), os.environ.get("PYTHONPATH")]))
+            environment |= {"PYTHONPATH": path, "STEP_PAUSE_S": "0.08"}
         log = (self.folder / f"{self.name}.log").open("ab")
         with log:
             self.process = await asyncio.create_subprocess_exec(
@@ -188,7 +189,7 @@ class Site:
                             return record
                     if self.process is None or self.process.returncode is not None:
                         raise AssertionError(f"{self.name} ended before {event!r}:\n{self.log()}")
-                    await asyncio.sleep(0.01)
+                    await asyncio.sleep(0.025)
         except TimeoutError:
             raise AssertionError(f"{self.name} did not say {event!r}:\n{self.log()}") from None
 

@@ -54,7 +54,7 @@ with (folder / f"rank-{rank}.jsonl").open("a", buffering=1) as log:
             (folder / "new.pt").replace(checkpoint)
         is_over.fill_((folder / "finish").exists())
         dist.broadcast(is_over, 0)
-        time.sleep(0.03)  # the cores are for processes that the test waits for
+        time.sleep(0.08)  # the cores are for processes that the test waits for
 codistiller.publish()
 codistiller.close()
 dist.barrier()

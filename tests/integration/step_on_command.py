@@ -33,5 +33,5 @@ if site == "berlin":
 else:
     while not codistiller.stop_requested:
         step()
-        time.sleep(0.005)  # the cores are for processes that the test waits for
+        time.sleep(0.02)  # the cores are for processes that the test waits for
 codistiller.close()

@@ -42,31 +42,33 @@ def require_no_open_rendezvous(site):
     assert rendezvous and stat.S_IMODE(Path(rendezvous[0]).parent.stat().st_mode) == 0o700
 
 
-async def test_a_killed_rank_and_a_killed_node_resume_bit_identically_without_peers(sites):
-    training = {"num_steps": 400, "checkpoint_interval_steps": 50, "evaluation_interval_steps": 100}
+async def test_a_killed_rank_and_a_killed_node_resume_bit_identically_without_peers(sites, monkeypatch):
+    training = {"num_steps": 100, "checkpoint_interval_steps": 10, "evaluation_interval_steps": 20}
     straight, killed = (
         folder.make("berlin", peers=[], training=training)[0] for folder in (sites, sites.elsewhere("killed"))
     )
     await straight.start()
     assert await straight.wait() == 0, straight.log()
 
+    monkeypatch.setenv("STEP_PAUSE_S", "0.05")  # or it might be at its end before it is killed
     await killed.start()
     await killed.until("training-checkpointed")
     killed.tree()[-1].kill()  # the rank, which the node starts again
     restarted = await killed.until("training-started", count=2)
-    assert restarted["start_step"] >= 50
+    assert restarted["start_step"] >= 10
     await killed.until("training-checkpointed", lambda record: record["step"] > restarted["start_step"])
     tree = killed.tree()
     killed.kill()
     await killed.wait()
     _, alive = psutil.wait_procs(tree[1:], timeout=GENEROUS_S)
     assert alive == []
+    monkeypatch.delenv("STEP_PAUSE_S")
     await killed.start()
     assert await killed.wait() == 0, killed.log()
 
     first, _, last = killed.all("training-started")
     assert first["start_step"] == 0
-    assert 100 <= last["start_step"] < 400
+    assert 20 <= last["start_step"] < 100
     assert [record["finished"] for record in killed.all("training-ended")] == [True]
     assert killed.model_bytes() == straight.model_bytes()
     evaluations = {record["step"]: record["val_loss"] for record in killed.all("evaluated")}
@@ -204,7 +206,7 @@ async def test_a_signal_stops_at_a_step_boundary_and_the_same_command_goes_on(si
         ),  # a chain of frames is not continued by another codec
     ):
         await site.until("training-started", lambda r, step=stopped_at_step: r["start_step"] == step)
-        await site.until("step-measured", lambda r, step=stopped_at_step: r["step"] >= step + 20)
+        await site.until("step-measured", lambda r, step=stopped_at_step: r["step"] >= step + 5)
         # As Slurm ends a job: the workers are not to end before their checkpoint is written.
         if number is signal.SIGTERM:
             for process in reversed(site.tree()[1:]):

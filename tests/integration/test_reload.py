@@ -8,17 +8,37 @@ from integration.conftest import ENDLESS
 from p2pcodistill.identity import Identity
 
 
-async def test_a_member_is_revoked_and_taken_back_without_a_restart(sites):
+async def test_keys_are_added_revoked_taken_back_and_replaced_without_a_restart(sites):
     berlin, tokyo = sites.make("berlin", "tokyo", training={"num_steps": ENDLESS})
-    berlin.set(revoked=["tokyo"])  # from the start
-    await berlin.start()
-    assert (await berlin.until("member-trust-changed"))["is_trusted"] is False
-    await tokyo.start()
-    refused = await berlin.until("refused")
-    assert (refused["peer"], refused["reason"]) == ("tokyo", "revoked") and "tokyo" in refused["why"]
+    await a_key_is_added(berlin, tokyo)
+    await a_member_is_revoked_and_taken_back(berlin, tokyo)
+    await a_key_is_replaced(berlin, tokyo)
+    assert len(berlin.all("training-started")) == 1
+    berlin.kill(signal.SIGTERM)
+    assert await berlin.wait() == 128 + signal.SIGTERM
+    assert not [r for r in berlin.all("refused") if r["reason"] == "bad-signature"]
 
-    await reload(berlin, revoked=[])
+    await who_is_revoked_from_the_start_is_refused_by_name_until_taken_back(berlin)
+    await a_file_that_cannot_be_is_told_of_and_the_node_goes_on(berlin)
+    assert len(berlin.all("training-started")) == 2
+    berlin.kill(signal.SIGTERM)
+    assert await berlin.wait() == 128 + signal.SIGTERM
+
+
+async def a_key_is_added(berlin, tokyo):
+    berlin.set_peer("tokyo", public_identity=None)  # its machine is yet to be set up
+    await berlin.start()
+    await tokyo.start()
+    refused = await berlin.until("refused", lambda r: r["reason"] == "unknown-peer")
+    assert refused["peer"] is None and "not on this site's list" in refused["why"]
+    assert not tokyo.all("peer-connected")
+
+    berlin.set_peer("tokyo", public_identity=str(tokyo.identity.public))
+    assert (await berlin.reload())["changed"] == ["public identity of tokyo"]
     await berlin.until("teacher-swapped")
+
+
+async def a_member_is_revoked_and_taken_back(berlin, tokyo):
     await reload(berlin, revoked=["tokyo"])
     assert berlin.all("member-trust-changed")[-1]["is_trusted"] is False
     await berlin.until("peer-disconnected")
@@ -40,24 +60,9 @@ async def test_a_member_is_revoked_and_taken_back_without_a_restart(sites):
         "step-measured", lambda r: r["step"] > again["step"] and r["distillation_loss"] is not None
     )
 
-    await a_file_that_cannot_be_is_told_of_and_the_node_goes_on(berlin)
-    assert len(berlin.all("training-started")) == 1
-    berlin.kill(signal.SIGTERM)
-    assert await berlin.wait() == 128 + signal.SIGTERM
 
-
-async def test_a_key_is_added_and_replaced_without_a_restart(sites):
-    berlin, tokyo = sites.make("berlin", "tokyo", training={"num_steps": ENDLESS})
-    berlin.set_peer("tokyo", public_identity=None)  # its machine is yet to be set up
-    await berlin.start()
-    await tokyo.start()
-    refused = await berlin.until("refused", lambda r: r["reason"] == "unknown-peer")
-    assert refused["peer"] is None and "not on this site's list" in refused["why"]
-    assert not tokyo.all("peer-connected")
-
-    berlin.set_peer("tokyo", public_identity=str(tokyo.identity.public))
-    assert (await berlin.reload())["changed"] == ["public identity of tokyo"]
-    first = await berlin.until("teacher-swapped")
+async def a_key_is_replaced(berlin, tokyo):
+    first = berlin.all("teacher-swapped")[0]
     tokyo.kill(signal.SIGTERM)
     assert await tokyo.wait() == 128 + signal.SIGTERM
 
@@ -73,13 +78,22 @@ async def test_a_key_is_added_and_replaced_without_a_restart(sites):
     await tokyo.start()
     again = await berlin.until("teacher-swapped", lambda r: r["incarnation"] > first["incarnation"])
     assert again["teacher"] == "tokyo"
-    assert len(berlin.all("training-started")) == 1
 
-    berlin.kill(signal.SIGTERM)
-    assert await berlin.wait() == 128 + signal.SIGTERM
-    assert not [r for r in berlin.all("refused") if r["reason"] == "bad-signature"]
-    await berlin.start()  # keys are no part of what a run is
-    assert (await berlin.until("training-started", count=2))["start_step"] > 0
+
+async def who_is_revoked_from_the_start_is_refused_by_name_until_taken_back(berlin):
+    def is_new(record):
+        return record["time_unix_s"] > stopped_s
+
+    stopped_s = berlin.all("node-stopped")[-1]["time_unix_s"]
+    berlin.set(revoked=["tokyo"])
+    await berlin.start()
+    assert (await berlin.until("member-trust-changed", is_new))["is_trusted"] is False
+    refused = await berlin.until("refused", is_new)
+    assert (refused["peer"], refused["reason"]) == ("tokyo", "revoked") and "tokyo" in refused["why"]
+    started = await berlin.until("training-started", is_new)
+    assert started["start_step"] > 0, "keys are no part of what a run is"
+    await reload(berlin, revoked=[])
+    await berlin.until("teacher-swapped", is_new)
 
 
 async def reload(site, *, revoked):

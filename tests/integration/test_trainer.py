@@ -1,6 +1,8 @@
-"""Two sites whose scripts are a `Trainer` and one line teach each other."""
+"""Sites whose scripts are a `Trainer` and one line. That it learns from a teacher, `test_examples` tests without a node."""
 
 from pathlib import Path
+
+import pytest
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 FASTER = {
@@ -25,23 +27,34 @@ trainer.train()
 """
 
 
+async def test_a_trainer_tells_its_node_how_it_does_and_ends_with_a_model(sites):
+    await train(sites, sites.make("berlin", peers=[]), ending="\ntrainer.train()\n")
+
+
+@pytest.mark.soak
 async def test_two_trainers_teach_each_other(sites):
+    made = sites.make("berlin", "tokyo")
+    await train(sites, made, ending=WAITING)
+    for site in made:
+        assert site.all("teacher-swapped"), site.log()
+        assert [record for record in site.all("step-measured") if record["distillation_loss"] is not None]
+
+
+async def train(sites, made, *, ending):
     script = sites.folder / "trainer.py"
     code = (EXAMPLES / "trainer.py").read_text()
     for text, faster in FASTER.items():
         assert text in code
         code = code.replace(text, faster)
-    script.write_text(code.replace("\ntrainer.train()\n", WAITING))
+    script.write_text(code.replace("\ntrainer.train()\n", ending))
     (sites.folder / "docstrings.py").write_text((EXAMPLES / "docstrings.py").read_text())
-    made = sites.make("berlin", "tokyo")
     for number, site in enumerate(made):
         site.set(group={"script": str(script), "script_arguments": [str(number)]})
     for site in made:
         await site.start()
     for site in made:
         assert await site.wait() == 0, site.log()
-        assert site.all("teacher-swapped"), site.log()
-        assert [record for record in site.all("step-measured") if record["distillation_loss"] is not None]
+        assert site.all("step-measured")
         assert [record["step"] for record in site.all("evaluated")] == [10, 20, 30]
         assert [record["finished"] for record in site.all("training-ended")] == [True]
         assert (site.run_folder / "trainer" / "model" / "model.safetensors").exists()

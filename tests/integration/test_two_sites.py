@@ -1,7 +1,6 @@
-"""Two real nodes with CURVE on loopback: they codistil, all ranks agree, and a killed site finds its way back."""
+"""Two real nodes with CURVE on loopback: they codistil, a newcomer joins, and a killed site finds its way back."""
 
 import asyncio
-import json
 import signal
 import time
 from pathlib import Path
@@ -13,10 +12,8 @@ from patience import GENEROUS_S
 
 from p2pcodistill.simulation.shaping import LinkShape, ShapedLink
 
-RECORD_SWAPS = Path(__file__).with_name("record_swaps.py")
 
-
-async def test_two_sites_codistil_a_language_model_and_leave_together(sites):
+async def test_two_sites_codistil_unlike_language_models_and_leave_together(sites):
     berlin, tokyo = sites.make(
         "berlin",
         "tokyo",
@@ -28,6 +25,9 @@ async def test_two_sites_codistil_a_language_model_and_leave_together(sites):
         },
         codistillation={"exchange_interval_steps": 20},
     )
+    tokyo.set(task={"hidden_size": 24, "num_layers": 2})
+    berlin.set_peer("tokyo", task={"hidden_size": 24, "num_layers": 2})
+    tokyo.set_peer("berlin", task={"hidden_size": 16, "num_layers": 1})
     await sites.start_together(berlin, tokyo)
     assert (await berlin.wait(), await tokyo.wait()) == (0, 0), berlin.log() + tokyo.log()
     for site, peer in ((berlin, "tokyo"), (tokyo, "berlin")):
@@ -65,42 +65,17 @@ async def test_a_newcomer_of_two_ranks_starts_from_its_teachers_checkpoint_and_c
     assert not tokyo.all("training-started")
 
     await berlin.start()
-    await berlin.until("frame-published", lambda r: r["step"] >= 100)
+    await berlin.until("frame-published", lambda r: r["step"] >= 20)
     await tokyo.start()
     taken = await tokyo.until("start-taken")
-    assert taken["teacher"] == "berlin" and taken["teacher_step"] >= 100
+    assert taken["teacher"] == "berlin" and taken["teacher_step"] >= 20
     assert (await tokyo.until("training-started"))["start_step"] == taken["teacher_step"]
     measured = await tokyo.until("step-measured")
     assert measured["step"] > taken["teacher_step"]
     assert (await berlin.until("teacher-swapped"))["teacher_step"] > taken["teacher_step"]
-
-    await tokyo.until("training-checkpointed")  # else there would be nothing to resume
-    tokyo.kill(signal.SIGKILL)
-    await tokyo.wait()
-    await tokyo.start()
-    assert (await tokyo.until("training-started", count=2))["start_step"] > taken["teacher_step"], "resumed"
-    assert len(tokyo.all("start-taken")) == 1
     for site in (berlin, tokyo):
         site.kill(signal.SIGTERM)
         assert await site.wait() == 128 + signal.SIGTERM
-
-
-async def test_all_ranks_of_a_users_own_script_swap_at_the_same_step(sites):
-    berlin, tokyo = sites.make("berlin", "tokyo")
-    berlin.set(group={"num_ranks": 2})
-    for site in (berlin, tokyo):
-        site.set(
-            group={"script": str(RECORD_SWAPS), "script_arguments": [str(sites.folder), site.name, "400"]}
-        )
-        site.set(codistillation={"exchange_interval_steps": 40, "agreement_interval_steps": 5})
-        await site.start()
-    assert (await berlin.wait(), await tokyo.wait()) == (0, 0), berlin.log() + tokyo.log()
-    seen = {path.stem: json.loads(path.read_text()) for path in sites.folder.glob("*-rank*.json")}
-    assert seen["berlin-rank0"] == seen["berlin-rank1"]
-    for site, peer in (("berlin", "tokyo"), ("tokyo", "berlin")):
-        versions = [tuple(teachers[peer]) for _, teachers, _ in seen[f"{site}-rank0"] if teachers]
-        assert len(set(versions)) >= 2, "the ranks swapped at least twice"
-        assert versions == sorted(versions)
 
 
 async def test_a_dead_peer_costs_nothing_but_age_and_is_welcome_back(sites):

@@ -1,4 +1,4 @@
-"""Two sites with unlike models teach each other: by predictions on shared examples, or by checkpoints."""
+"""Two sites with unlike models teach each other by predictions on shared examples. By checkpoints: `test_two_sites`."""
 
 from pathlib import Path
 
@@ -32,15 +32,3 @@ async def test_only_predictions_on_shared_examples_travel(sites):
             [(name, predictions)] = follower.reference.tensors.items()
             assert name.startswith("shared_predictions_2_") and predictions.shape == (500, 2)
         store.close()
-
-
-async def test_each_site_knows_the_other_ones_architecture(sites):
-    berlin, tokyo = sites.make("berlin", "tokyo")
-    tokyo.set(task={"hidden_size": 24, "num_layers": 2})
-    berlin.set_peer("tokyo", task={"hidden_size": 24, "num_layers": 2})
-    tokyo.set_peer("berlin", task={"hidden_size": 16, "num_layers": 1})
-    await sites.start_together(berlin, tokyo)
-    for site in (berlin, tokyo):
-        assert await site.wait() == 0, site.log()
-        assert site.all("teacher-swapped") and not site.all("teacher-refused"), site.log()
-        assert [record for record in site.all("step-measured") if record["distillation_loss"] is not None]
