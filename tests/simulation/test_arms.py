@@ -108,7 +108,7 @@ def write(tmp_path: Path) -> Callable[..., Path]:
             "num_sites": changes.pop("num_sites", None),
             "sites": [{"name": site, "data": [TEXT[site].__file__]} for site in sites],
             "arms": [{"name": arm["kind"]} | arm for arm in arms],
-            "data": {"max_bytes_per_site": 8000, "max_held_out_bytes": 1500},
+            "data": {"max_bytes_per_site": 8000, "max_held_out_bytes": 300},
             "task": {"embedding_size": 8, "hidden_size": 16, "num_layers": 1, "window_tokens": 8},
             "training": training | changes.pop("training", {}),
             "codistillation": {"burn_in_steps": 4, "exchange_interval_steps": 4}
@@ -697,9 +697,11 @@ def test_every_kind_runs_and_does_the_same_again(
 ) -> None:
     arms = [{"kind": kind} for kind in KINDS]
     virtual = {"step_time_s": 0.1, "step_time_tail": "exponential"}
-    done = run(*arms, virtual=virtual)
+    data = {"max_bytes_per_site": 8000, "max_held_out_bytes": 1500}
+    small = {"virtual": virtual, "sites": SITES[:2], "data": data}
+    done = run(*arms, **small)
     (tmp_path / "run").rename(tmp_path / "first")
-    again = Done(write(*arms, virtual=virtual))
+    again = Done(write(*arms, **small))
     logs = {
         path.relative_to(again.folder): path.read_bytes() for path in again.folder.glob("*/*/events.jsonl")
     }

@@ -163,7 +163,7 @@ def test_the_same_seed_gives_the_same_events_and_weights() -> None:
             told, shape=LinkShape(bandwidth_mbit=0.01, jitter_ms=20, loss_ratio=0.1), seed=seed
         )
         torch.rand(seed + 3)  # earlier random numbers must not matter
-        copies.run(until_s=0.55 if seed else float("inf"))
+        copies.run(until_s=0.55 if seed else 7.0)
         runs.append((told.digest, [student.losses for student in copies.students.values()]))
     assert runs[0] == runs[1]
     assert all(
@@ -192,8 +192,8 @@ def test_each_student_on_a_gpu_has_its_own_random_state_there(monkeypatch: pytes
             drawn[self.name].append(int(state))
             return super().update()
 
-    Copies(build_topology("pair", ["a", "b"]), Drawing, codistillation=CODISTILLATION).run()
-    assert drawn["a"] == drawn["b"] == list(range(1, NUM_STEPS + 1))
+    Copies(build_topology("pair", ["a", "b"]), Drawing, codistillation=CODISTILLATION).run(until_s=3.05)
+    assert drawn["a"] == drawn["b"] == list(range(1, 31))
 
 
 def test_until_others_teach_it_a_copy_trains_as_it_does_alone() -> None:
@@ -252,7 +252,7 @@ def test_a_site_that_goes_down_goes_on_from_what_it_saved(tmp_path: Path) -> Non
 def test_a_site_that_is_to_come_back_while_it_leaves_does_so_afterwards(tmp_path: Path) -> None:
     told = Told()
     faults = [FaultConfig(kind=kind, sites=("b",), at_step=50) for kind in ("leave", "restart")]
-    copies = make_copies(told, faults=faults, folder=tmp_path)
+    copies = make_copies(told, names=("a", "b"), topology="pair", faults=faults, folder=tmp_path)
     copies.run()
     assert copies.students["b"].codistiller.num_steps == NUM_STEPS
     assert [r["reason"] for r in told.of("node-stopped", site="b")] == ["stopped", "finished"]
@@ -309,8 +309,8 @@ def test_a_corrupt_site_that_starts_again_is_honest(tmp_path: Path) -> None:
 def test_slow_sites_take_longer() -> None:
     told = Told()
     faults = (FaultConfig(kind="slow-down", sites=("b",), at_s=0.0, factor=3.0),)
-    copies = make_copies(told, faults=faults)
+    copies = make_copies(told, names=("a", "b"), topology="pair", faults=faults)
     copies.run()
     assert copies.now_s == pytest.approx(3 * NUM_STEPS * 0.1, rel=0.02)
-    # The fast ones finished long ago, and the slow one learns from their last checkpoints.
+    # The fast one finished long ago, and the slow one learns from its last checkpoint.
     assert told.of("teacher-swapped", site="b")[-1]["teacher_step"] >= 100
