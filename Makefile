@@ -1,12 +1,15 @@
 # Every target sets up what it needs: the first call creates .venv, later ones start at once.
 #   PYTHON    the interpreter to use (3.11 or 3.12)
 #   PIP_ARGS  extra arguments for pip, for example to choose a CPU or CUDA build of torch (see README)
+#   WITH_UV   if set, uv installs all but torch: sooner, but from PyPI, whatever pip is told. If that fails, pip does
 PYTHON ?= $(shell for p in python3 python3.12 python3.11; do $$p -c $(SUPPORTED) 2>/dev/null && { echo $$p; break; }; done)
 SUPPORTED := 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 12))'
 PIP_ARGS ?=
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
+INSTALL = $(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt $(PIP_ARGS)
+COMPILE := PYTHONDONTWRITEBYTECODE= $(BIN)/python -c
 # For the benchmark against hivemind, which needs an older numpy.
 PEERS := .venv-peers
 PEERS_READY := $(PEERS)/.ready
@@ -26,7 +29,7 @@ reproduce: $(READY) ## run the scenarios of all claims; takes four hours, resume
 	$(BIN)/python simulations/reproduce.py $(ARGS)
 
 test: $(READY) ## the test suite
-	$(BIN)/python -m pytest -n 4 --dist loadfile --no-loadscope-reorder $(ARGS) # 4 even on two cores: tests with real processes wait a lot
+	$(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder $(ARGS) # 3 even on two cores: tests with real processes wait
 
 fuzz: $(READY) ## decode a million mutated frames (ARGS="--num 50000 --seed 7" for another number and seed)
 	$(BIN)/python tests/fuzz_frames.py $(ARGS)
@@ -72,9 +75,14 @@ $(READY): pyproject.toml constraints.txt
 	  { echo "p2pcodistill needs Python 3.11 or 3.12: install one, or call make PYTHON=/path/to/python3.12" >&2; exit 2; }
 	@echo "Installing into $(VENV): this takes a few minutes, once."
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/pip install --quiet --no-compile --constraint constraints.txt $(PIP_ARGS) torch
-	$(BIN)/pip install --quiet --no-compile --constraint constraints.txt $(PIP_ARGS) --editable '.[dev]'
-	@PYTHONDONTWRITEBYTECODE= $(BIN)/python -c 'import p2pcodistill.group.train, torch._dynamo, matplotlib.figure' # compiles what they need
+	@# The pip that comes with Python takes three times as long to choose among the files of an index.
+	$(INSTALL) pip $(if $(WITH_UV),uv)
+	$(INSTALL) torch
+	@# Importing compiles. For torch, another core does that while the rest is installed.
+	@$(COMPILE) 'import torch._dynamo, torch.distributed.run' 2>/dev/null & \
+	  { $(if $(WITH_UV),$(BIN)/uv pip install --quiet --python $(BIN)/python --constraint constraints.txt --editable '.[dev]' ||) \
+	    PYTHONWARNINGS=ignore $(INSTALL) --editable '.[dev]'; } && wait
+	@$(COMPILE) 'import p2pcodistill.group.train, torch._dynamo, matplotlib.figure'
 	@touch $@
 
 $(PEERS_READY): constraints.txt
