@@ -18,5 +18,7 @@ while codistiller.num_steps < 1000 and not codistiller.stop_requested:
     loss.backward()
     optimizer.step()
     codistiller.step()
+    if codistiller.num_steps % 100 == 0:
+        codistiller.log(loss=F.cross_entropy(logits, targets))
 codistiller.publish()
 codistiller.close()

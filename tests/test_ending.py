@@ -18,6 +18,7 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.training_events import (
+    EvaluatingStarted,
     SnapshotSkipped,
     StepMeasured,
     TeacherExpired,
@@ -164,3 +165,21 @@ def test_a_script_that_logs_nothing_is_taken_to_have_learnt_from_the_teacher_in_
     ):
         state.update(to_record(event))
     assert ending_of(state).shortfalls == ()
+
+
+@pytest.mark.parametrize("is_refusing", [False, True])
+def test_a_site_that_only_evaluates_has_no_burn_in(is_refusing):
+    state = SiteState()
+    work = (
+        REFUSED
+        if is_refusing
+        else [TeacherSwapped(3, "tokyo", 1, 100), FramePublished(1, 3, "keyframe", 1, 1)]
+    )
+    for event in (started("tokyo", "lima"), GroupStarted(0, 1, 1), GroupJoined(), EvaluatingStarted(), *work):
+        state.update(to_record(event))
+    assert state.state == "evaluating"
+    state.update(to_record(GroupExited(0, None)))
+    assert state.state == "serving"
+    refused = "it never learnt from tokyo: all 2 of its checkpoints that arrived were refused: other tensors"
+    assert ending_of(state).shortfalls == ((refused, "it published nothing for lima") if is_refusing else ())
+    assert ending_of(state).is_fault is is_refusing

@@ -72,6 +72,11 @@ class Candidates:
                     self._refused[teacher] = candidate.offer
                 yield candidate, vote
 
+    def has_settled(self, teacher: str, version: Version) -> bool:
+        """Whether this version of `teacher`, or a newer one, has been loaded or refused, and there is no candidate."""
+        settled = self._settled.get(teacher)
+        return settled is not None and not is_overtaken(settled, version) and teacher not in self._candidates
+
     def wants(self, offers: Mapping[str, Offer]) -> bool:
         """Whether `take_up` would start to decode any of these."""
         return any(map(self._is_wanted, offers.values()))

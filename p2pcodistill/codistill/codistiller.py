@@ -184,6 +184,11 @@ class Codistiller:
         return self._bank.versions
 
     @property
+    def finished_teachers(self) -> frozenset[str]:
+        """On rank 0: the teachers that have finished, and whose last checkpoint has been loaded or refused."""
+        return frozenset() if self._exchanger is None else self._exchanger.rounds.finished
+
+    @property
     def teacher_staleness_steps(self) -> dict[str, int]:
         """How many steps each teacher in use is behind the newest version that it has announced; the same on every rank."""
         return dict(self._limits.staleness_steps)

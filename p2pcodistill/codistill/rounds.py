@@ -83,6 +83,17 @@ class Rounds:
         """The teachers that exceed a limit."""
         return self._limits.expired
 
+    @property
+    def finished(self) -> frozenset[str]:
+        """The teachers that have finished, and whose last checkpoint has been loaded or refused. Only rank 0 knows any."""
+        inbox = self._exchange.inbox() if self.is_lead else Inbox()
+        newest = inbox.newest
+        return frozenset(
+            name
+            for name in inbox.finished
+            if name not in newest or self._candidates.has_settled(name, newest[name])
+        )
+
     def stop_averaging(self) -> None:
         """From now on, only load what arrives."""
         if self._trials is not None:

@@ -338,6 +338,11 @@ class Gossip:
             for teacher in self._teachers
         )
 
+    @property
+    def finished_teachers(self) -> tuple[str, ...]:
+        """The teachers that have signed that their training is over, and have not been launched again since."""
+        return tuple(name for name in self._teachers if self._finishing.statement_of(name) is not None)
+
     def _is_done(self, member: str) -> bool:
         return self._finishing.statement_of(member) is not None or member in self._revoked
 

@@ -26,6 +26,7 @@ from p2pcodistill.codistill.teachers import Forward, forward_stateless
 from p2pcodistill.errors import GroupError
 from p2pcodistill.group.job_key import is_in_job
 from p2pcodistill.group.joining import connect, prepare_launch, read_group_spec
+from p2pcodistill.telemetry.training_events import EvaluatingStarted
 
 _logger = logging.getLogger("p2pcodistill")
 POLL_INTERVAL_S = 0.2
@@ -44,8 +45,9 @@ def evaluate_teachers(
     """Publish what this site's teachers predict on `shared` examples, whenever a newer checkpoint of one has arrived.
 
     `model` is an instance of the teachers' model, whose weights do not matter; the other arguments are those of
-    `group.joining.join`. Returns when the node is asked to stop, `quiet_s` seconds after the last new checkpoint, or at
-    once if no node has started the script. Raises GroupError if there are several ranks.
+    `group.joining.join`. Returns when all teachers have finished and their last checkpoints have been evaluated, `quiet_s`
+    seconds after the last new checkpoint, when the node is asked to stop, or at once if no node has started the script.
+    Raises GroupError if there are several ranks.
     """
     launch = read_group_spec()
     if launch is None and not is_in_job():
@@ -61,11 +63,12 @@ def evaluate_teachers(
     others = {name: ModelPart.of(other, published) for name, other in teacher_models.items()}
     exchange = connect(launch, part, others, is_lead=True)
     spec = exchange.spec
+    teachers = {name: 1.0 for table in spec.teachers for name in table}
     codistiller = Codistiller(
         part,
         spec.codistillation.model_copy(update={"averaging_share": 0.0}),
         exchange=exchange,
-        teachers=[{name: 1.0 for table in spec.teachers for name in table}],
+        teachers=[teachers],
         num_students=0,  # nobody gets the model
         forward=forward,
         run=spec.run,
@@ -74,6 +77,7 @@ def evaluate_teachers(
     )
     try:
         predictions = SharedPredictions(_Mean(codistiller, part.module, forward or forward_stateless), shared)
+        codistiller.report(EvaluatingStarted())
         evaluated: dict[str, Version] = {}
         changed_s = math.inf
         while not codistiller.stop_requested and time.monotonic() - changed_s < quiet_s:
@@ -81,6 +85,8 @@ def evaluate_teachers(
             newest = codistiller.teacher_versions
             newest = {name: newest[name] for name in codistiller.teacher_weights}
             if newest in ({}, evaluated):
+                if teachers and codistiller.finished_teachers.issuperset(teachers):
+                    break
                 time.sleep(POLL_INTERVAL_S)
                 continue
             evaluated = newest

@@ -41,6 +41,7 @@ from p2pcodistill.group.link_messages import (
     NodeOrder,
     Stepping,
     StopRequested,
+    TeachersFinished,
     TrustChanged,
     VersionKnown,
     Welcome,
@@ -84,6 +85,7 @@ class RankExchange:
         # new one.
         self._revoked: set[str] = set()
         self._trusted_from: dict[str, Version] = {}
+        self._finished: frozenset[str] = frozenset()
         self._stop_requested = False
 
     def publish(self, snapshot: Snapshot) -> None:
@@ -105,6 +107,7 @@ class RankExchange:
                 dict(self._announced),
                 self._trusted_from | dict.fromkeys(self._revoked, NO_VERSION),
                 known_ages_s,
+                self._finished,
             )
 
     def prepare(self, offer: Offer) -> Future[Reference]:
@@ -136,6 +139,7 @@ class RankExchange:
                 since_s = self._known_since_s.setdefault(known.origin, {})
                 since_s.setdefault(Version(known.incarnation, known.step), self._clock() - known.age_s)
             self._revoked.update(welcome.revoked)
+            self._finished = frozenset()
 
     def obey(self, order: NodeOrder) -> None:
         """Take a message of the node."""
@@ -155,6 +159,9 @@ class RankExchange:
             case VersionKnown():
                 with self._lock:
                     self._note(order)
+            case TeachersFinished(teachers):
+                with self._lock:
+                    self._finished = frozenset(teachers)
             case TrustChanged(teacher, is_trusted):
                 with self._lock:
                     (self._revoked.discard if is_trusted else self._revoked.add)(teacher)

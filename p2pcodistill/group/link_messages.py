@@ -145,9 +145,24 @@ class StopRequested:
     """node -> rank: agree on a step, write a checkpoint and exit."""
 
 
+@dataclass(frozen=True, slots=True)
+class TeachersFinished:
+    """node -> rank: these `teachers`, and no others, have finished; their last versions have been told before. It is
+    repeated while there are any, so the welcome need not have it."""
+
+    teachers: tuple[str, ...]
+
+
 RankMessage: TypeAlias = Joined | FrameReady | ReferenceReady | ChainBroken | EventHappened | Stepping | Left
 NodeOrder: TypeAlias = (
-    FrameOffered | VersionKnown | TrustChanged | FrameTaken | KeyframeWanted | LinksMeasured | StopRequested
+    FrameOffered
+    | VersionKnown
+    | TrustChanged
+    | FrameTaken
+    | KeyframeWanted
+    | LinksMeasured
+    | StopRequested
+    | TeachersFinished
 )
 """What the node sends after its welcome."""
 NodeMessage: TypeAlias = Welcome | NodeOrder
@@ -185,6 +200,8 @@ def decode_link_message(data: bytes) -> RankMessage | NodeMessage:
             )
         if cls is FrameOffered:
             return FrameOffered(_read_offer(*fields[0]))
+        if cls is TeachersFinished:
+            return TeachersFinished(tuple(map(str, fields[0])))
         if cls is EventHappened:
             from_record(dict(fields[0]))
         message: RankMessage | NodeMessage = cls(*fields)

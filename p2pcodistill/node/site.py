@@ -26,6 +26,7 @@ from p2pcodistill.group.link_messages import (
     FrameOffered,
     KeyframeWanted,
     LinksMeasured,
+    TeachersFinished,
     VersionKnown,
 )
 from p2pcodistill.node.link_meter import LinkMeter
@@ -103,6 +104,7 @@ class Site:
             announce=lambda signed: self._feed_locked(gossip.FramePublished(signed)),
             chunk_bytes=self._chunk_bytes,
         )
+        self._finished_teachers: tuple[str, ...] = ()
         self._pruned_s = -math.inf
         self._num_unflushed_bytes = 0
         self._flushing: Work[None] | None = None
@@ -139,6 +141,10 @@ class Site:
             self.uploads.charge(now_s)
             if (rate_bytes_per_s := self.measurements.tick(now_s)) is not None:
                 await self._world.lead.send(LinksMeasured(rate_bytes_per_s))
+            finished = self.gossip.finished_teachers
+            if finished or self._finished_teachers:
+                self._finished_teachers = finished
+                await self._world.lead.send(TeachersFinished(finished))
             if self._store.is_prunable or now_s - self._pruned_s >= PRUNE_INTERVAL_S:
                 await self._prune(now_s)
 

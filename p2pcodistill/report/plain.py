@@ -41,6 +41,7 @@ from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
+    EvaluatingStarted,
     FinalMeanTried,
     StepMeasured,
     TaskDescribed,
@@ -194,6 +195,8 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"its workers {event.how} and start again in {delay_s:.3g} s{event.last_words}"
         case TaskDescribed():
             return "; ".join(event.facts)
+        case EvaluatingStarted():
+            return f"publishes what its teachers predict, until they have finished: {', '.join(progress.teachers)}"
         case WorkerWarned():
             return f"warning: {event.why}"
         case TeacherGated(teacher=teacher) | TeacherExpired(teacher=teacher):

@@ -27,6 +27,7 @@ Groups: TypeAlias = dict[str, dict[str, SiteState]]
 
 _STATE_STYLES: dict[State, str] = {
     "training": "green",
+    "evaluating": "green",
     "serving": "green",
     "simulating": "green",
     "finished": "bold green",

@@ -61,7 +61,7 @@ def ending_of(state: SiteState) -> Ending:
     unlearnt = [found for teacher in state.teachers if (found := _unlearnt(state, teacher)) is not None]
     learnt_nothing = bool(state.teachers) and len(unlearnt) == len(state.teachers)
     burn_in_steps = state.learning.burn_in_steps
-    if learnt_nothing and 0 < state.step <= burn_in_steps:
+    if learnt_nothing and not state.only_evaluates and 0 < state.step <= burn_in_steps:
         unlearnt = [
             Shortfall(
                 f"it learnt from nobody: all of its {state.step} steps were burn-in; train for longer, or lower "
@@ -73,7 +73,8 @@ def ending_of(state: SiteState) -> Ending:
     taught_nothing = bool(state.students) and not state.num_published
     if taught_nothing:
         why = f": the last attempt failed at {state.unpublished}" if state.unpublished else ""
-        advice = "" if state.unpublished else ": call step() after every update, and publish() at the end"
+        has_reason = state.unpublished or state.only_evaluates
+        advice = "" if has_reason else ": call step() after every update, and publish() at the end"
         told.append(f"it published nothing for {', '.join(state.students)}{why}{advice}")
     is_fault = learnt_nothing or taught_nothing or any(shortfall.is_fault for shortfall in unlearnt)
     return Ending(tuple(map(printable, told)), is_fault)
@@ -82,6 +83,8 @@ def ending_of(state: SiteState) -> Ending:
 def _unlearnt(state: SiteState, name: str) -> Shortfall | None:
     """Why the site has not learnt from the teacher `name`; None if it has."""
     teacher = state.learning.teachers.get(name, TeacherState())
+    if state.only_evaluates and teacher.in_use is not None and state.num_published:
+        return None  # it has no burn-in, and its steps are no updates
     num_taught = state.learning.num_taught_steps(teacher)
     num_usable = state.learning.num_usable_steps(teacher)
     never = f"it never learnt from {name}: "

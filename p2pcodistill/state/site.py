@@ -43,6 +43,7 @@ from p2pcodistill.telemetry.records import Record, from_record
 from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
+    EvaluatingStarted,
     FinalMeanTried,
     SnapshotSkipped,
     StartAwaited,
@@ -61,6 +62,7 @@ State: TypeAlias = Literal[
     "no job",
     "joining",
     "training",
+    "evaluating",
     "restarting",
     "stopping",
     "serving",
@@ -126,6 +128,8 @@ class SiteState:
     """Set if this is a whole simulation without training, and not a site."""
     has_joined: bool = False
     """Whether the workers have ever joined the exchange."""
+    only_evaluates: bool = False
+    """Whether they train nothing, and publish what the teachers predict."""
     has_finished: bool = False
     """Whether training is over."""
     final_mean: FinalMeanTried | None = None
@@ -246,7 +250,7 @@ class SiteState:
                 self.state, self.awaited, self.has_finished = "no job", event, False
             case GroupStarted():
                 self.state = "starting"
-                self.has_finished = False
+                self.has_finished = self.only_evaluates = False
                 self.warnings.clear()
             case GroupJoined():
                 self.has_joined = True
@@ -261,6 +265,10 @@ class SiteState:
                     self.state = "failed"
                 elif self.state != "stopping":
                     self.has_finished = True
+                    if self.state in ("training", "evaluating") and self.neighbours:
+                        self.state = "serving"  # a script that logs nothing does not tell its end
+            case EvaluatingStarted():
+                self.state, self.only_evaluates = "evaluating", True
             case StartAwaited():
                 self.state = "joining"
             case TrainingStarted():

@@ -41,6 +41,13 @@ class TrainingStarted(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class EvaluatingStarted(Event):
+    """This site trains nothing: it publishes what its teachers predict, until they have finished."""
+
+    name: ClassVar[str] = "evaluating-started"
+
+
+@dataclass(frozen=True, slots=True)
 class StartAwaited(Event):
     """Training has nothing to resume, and is waiting for a teacher's checkpoint to start from."""
 

@@ -59,12 +59,13 @@ class ScriptedExchange:
     events: list[Event] = field(default_factory=list)
     num_closed: int = 0
     ready: Reference | None = None
+    finished: frozenset[str] = frozenset()
 
     def publish(self, snapshot: Snapshot) -> None:
         self.published.append(snapshot)
 
     def inbox(self) -> Inbox:
-        return Inbox(dict(self.offers), self.stop_requested, dict(self.announced))
+        return Inbox(dict(self.offers), self.stop_requested, dict(self.announced), finished=self.finished)
 
     def prepare(self, offer: Offer) -> Future[Reference]:
         future: Future[Reference] = Future()

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import torch
+from patience import GENEROUS_S
 from torch import Tensor, nn
 
 import p2pcodistill
@@ -17,7 +18,13 @@ from p2pcodistill.checkpoint.encoder import FrameEncoder
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.config import GROUP_SPEC_VARIABLE, FramesConfig, GroupSpec
-from p2pcodistill.group.link_messages import FrameOffered, StopRequested, TrustChanged
+from p2pcodistill.group.link_messages import (
+    FrameOffered,
+    StopRequested,
+    TeachersFinished,
+    TrustChanged,
+    VersionKnown,
+)
 
 EXAMPLES = torch.randn(40, 3, generator=torch.Generator().manual_seed(0))
 
@@ -69,6 +76,29 @@ def test_the_mean_of_the_newest_checkpoints_is_published(
         assert name.startswith("shared_predictions_2_")
         expected = torch.stack([models[name](EXAMPLES).softmax(1) for name in taught]).mean(0)
         torch.testing.assert_close(predictions.float().softmax(1), expected, atol=2e-3, rtol=0)
+
+
+def test_it_ends_once_the_last_checkpoints_of_finished_teachers_are_published_or_refused(
+    spec: GroupSpec, stub_node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spec_path = tmp_path / "group.json"
+    teachers = (dict.fromkeys(("lima", "tokyo", "other", "mute"), 1 / 4),)
+    spec_path.write_text(spec.model_copy(update={"teachers": teachers}).model_dump_json())
+    monkeypatch.setenv(GROUP_SPEC_VARIABLE, str(spec_path))
+    stub_node.offers = (offer_of("other", nn.Linear(3, 5), tmp_path),)
+    stub_node.known = (VersionKnown("tokyo", 0, 5),)
+    arguments = (nn.Linear(3, 2), p2pcodistill.Shared(EXAMPLES))
+    site = threading.Thread(target=p2pcodistill.evaluate_teachers, args=arguments, daemon=True)
+    site.start()
+    stub_node.wait_for(lambda: any(record["event"] == "teacher-refused" for record in stub_node.records))
+    assert stub_node.records[0]["event"] == "evaluating-started"
+    stub_node.send(FrameOffered(offer_of("lima", nn.Linear(3, 2), tmp_path)))
+    stub_node.send(TeachersFinished(tuple(teachers[0])))
+    stub_node.wait_for(lambda: len(stub_node.frames) == 1)
+    stub_node.send(FrameOffered(offer_of("tokyo", nn.Linear(3, 2), tmp_path)))
+    site.join(GENEROUS_S)
+    assert not site.is_alive()
+    assert len({frame.step for frame in stub_node.frames}) == 2
 
 
 def test_without_a_node_there_is_nobody_to_evaluate(

@@ -28,6 +28,7 @@ from p2pcodistill.group.link_messages import (
     ReferenceReady,
     Stepping,
     StopRequested,
+    TeachersFinished,
     TrustChanged,
     VersionKnown,
     Welcome,
@@ -67,6 +68,7 @@ MESSAGES = [
     StopRequested(),
     KNOWN,
     LinksMeasured(1.5e6),
+    TeachersFinished(("tokyo", "oslo")),
     Welcome((), (), ("oslo",)),
     TrustChanged("tokyo", is_trusted=False),
 ]

@@ -10,17 +10,20 @@ from patience import GENEROUS_S
 
 from p2pcodistill.checkpoint.manifest import Manifest, Version, digest_chunks, sign_manifest
 from p2pcodistill.gossip import events as gossip
-from p2pcodistill.gossip.codec import decode_message
-from p2pcodistill.gossip.messages import Chunk
+from p2pcodistill.gossip.codec import decode_message, encode_message, finished_text
+from p2pcodistill.gossip.messages import Chunk, Finished, Lane
+from p2pcodistill.gossip.protocol import Membership
 from p2pcodistill.group.link_messages import (
     ChainBroken,
     FrameOffered,
     FrameReady,
     KeyframeWanted,
+    TeachersFinished,
     VersionKnown,
 )
 from p2pcodistill.node.site import PRUNE_INTERVAL_S, Site
 from p2pcodistill.telemetry.node_events import PeerConnected, PeerDisconnected, Refused, VersionAnnounced
+from p2pcodistill.transport.base import Opened, Received
 
 CHUNK_BYTES = 16 * 1024
 
@@ -59,6 +62,20 @@ class Berlin(Recorder):
         assert await self.site.perform(gossip.StoreChunk(signed.frame_id, 0, data)) == []
         [stored] = await self.site.perform(gossip.CompleteFrame(signed.frame_id))
         return signed, stored
+
+    async def hear(self, peer, *messages):
+        for message in messages:
+            await self.site.receive(Received(peer, Lane.CONTROL, encode_message(message)))
+
+    async def connect(self, peer, incarnation=1):
+        membership = Membership(
+            run="run",
+            members=BERLIN.members,
+            topology_digest=BERLIN.topology_digest,
+            model_digest=BERLIN.model_digest,
+        )
+        await self.site.receive(Opened(peer))
+        await self.hear(peer, membership.hello(incarnation), membership.terms)
 
     async def offer(self, *arguments, **options):
         signed, _ = await self.fetch(*arguments, **options)
@@ -269,6 +286,17 @@ async def test_the_ranks_are_told_of_what_teachers_announced_now_and_when_they_j
     reopened = berlin.open()
     berlin.now_s += 1
     assert reopened.offers.known() == (VersionKnown("tokyo", 1, 100, 1.0),)
+
+
+async def test_the_ranks_are_told_which_teachers_have_finished_until_these_begin_again(berlin):
+    for peer in ("oslo", "tokyo"):  # a student, and a teacher
+        await berlin.site.tick()
+        await berlin.connect(peer)
+        await berlin.hear(peer, Finished(peer, 1, IDENTITIES[peer].sign(finished_text("run", peer, 1))))
+    for incarnation in (1, 1, 2, 2):
+        await berlin.connect("tokyo", incarnation)
+        await berlin.site.tick()
+    assert berlin.lead.messages == [*2 * [TeachersFinished(("tokyo",))], TeachersFinished(())]
 
 
 async def test_what_the_ranks_are_told_of_one_teacher_is_bounded(berlin):
