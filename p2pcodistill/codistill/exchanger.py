@@ -206,6 +206,7 @@ class Exchanger:
                 num_steps=step,
                 wait_s=self._config.final_average_wait_s,
                 clock=self._clock,
+                report=self._exchange.report,
             )
         tried = self._final_mean.poll(evaluate)
         if tried is None:

@@ -17,13 +17,14 @@ from p2pcodistill.codistill.mean_trials import MeanTrials
 from p2pcodistill.codistill.rounds import Rounds
 from p2pcodistill.codistill.teachers import TeacherBank
 from p2pcodistill.codistill.weight_averaging import floats_of
-from p2pcodistill.telemetry.training_events import FinalMeanTried
+from p2pcodistill.telemetry.training_events import FinalMeanAwaited, FinalMeanTried
 
 
 class FinalMean:
     """Tries a mean of the weights of a student, after `num_steps` updates, and of its teachers in `bank`.
 
-    Every rank has to make the same calls. Waits at most `wait_s` by `clock` for teachers that have made fewer steps.
+    Every rank has to make the same calls. Waits at most `wait_s` by `clock` for teachers that have made fewer steps
+    and have not finished, and passes on to `report` for whom.
     """
 
     def __init__(
@@ -36,10 +37,12 @@ class FinalMean:
         num_steps: int,
         wait_s: float,
         clock: Callable[[], float],
+        report: Callable[[FinalMeanAwaited], None],
     ) -> None:
         self._student, self._bank, self._rounds, self._trials = bank.student, bank, rounds, trials
         self._agreement, self._num_steps, self._clock = agreement, num_steps, clock
         self._deadline_s = clock() + wait_s
+        self._wait_s, self._report, self._has_reported = wait_s, report, False
         rounds.stop_averaging()
         rounds.conclude(num_steps)
 
@@ -51,8 +54,12 @@ class FinalMean:
         better, the student keeps its own weights.
         """
         self._rounds.run(self._num_steps)
-        _, is_late = self._agreement.range_of(self._clock() >= self._deadline_s)
-        if not is_late and not self._rounds.stop_requested and self._is_awaiting_any():
+        awaited = self._awaited()  # shortest on rank 0, which alone knows who has finished
+        _, is_over = self._agreement.range_of(not awaited or self._clock() >= self._deadline_s)
+        if not is_over and not self._rounds.stop_requested:
+            if not self._has_reported:
+                self._has_reported = True
+                self._report(FinalMeanAwaited(awaited, self._wait_s))
             return None
         # Weights of a site that has been away for long are close to the start.
         names = self._trials.averageable(self._rounds.expired, self._num_steps // 2)
@@ -68,13 +75,15 @@ class FinalMean:
             self._set(own)
         return FinalMeanTried(self._num_steps, names, loss, own_loss, bool(is_better))
 
-    def _is_awaiting_any(self) -> bool:
+    def _awaited(self) -> list[str]:
         like = self._trials.averageable(self._rounds.expired, 0)
-        return any(
-            name not in self._bank.versions
-            or (name in like and self._bank.versions[name].step < self._num_steps)
+        versions, finished = self._bank.versions, self._rounds.finished
+        return [
+            name
             for name in self._bank.teachers
-        )
+            if name not in finished
+            and (name not in versions or (name in like and versions[name].step < self._num_steps))
+        ]
 
     def _mean_with(self, names: list[str], own: dict[str, Tensor]) -> dict[str, Tensor]:
         sums = {

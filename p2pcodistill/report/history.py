@@ -38,6 +38,7 @@ from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.simulation_events import FaultInjected
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
+    FinalMeanAwaited,
     StepMeasured,
     TeacherExpired,
     TeacherGated,
@@ -125,7 +126,7 @@ class SiteHistory:
     exchange_s: float = 0.0
     """Seconds that the training thread spent in exchange, over all lives."""
     duration_s: float = 0.0
-    """Seconds of training, including `exchange_s`."""
+    """Seconds of training, including `exchange_s`, but not the wait for the teachers' last weights."""
     finished: bool = False
     """Training recorded its end, and was not stopped early. See also `reached_end`."""
 
@@ -149,6 +150,7 @@ class SiteHistory:
         state = history.state
         elapsed = Elapsed(counts_pauses=counts_pauses)
         last_step = 0
+        awaited_s: float | None = None  # when the wait for the teachers' last weights began
         for record in records:
             event = state.update(record)
             if event is None:
@@ -186,6 +188,9 @@ class SiteHistory:
                     history.num_node_starts += 1
                 case GroupStarted():
                     history.num_group_starts += 1
+                    awaited_s = None
+                case FinalMeanAwaited():
+                    awaited_s = elapsed_s
                 case TrainingStarted():
                     history._go_back_to(event.start_step)
                     last_step = event.start_step
@@ -204,7 +209,8 @@ class SiteHistory:
                 case FaultInjected():
                     history.faults.append((event.kind, event.step))
                 case TrainingEnded():
-                    history._end(event, num_new_steps=event.step - last_step)
+                    waited_s = 0.0 if awaited_s is None else elapsed_s - awaited_s
+                    history._end(event, num_new_steps=event.step - last_step, waited_s=waited_s)
         if not history.losses and not history.evaluations:  # a script that logs nothing
             history.num_steps, history.finished = state.step, state.has_finished
         return history
@@ -229,14 +235,14 @@ class SiteHistory:
         self.exchange_s += event.exchange_s
         self.duration_s += event.duration_s
 
-    def _end(self, event: TrainingEnded, *, num_new_steps: int) -> None:
+    def _end(self, event: TrainingEnded, *, num_new_steps: int, waited_s: float) -> None:
         self.num_steps = event.step
         self.finished = event.finished
         # The loop's own totals also cover what came after the last measurement. They are smaller only if an earlier life of
         # the group is missing from them.
-        if event.duration_s > self.duration_s:
+        if event.duration_s - waited_s > self.duration_s:
             self.exchange_s = event.exchange_s
-            self.duration_s = event.duration_s
+            self.duration_s = event.duration_s - waited_s
             self.num_measured_steps += max(0, num_new_steps)
 
     @property

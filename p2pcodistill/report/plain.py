@@ -19,7 +19,7 @@ from p2pcodistill.report.progress import (
     stall_in_words,
 )
 from p2pcodistill.report.run_progress import RunProgress
-from p2pcodistill.state.averaging import final_mean_in_words
+from p2pcodistill.state.averaging import final_mean_in_words, wait_in_words
 from p2pcodistill.state.site import SiteState, printable
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
@@ -42,6 +42,7 @@ from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMea
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
     EvaluatingStarted,
+    FinalMeanAwaited,
     FinalMeanTried,
     StepMeasured,
     TaskDescribed,
@@ -205,6 +206,8 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"learns from {event.teacher} again"
         case WeightsKept() if progress.learning.of(event.teacher).num_unmoved == 1:
             return f"does not average its weights with {event.teacher} for now: {event.why}"
+        case FinalMeanAwaited():
+            return wait_in_words(event)
         case FinalMeanTried():
             return final_mean_in_words(event)
         case PeerSuspected():

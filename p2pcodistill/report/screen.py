@@ -20,6 +20,7 @@ from p2pcodistill.report.progress import (
 )
 from p2pcodistill.report.run_progress import RunProgress
 from p2pcodistill.report.table import ABSENT, byte_count, number, times
+from p2pcodistill.state.averaging import wait_in_words
 from p2pcodistill.state.site import ENDED, SiteState, State, printable
 
 Groups: TypeAlias = dict[str, dict[str, SiteState]]
@@ -28,6 +29,7 @@ Groups: TypeAlias = dict[str, dict[str, SiteState]]
 _STATE_STYLES: dict[State, str] = {
     "training": "green",
     "evaluating": "green",
+    "averaging": "green",
     "serving": "green",
     "simulating": "green",
     "finished": "bold green",
@@ -314,6 +316,12 @@ def _warning_lines(groups: Groups) -> list[Text]:
         for group, sites in groups.items()
         for site, progress in sites.items()
         if progress.awaited is not None and progress.state == "no job"
+    ]
+    lines += [
+        f"! {site} ({group}) {wait_in_words(progress.mean_awaited)}"
+        for group, sites in groups.items()
+        for site, progress in sites.items()
+        if progress.mean_awaited is not None and progress.state == "averaging"
     ]
     lines += [
         f"! {site} ({group}): {stall_in_words(progress.stalled)}"

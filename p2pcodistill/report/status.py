@@ -24,7 +24,7 @@ from p2pcodistill.report.progress import (
 )
 from p2pcodistill.report.table import byte_count, number
 from p2pcodistill.runfolder import EVENTS_FILE, is_locked
-from p2pcodistill.state.averaging import averaging_in_words, final_mean_in_words
+from p2pcodistill.state.averaging import averaging_in_words, final_mean_in_words, wait_in_words
 from p2pcodistill.state.ending import ending_of
 from p2pcodistill.state.saving import read_state
 from p2pcodistill.state.site import ENDED, SiteState, printable
@@ -167,6 +167,8 @@ class SiteStatus:
             yield "teacher", f"{name}: {self._teacher_in_words(name, teacher)}"
             if told := averaging_in_words(name, teacher):
                 yield "weights", told
+        if state.mean_awaited is not None and state.state == "averaging":
+            yield "weights", wait_in_words(state.mean_awaited)
         if state.final_mean is not None:
             yield "weights", final_mean_in_words(state.final_mean)
         if state.students or state.num_published:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pcodistill.state.site import printable
 from p2pcodistill.state.teachers import TeacherState
-from p2pcodistill.telemetry.training_events import FinalMeanTried
+from p2pcodistill.telemetry.training_events import FinalMeanAwaited, FinalMeanTried
 
 
 def averaging_in_words(teacher: str, about: TeacherState) -> str | None:
@@ -14,6 +14,13 @@ def averaging_in_words(teacher: str, about: TeacherState) -> str | None:
         return None
     why = f"; the last time not, as {printable(about.unmoved)}" if about.unmoved else ""
     return f"averaged its weights with {teacher}, {about.num_averaged} of {num_times} time(s){why}"
+
+
+def wait_in_words(awaited: FinalMeanAwaited) -> str:
+    """For whose last weights a site waits."""
+    return printable(
+        f"waits up to {awaited.wait_s:g} s for the last weights of {', '.join(awaited.teachers)}"
+    )
 
 
 def final_mean_in_words(tried: FinalMeanTried) -> str:

@@ -44,6 +44,7 @@ from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMea
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
     EvaluatingStarted,
+    FinalMeanAwaited,
     FinalMeanTried,
     SnapshotSkipped,
     StartAwaited,
@@ -63,6 +64,7 @@ State: TypeAlias = Literal[
     "joining",
     "training",
     "evaluating",
+    "averaging",
     "restarting",
     "stopping",
     "serving",
@@ -132,6 +134,8 @@ class SiteState:
     """Whether they train nothing, and publish what the teachers predict."""
     has_finished: bool = False
     """Whether training is over."""
+    mean_awaited: FinalMeanAwaited | None = None
+    """For whose last weights the site waits; None if it does not."""
     final_mean: FinalMeanTried | None = None
     """Whether the site ended with the mean of its own and its teachers' weights."""
     num_published: int = 0
@@ -265,7 +269,7 @@ class SiteState:
                     self.state = "failed"
                 elif self.state != "stopping":
                     self.has_finished = True
-                    if self.state in ("training", "evaluating") and self.neighbours:
+                    if self.state in ("training", "evaluating", "averaging") and self.neighbours:
                         self.state = "serving"  # a script that logs nothing does not tell its end
             case EvaluatingStarted():
                 self.state, self.only_evaluates = "evaluating", True
@@ -278,8 +282,11 @@ class SiteState:
             case TrainingEnded():
                 self.state = ("serving" if self.neighbours else "finished") if event.finished else "stopping"
                 self.step, self.has_finished = event.step, event.finished
+            case FinalMeanAwaited():
+                self.state = "stopping" if self.state == "stopping" else "averaging"
+                self.mean_awaited = event
             case FinalMeanTried():
-                self.final_mean = event
+                self.final_mean, self.mean_awaited = event, None
             case FaultInjected():
                 self.num_faults += 1
                 factor = "" if event.factor is None else f" by {event.factor:g}"

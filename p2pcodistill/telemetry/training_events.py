@@ -187,6 +187,15 @@ class WeightsKept(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class FinalMeanAwaited(Event):
+    """After the last step, the student waits at most `wait_s` for the last weights of these `teachers`."""
+
+    name: ClassVar[str] = "final-mean-awaited"
+    teachers: list[str]
+    wait_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class FinalMeanTried(Event):
     """After the last step, the student tried the mean of its weights and those of `teachers`, and kept it if `is_kept`. The
     losses are on held-out data: that of the mean, and the student's own; None if no teacher's weights could be used."""

@@ -23,7 +23,12 @@ from p2pcodistill.group.training import Join
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.shaping import LinkShape
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import FinalMeanTried, WeightsAveraged, WeightsKept
+from p2pcodistill.telemetry.training_events import (
+    FinalMeanAwaited,
+    FinalMeanTried,
+    WeightsAveraged,
+    WeightsKept,
+)
 from p2pcodistill.topology.build import build_topology
 
 NUM_STEPS, INTERVAL_STEPS = 400, 50
@@ -347,6 +352,22 @@ def test_the_last_mean_is_kept_only_if_it_is_better(exchange: ScriptedExchange) 
         assert (
             isinstance(tried, FinalMeanTried) and tried.is_kept is is_better and tried.teachers == ["tokyo"]
         )
+
+
+def test_a_site_says_whom_it_waits_for_and_does_not_wait_for_one_that_has_finished(
+    exchange: ScriptedExchange,
+) -> None:
+    model = classifier(0)
+    codistiller = joined(model, exchange)
+    run(codistiller, model)
+    assert codistiller.try_final_mean(lambda: 1.0) is None
+    exchange.finished, exchange.announced = frozenset({"tokyo"}), {"tokyo": Version(0, 1)}
+    assert codistiller.try_final_mean(lambda: 1.0) is None, "its last checkpoint is on its way"
+    exchange.ready = marked(classifier(1), 1, started(exchange.published))
+    exchange.offer(1)
+    assert codistiller.num_steps > 1
+    assert [codistiller.try_final_mean(lambda: 1.0) for _ in range(2)] == [None, False]
+    assert events_of(exchange, FinalMeanAwaited) == [FinalMeanAwaited(["tokyo"], 60.0)]
 
 
 def test_a_site_without_teachers_ends_with_its_own_weights(exchange: ScriptedExchange) -> None:

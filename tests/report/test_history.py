@@ -25,6 +25,7 @@ from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.simulation_events import FaultInjected
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
+    FinalMeanAwaited,
     SnapshotSkipped,
     StepMeasured,
     TeacherExpired,
@@ -191,6 +192,17 @@ def test_the_loops_own_totals_also_cover_what_came_after_the_last_measurement():
         TrainingEnded(20, True, 0.01, 1.1),
     )
     assert (resumed.exchange_s, resumed.duration_s, resumed.num_measured_steps) == (0.02, 2.0, 20)
+
+
+def test_the_wait_for_the_last_weights_is_no_time_of_training():
+    timed = {
+        0.0: training_started(),
+        20.0: StepMeasured(100, 1.0, None, 0.1, 5.0, 0.0, 20.0),
+        25.0: FinalMeanAwaited(["tokyo"], 60.0),
+        85.0: TrainingEnded(100, True, 0.0, 85.0),
+    }
+    history = SiteHistory.of(to_record(event, time_unix_s=time_s) for time_s, event in timed.items())
+    assert history.steps_per_s == 4.0
 
 
 def test_a_loss_that_was_not_finite_is_nan():

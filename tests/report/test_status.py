@@ -29,6 +29,7 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.training_events import (
+    FinalMeanAwaited,
     FinalMeanTried,
     StepMeasured,
     TeacherSwapped,
@@ -129,6 +130,14 @@ def test_what_came_of_averaging_weights_is_told(tmp_path):
     text = shown(write(tmp_path, *TRAINING, *averaged))
     assert "averaged its weights with tokyo, 1 of 2 time(s); the last time not, as its loss is 3.1" in text
     assert "ended with the mean of its own and tokyo's weights: held-out loss 0.900 instead of 1.000" in text
+
+
+def test_a_site_says_for_whose_last_weights_it_waits(tmp_path):
+    folder = write(tmp_path, *TRAINING, FinalMeanAwaited(["tokyo"], 60.0))
+    with lock_folder(folder, "node"):
+        text = shown(folder)
+    assert "averaging" in text and "waits up to 60 s for the last weights of tokyo" in text
+    assert " left" not in text
 
 
 def test_each_site_of_a_simulation_has_a_line(tmp_path):
