@@ -278,6 +278,15 @@ class PeerCheck:
             found.facts.append(f"{peer} runs an older release")
         if UNKNOWN_MODEL in (theirs.model_digest, ours.model_digest):
             found.facts.append("a script makes the model, which cannot be compared")
+        elif self._plan.task.exchanges_predictions:
+            if theirs.model_digest == ours.model_digest:
+                found.facts.append("same shared examples")
+            else:
+                what = (
+                    f"{peer} has other shared examples, or none: give both sites the same task and classes, and in "
+                    "[task.shared] the same files in the same order, and the same max_examples. The models may differ"
+                )
+                found.faults.append(Fault(Stage.AGREEING, what))
         elif theirs.model_digest != self._expected_model(peer):
             found.faults.append(
                 Fault(

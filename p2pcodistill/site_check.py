@@ -68,7 +68,8 @@ def check_site(config: NodeConfig, plan: SitePlan) -> Iterator[str]:
 
 def what_must_agree(config: NodeConfig, plan: SitePlan) -> str:
     """The line that has to be the same at every site."""
-    model = "" if plan.model_digest == UNKNOWN_MODEL else f", model {plan.model_digest.hex()[:12]}"
+    what = "shared examples" if plan.task.exchanges_predictions else "model"
+    model = "" if plan.model_digest == UNKNOWN_MODEL else f", {what} {plan.model_digest.hex()[:12]}"
     members = plan.topology.digest.hex()[:12]
     return f"the same at every site: run {config.run}, members and topology {members}{model}"
 

@@ -130,6 +130,20 @@ async def test_every_difference_is_a_fault(configure: Callable[..., NodeConfig],
     assert "tokyo belongs to run 'other'" in told and "tokyo trains another model" in told
 
 
+@pytest.mark.parametrize("max_examples", [100, 200])
+async def test_sites_that_exchange_predictions_compare_their_examples_and_not_their_models(
+    configure: Callable[..., NodeConfig], tmp_path: Path, max_examples: int
+) -> None:
+    ours = {"name": "clicks", "shared": {"max_examples": 100}}
+    theirs = {"name": "clicks", "shared": {"max_examples": max_examples}, "hidden_sizes": (7,)}
+    async with running(configure("tokyo", task=theirs), tmp_path, speaks_terms=True):
+        found = await check(configure("berlin", task=ours), tmp_path)
+
+    assert ("same shared examples" in found.facts) is (max_examples == 100)
+    told = [fault.what.partition(",")[0] for fault in found.faults]
+    assert told == ([] if max_examples == 100 else ["tokyo has other shared examples"])
+
+
 async def test_two_checks_hear_each_other(configure: Callable[..., NodeConfig], tmp_path: Path) -> None:
     both = await asyncio.gather(*(check(configure(name), tmp_path) for name in ("berlin", "tokyo")))
 
