@@ -339,6 +339,8 @@ def _node(options: argparse.Namespace) -> int:
                 subscriber=lambda record: view.update(config.run, config.name, record),
                 reload=(lambda: _node_config(options)[0]) if options.file else None,
             )
+            if node.warning is not None:
+                print(f"p2pcodistill: {node.warning}", file=sys.stderr)
             outcome = await node.run()
         if outcome.reason == "finished":
             for told in tell_endings(config.name, node.state):

@@ -127,7 +127,8 @@ def try_peers(config: NodeConfig, plan: SitePlan, stream: TextIO) -> int:
 
 def _own_faults(plan: SitePlan, findings: Sequence[PeerFindings]) -> list[Fault]:
     faulty = {found.peer for found in findings if found.faults}
-    return [Fault(Stage.LISTENING, why) for name, why in plan.out_of_reach.items() if name in faulty]
+    faults = [Fault(Stage.LISTENING, why) for name, why in plan.out_of_reach.items() if name in faulty]
+    return faults if plan.burn_in_warning is None else [*faults, Fault(Stage.TRAINING, plan.burn_in_warning)]
 
 
 class PeerCheck:

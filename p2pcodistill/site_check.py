@@ -59,6 +59,8 @@ def check_site(config: NodeConfig, plan: SitePlan) -> Iterator[str]:
     if not is_own and plan.task.exchanges_predictions:
         yield "only predictions on the shared examples leave this site, and no weights"
     yield f"learns from: {', '.join(plan.teachers) or 'nobody'}; teaches: {', '.join(plan.students) or 'nobody'}"
+    if plan.burn_in_warning is not None:
+        yield f"warning: {plan.burn_in_warning}"
     if unknown := [peer.name for peer in config.peers if peer.identity is None]:
         yield f"public identities still to be filled in: {', '.join(unknown)}"
     if mute := [name for name in config.relays if plan.endpoints[name].address is None]:

@@ -130,6 +130,18 @@ class SitePlan:
             if self.endpoints[name].address is None
         }
 
+    @property
+    def burn_in_warning(self) -> str | None:
+        """What to do if the site would finish before it may learn from its teachers. A script does not tell its steps."""
+        config = self._config
+        num_steps, burn_in_steps = config.training.num_steps, config.codistillation.burn_in_steps
+        if config.has_own_training or not self.teachers or num_steps > burn_in_steps:
+            return None
+        return (
+            f"{config.name} will learn from nobody: all of its {num_steps} steps are burn-in; raise training.num_steps, or "
+            f"lower codistillation.burn_in_steps ({burn_in_steps})"
+        )
+
     def _task_of(self, peer: PeerConfig) -> TaskConfig:
         """The task of a teacher with a model of its own, but with this site's data. Raises ConfigError."""
         assert peer.task is not None, "its file says what differs"

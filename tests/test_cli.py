@@ -217,6 +217,26 @@ def test_a_check_says_that_only_predictions_leave_the_site(folder, capsys):
     )
 
 
+@pytest.mark.parametrize("num_steps", [20, 21])
+def test_a_run_that_is_all_burn_in_is_told_so_at_once_and_may_start(folder, capsys, monkeypatch, num_steps):
+    async def stop_at_once(node):
+        node._events.close()
+        node._store.close()
+        node._folder.close()
+        return SimpleNamespace(reason="stopped", exit_status=0)
+
+    monkeypatch.setattr("p2pcodistill.node.Node.run", stop_at_once)
+    file = folder / "berlin.toml"
+    file.write_text(
+        f'name = "berlin"\nlisten = "tcp://127.0.0.1:0"\ntask.name = "clicks"\ntraining.num_steps = {num_steps}\n'
+        'codistillation.burn_in_steps = 20\n[[peers]]\nname = "tokyo"\n'
+    )
+    for flags in (["--check"], []):
+        assert main(["node", str(file), *flags]) == 0
+        told = "".join(capsys.readouterr())
+        assert ("berlin will learn from nobody: all of its" in told) is (num_steps == 20)
+
+
 def test_a_check_finds_what_would_keep_the_site_from_starting(folder, capsys, monkeypatch):
     (folder / "text.txt").write_text("All happy families are alike. " * 3000)
     file, run_folder = folder / "berlin.toml", folder / "run"

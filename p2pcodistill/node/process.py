@@ -131,6 +131,11 @@ class Node:
         """The folder of this run."""
         return self._plan.run_folder
 
+    @property
+    def warning(self) -> str | None:
+        """What the user should know at once, although the site can start."""
+        return self._plan.burn_in_warning
+
     async def run(self) -> Outcome:
         """Train and exchange checkpoints until the run is finished or stopped.
 
