@@ -58,7 +58,7 @@ def configure(tmp_path: Path) -> Iterator[Callable[..., NodeConfig]]:
 
 @asynccontextmanager
 async def running(config: NodeConfig, folder: Path, *, speaks_terms: bool, incarnation: int = 1) -> Any:
-    """What a node says when a session begins. Yields the payloads that it receives."""
+    """What a node says when a session begins. Yields the payloads that it receives, which do not count as its traffic."""
     plan = SitePlan(config, base_folder=folder)
     membership = Membership(
         run=config.run,
@@ -83,6 +83,7 @@ async def running(config: NodeConfig, folder: Path, *, speaks_terms: bool, incar
     answering = asyncio.create_task(answer())
     try:
         yield received
+        assert all(of.num_bytes_received < peer_check.BALLAST_BYTES for of in transport.traffic().values())
     finally:
         answering.cancel()
         await asyncio.wait([answering])

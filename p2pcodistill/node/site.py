@@ -125,7 +125,9 @@ class Site:
                 await self.feed(gossip.PeerOpened(peer))
             case Closed(peer, why):
                 self.uploads.forget(peer)
-                self._links.lose(peer)
+                # Not a check of the link, nor a spare connection that follows the first as the peer leaves.
+                if peer in self.gossip.peers_ready:
+                    self._links.lose(peer)
                 await self.feed(gossip.PeerClosed(peer, why))
             case Rejected(peer, reason, _, num_times):  # the transport limits the rate of these
                 self._report_refusal(event)

@@ -47,6 +47,16 @@ _MIN_VIEW_BYTES = 32 << 10
 _RUN_TAG_BYTES = 3
 
 
+def run_of_check(run: str) -> str:
+    """The run to which a process belongs that only checks the links of `run`."""
+    return f"{run} --check-peers"
+
+
+def _tag_of(run: str) -> bytes:
+    """How the session ids of the processes of `run` begin."""
+    return hashlib.sha256(run.encode()).digest()[:_RUN_TAG_BYTES] if run else b""
+
+
 class Lanes:
     """The channels with `peers` (name -> keys). What arrives for the node goes to `inbox`, what is refused to `refusals`.
 
@@ -65,7 +75,7 @@ class Lanes:
         run: str = "",
     ) -> None:
         self._own_key = identity.public.curve_key
-        tag = hashlib.sha256(run.encode()).digest()[:_RUN_TAG_BYTES] if run else b""
+        tag, self._check_tag = _tag_of(run), _tag_of(run_of_check(run))
         self.peers = {
             name: PeerChannels(name, leads=self._own_key < keys.curve_key, run=tag)
             for name, keys in peers.items()
@@ -94,7 +104,7 @@ class Lanes:
         return self._names.get(user_id)
 
     def traffic_of(self, peer: str) -> Traffic:
-        """The bytes moved between this site and `peer` so far."""
+        """The bytes moved between this site and `peer` so far, without those of its checks of the link."""
         channel, link = self.peers[peer].in_use, self._links[peer]
         num_under_way = channel.deliveries.num_under_way_bytes if channel else 0
         return Traffic(
@@ -104,6 +114,9 @@ class Lanes:
             link.rate_bytes_per_s,
             link.round_trip_s,
         )
+
+    def _is_check(self, channel: Channel) -> bool:
+        return channel.session is not None and channel.session.startswith(self._check_tag)
 
     def refuse(self, peer: str | None, reason: str, why: str) -> None:
         """Report something that was refused."""
@@ -146,7 +159,8 @@ class Lanes:
             await asyncio.sleep(0)  # receiving what is already there never yields; others need a turn
 
     def _hear_dialled(self, channel: Channel, lane: Lane, frames: list[zmq.Frame]) -> None:
-        self._num_received[channel.peer] += _num_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
+        if not self._is_check(channel):
+            self._num_received[channel.peer] += _num_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
         self._on_message(channel, lane, frames)
 
     def _hear_accepted(self, route: Route, frames: list[zmq.Frame]) -> None:
@@ -156,12 +170,13 @@ class Lanes:
         if peer is None:  # it was admitted with a key that has since been replaced
             self._turn_away(user_id, route, frames[0])
             return
-        self._num_received[peer] += _num_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
         routing_id = route.prefix[0]
         known = self._accepted.get(routing_id)
         if known is not None and known[0].peer != peer:  # anybody may take a routing id that is free again
             self.lose(known[0], f"the connection with {known[0].peer} broke")
             known = None
+        if known is None or not self._is_check(known[0]):
+            self._num_received[peer] += _num_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
         if known is not None:
             self._on_message(*known, frames)
             return
@@ -278,7 +293,7 @@ class Lanes:
         if lane not in channel.routes or channel.broken:
             return False
         failure = send_now(channel.routes[lane], frames)
-        if failure is None:
+        if failure is None and not self._is_check(channel):
             self._num_sent[channel.peer] += sum(map(len, frames)) + FRAME_ENVELOPE_BYTES * len(frames)
         elif failure == errno.EHOSTUNREACH:
             channel.broken = channel.broken or f"the connection with {channel.peer} broke"

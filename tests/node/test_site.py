@@ -23,7 +23,7 @@ from p2pcodistill.group.link_messages import (
 )
 from p2pcodistill.node.site import PRUNE_INTERVAL_S, Site
 from p2pcodistill.telemetry.node_events import PeerConnected, PeerDisconnected, Refused, VersionAnnounced
-from p2pcodistill.transport.base import Opened, Received
+from p2pcodistill.transport.base import Closed, Opened, Received
 
 CHUNK_BYTES = 16 * 1024
 
@@ -297,6 +297,14 @@ async def test_the_ranks_are_told_which_teachers_have_finished_until_these_begin
         await berlin.connect("tokyo", incarnation)
         await berlin.site.tick()
     assert berlin.lead.messages == [*2 * [TeachersFinished(("tokyo",))], TeachersFinished(())]
+
+
+async def test_only_a_connection_on_which_the_peer_has_said_hello_counts_as_lost(berlin):
+    await berlin.connect("tokyo")
+    for event in (Closed("tokyo", "it broke"), Opened("tokyo"), Closed("tokyo", "its check is over")):
+        await berlin.site.receive(event)
+    berlin.site.flush()
+    assert [record["num_connection_losses"] for record in berlin.names("link-measured")] == [1]
 
 
 async def test_what_the_ranks_are_told_of_one_teacher_is_bounded(berlin):
