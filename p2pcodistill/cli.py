@@ -297,7 +297,7 @@ def _new(options: argparse.Namespace) -> int:
 
     for file in write_sites(options.folder, options.sites, options.kind):
         print(file)
-    print("Give each site its file. What to fill in and what to type next stands in it.", file=sys.stderr)
+    print("Give each site its file. It says what to fill in, and what to type next.", file=sys.stderr)
     return 0
 
 
@@ -404,7 +404,7 @@ def _check_node(config: NodeConfig, base_folder: Path, *, tries_peers: bool) -> 
 
     plan = SitePlan(config, base_folder=base_folder)
     for told in check_site(config, plan):
-        print(told)
+        print(told, flush=True)
     status = try_peers(config, plan, sys.stdout) if tries_peers else 0
     print(what_must_agree(config, plan))
     return status

@@ -40,6 +40,8 @@ def check_site(config: NodeConfig, plan: SitePlan) -> Iterator[str]:
         if config.job.listen is not None:
             _require_free_port(config.job.listen)
     is_own = config.has_own_training
+    if not is_own and config.task.starts_alike:
+        yield f"loading {getattr(config.task, 'pretrained', 'the model')} and the data, which takes a while ..."
     data, training = ([], "") if is_own else _check_workers(config, plan, is_running=is_running)
     if is_own:
         yield f"{config.name} can start: its settings and key are in order."

@@ -237,6 +237,21 @@ def test_a_run_that_is_all_burn_in_is_told_so_at_once_and_may_start(folder, caps
         assert ("berlin will learn from nobody: all of its" in told) is (num_steps == 20)
 
 
+def test_a_check_says_what_it_loads_before_it_does(folder, capsys, monkeypatch):
+    told = []
+    monkeypatch.setattr(
+        "p2pcodistill.site_check._check_workers",
+        lambda *_, **__: told.append(capsys.readouterr().out) or ([], ""),
+    )
+    monkeypatch.setattr("p2pcodistill.tasks.preflight.require_data", lambda *_, **__: None)
+    (folder / "berlin.toml").write_text(
+        'name = "berlin"\nlisten = "tcp://127.0.0.1:0"\n[task]\nname = "text-classification"\npretrained = "some/bert"\n'
+        'data = ["notes.csv"]\nclasses = ["a", "b"]\n'
+    )
+    assert main(["node", str(folder / "berlin.toml"), "--check"]) == 0
+    assert told[0].startswith("loading some/bert and the data")
+
+
 def test_a_check_finds_what_would_keep_the_site_from_starting(folder, capsys, monkeypatch):
     (folder / "text.txt").write_text("All happy families are alike. " * 3000)
     file, run_folder = folder / "berlin.toml", folder / "run"

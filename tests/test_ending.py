@@ -87,6 +87,7 @@ def test_a_site_that_has_learnt_and_taught_lacks_nothing(events):
             "none of its checkpoints arrived; the last refusal: no-room: from tokyo: the disk is full",
         ),
         ([ANNOUNCED, TeacherSwapped(1000, "tokyo", 1, 100)], "after the last step"),
+        ([ANNOUNCED, REFUSED[0]], "its only checkpoint that arrived was refused: other tensors"),
         ([ANNOUNCED, *REFUSED], "all 2 of its checkpoints that arrived were refused: other tensors"),
         ([SWAPPED, TeacherExpired(150, "tokyo", 1, 100, 900, 1.0, "900 steps")], "too old"),
         (

@@ -174,7 +174,10 @@ class SiteStatus:
         if state.students or state.num_published:
             age_s = self.age_s(state.published_s)
             last = "" if age_s is None else f", the last {duration(age_s)} ago"
-            yield "published", f"{state.num_published} checkpoints{last}"
+            yield (
+                "published",
+                f"{state.num_published} checkpoint{'' if state.num_published == 1 else 's'}{last}",
+            )
         if state.unpublished is not None:
             yield "warning", f"could not publish {state.unpublished}"
         for peer in state.neighbours:
@@ -201,9 +204,7 @@ class SiteStatus:
     def _teacher_in_words(self, name: str, teacher: TeacherState) -> str:
         if teacher.in_use is None:
             if teacher.num_refused:
-                return (
-                    f"all {teacher.num_refused} checkpoints that arrived were refused: {teacher.last_refusal}"
-                )
+                return teacher.refused_in_words
             return "announced, not here yet" if teacher.announced else "nothing has arrived yet"
         age_s = self.age_s(teacher.in_use_since_s) or 0.0
         stale = self.state.staleness_steps.get(name, 0)

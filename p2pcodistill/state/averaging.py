@@ -27,7 +27,7 @@ def final_mean_in_words(tried: FinalMeanTried) -> str:
     """Whether a site ended with the mean of several sites' weights, and why."""
     if tried.loss is None or tried.own_loss is None:
         return "ended with its own weights: there were no last weights of a teacher with the same start"
-    whose = f"the mean of its own and {', '.join(tried.teachers)}'s"
+    whose = f"the mean of its own weights and those of {', '.join(tried.teachers)}"
     if tried.is_kept:
-        return f"ended with {whose} weights: held-out loss {tried.loss:.3f} instead of {tried.own_loss:.3f}"
+        return f"ended with {whose}: held-out loss {tried.loss:.3f} instead of {tried.own_loss:.3f}"
     return f"ended with its own weights: held-out loss {tried.own_loss:.3f}; of {whose}, {tried.loss:.3f}"

@@ -102,10 +102,7 @@ def _unlearnt(state: SiteState, name: str) -> Shortfall | None:
     ):
         return None
     if teacher.num_refused and teacher.in_use is None:
-        return Shortfall(
-            f"{never}all {teacher.num_refused} of its checkpoints that arrived were refused: {teacher.last_refusal}",
-            is_fault=True,
-        )
+        return Shortfall(never + teacher.refused_in_words, is_fault=True)
     if teacher.expired:
         return Shortfall(
             f"{never}its checkpoints were too old when they arrived ({teacher.expired}); raise the limit, or let {name} "

@@ -62,6 +62,13 @@ class TeacherState:
         """Why it does not teach although it is in use; None if it does, or is not in use."""
         return self.gated or self.expired
 
+    @property
+    def refused_in_words(self) -> str:
+        """That all of its versions were refused, and why the last."""
+        if self.num_refused == 1:
+            return f"its only checkpoint that arrived was refused: {self.last_refusal}"
+        return f"all {self.num_refused} of its checkpoints that arrived were refused: {self.last_refusal}"
+
     def announce(self, version: Version, time_s: float) -> None:
         """`version` exists."""
         if self.announced is None or version > self.announced:

@@ -65,7 +65,7 @@ def load_hub_dataset(source: HubSource, *, streaming: bool = False) -> Any:
         import datasets
     except ImportError:
         raise DataError(
-            f"{source} needs the datasets library: pip install 'p2pcodistill[datasets]'"
+            f"{source} needs the datasets library: pip install '.[datasets]' in the clone of p2pcodistill"
         ) from None
     try:
         return datasets.load_dataset(source.name, source.subset, split=source.split, streaming=streaming)

@@ -50,7 +50,7 @@ def make_hugging_face_model(config: LanguageModelConfig, num_tokens: int) -> Hug
     except ImportError:
         raise ConfigError(
             f"the architecture {architecture!r} needs the transformers library: "
-            "pip install 'p2pcodistill[language-model]'"
+            "pip install '.[language-model]' in the clone of p2pcodistill"
         ) from None
     model_type, options = _read_architecture(architecture)
     options |= config.architecture_options

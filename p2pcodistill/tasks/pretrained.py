@@ -34,7 +34,7 @@ def import_transformers() -> Any:
         import transformers
     except ImportError:
         raise ConfigError(
-            "pretrained models need more libraries: pip install 'p2pcodistill[fine-tuning]'"
+            "pretrained models need more libraries: pip install '.[fine-tuning]' in the clone of p2pcodistill"
         ) from None
     transformers.utils.logging.set_verbosity_error()
     transformers.utils.logging.disable_progress_bar()
@@ -121,7 +121,9 @@ def add_adapters(network: Any, rank: int, new: Sequence[str], task_type: str) ->
     try:
         import peft
     except ImportError:
-        raise ConfigError("adapters need the peft library: pip install 'p2pcodistill[fine-tuning]'") from None
+        raise ConfigError(
+            "adapters need the peft library: pip install '.[fine-tuning]' in the clone of p2pcodistill"
+        ) from None
     settings = peft.LoraConfig(
         r=rank,
         lora_alpha=2 * rank,

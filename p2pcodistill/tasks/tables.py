@@ -130,7 +130,7 @@ def _parquet_rows(path: Path, columns: Columns) -> Iterator[Row]:
         import pyarrow.parquet as pq
     except ImportError:
         raise DataError(
-            f"{path} needs the pyarrow library: pip install 'p2pcodistill[fine-tuning]'"
+            f"{path} needs the pyarrow library: pip install '.[fine-tuning]' in the clone of p2pcodistill"
         ) from None
     try:
         with pq.ParquetFile(path) as file:

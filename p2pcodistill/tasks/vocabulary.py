@@ -266,6 +266,6 @@ def import_tokenizers() -> Any:
         import tokenizers
     except ImportError:
         raise DataError(
-            "word pieces need the tokenizers library: pip install 'p2pcodistill[language-model]'"
+            "word pieces need the tokenizers library: pip install '.[language-model]' in the clone of p2pcodistill"
         ) from None
     return tokenizers

@@ -129,7 +129,10 @@ def test_what_came_of_averaging_weights_is_told(tmp_path):
     )
     text = shown(write(tmp_path, *TRAINING, *averaged))
     assert "averaged its weights with tokyo, 1 of 2 time(s); the last time not, as its loss is 3.1" in text
-    assert "ended with the mean of its own and tokyo's weights: held-out loss 0.900 instead of 1.000" in text
+    assert (
+        "ended with the mean of its own weights and those of tokyo: held-out loss 0.900 instead of 1.000"
+        in text
+    )
 
 
 def test_a_site_says_for_whose_last_weights_it_waits(tmp_path):
