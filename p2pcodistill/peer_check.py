@@ -25,7 +25,7 @@ from p2pcodistill.model_digest import UNKNOWN_MODEL, digest_model
 from p2pcodistill.runfolder import is_locked
 from p2pcodistill.site_plan import SitePlan
 from p2pcodistill.transport.base import Closed, Opened, Received, Rejected, split_address
-from p2pcodistill.transport.lanes import run_of_check
+from p2pcodistill.transport.lanes import CHECK_RUN
 from p2pcodistill.transport.sockets import Timing, resolve_address
 from p2pcodistill.transport.zeromq import ZeroMQTransport
 
@@ -152,7 +152,7 @@ class PeerCheck:
             plan.endpoints,
             timing=Timing(unanswered_s=CONNECT_TIMEOUT_S),
             denied=config.distrusted,
-            run=run_of_check(config.run),
+            run=CHECK_RUN,
         )
         self._heard = {name: _Heard() for name in plan.endpoints}
         self._strangers: dict[str, None] = {}

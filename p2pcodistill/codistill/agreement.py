@@ -60,8 +60,8 @@ class Ages(NamedTuple):
 class Decision:
     """The result of a round, the same on every rank.
 
-    It holds rank 0's inbox (without `known_ages_s` and `finished`), the teachers' ages and the student's last held-out loss on rank 0 when
-    the round began, the lowest vote for each teacher, and the sum of the tallies (int64). `is_slow` is
+    It holds rank 0's inbox (without `known_ages_s` and `finished`), the teachers' ages and the student's last held-out loss
+    on rank 0 when the round began, the lowest vote for each teacher, and the sum of the tallies (int64). `is_slow` is
     what rank 0 proposed.
     """
 

@@ -45,11 +45,8 @@ LEAVE_WITHIN_S = 2.0
 _MAX_FORMER_ROUTES = 4096
 _MIN_VIEW_BYTES = 32 << 10
 _RUN_TAG_BYTES = 3
-
-
-def run_of_check(run: str) -> str:
-    """The run to which a process belongs that only checks the links of `run`."""
-    return f"{run} --check-peers"
+CHECK_RUN = "--check peers"
+"""The run of a process that only checks the links; no real one can have this name."""
 
 
 def _tag_of(run: str) -> bytes:
@@ -75,7 +72,7 @@ class Lanes:
         run: str = "",
     ) -> None:
         self._own_key = identity.public.curve_key
-        tag, self._check_tag = _tag_of(run), _tag_of(run_of_check(run))
+        tag, self._check_tag = _tag_of(run), _tag_of(CHECK_RUN)
         self.peers = {
             name: PeerChannels(name, leads=self._own_key < keys.curve_key, run=tag)
             for name, keys in peers.items()

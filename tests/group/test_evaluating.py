@@ -19,6 +19,7 @@ from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.config import GROUP_SPEC_VARIABLE, FramesConfig, GroupSpec
 from p2pcodistill.group.link_messages import (
+    EventHappened,
     FrameOffered,
     StopRequested,
     TeachersFinished,
@@ -90,8 +91,12 @@ def test_it_ends_once_the_last_checkpoints_of_finished_teachers_are_published_or
     arguments = (nn.Linear(3, 2), p2pcodistill.Shared(EXAMPLES))
     site = threading.Thread(target=p2pcodistill.evaluate_teachers, args=arguments, daemon=True)
     site.start()
-    stub_node.wait_for(lambda: any(record["event"] == "teacher-refused" for record in stub_node.records))
-    assert stub_node.records[0]["event"] == "evaluating-started"
+
+    def events() -> list[str]:
+        return [told.record["event"] for told in stub_node.messages if isinstance(told, EventHappened)]
+
+    stub_node.wait_for(lambda: "teacher-refused" in events())
+    assert events()[0] == "evaluating-started"
     stub_node.send(FrameOffered(offer_of("lima", nn.Linear(3, 2), tmp_path)))
     stub_node.send(TeachersFinished(tuple(teachers[0])))
     stub_node.wait_for(lambda: len(stub_node.frames) == 1)
