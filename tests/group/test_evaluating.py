@@ -19,13 +19,13 @@ from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.config import GROUP_SPEC_VARIABLE, FramesConfig, GroupSpec
 from p2pcodistill.group.link_messages import (
-    EventHappened,
     FrameOffered,
     StopRequested,
     TeachersFinished,
     TrustChanged,
     VersionKnown,
 )
+from p2pcodistill.telemetry.training_events import EvaluatingStarted, TeacherRefused
 
 EXAMPLES = torch.randn(40, 3, generator=torch.Generator().manual_seed(0))
 
@@ -91,12 +91,8 @@ def test_it_ends_once_the_last_checkpoints_of_finished_teachers_are_published_or
     arguments = (nn.Linear(3, 2), p2pcodistill.Shared(EXAMPLES))
     site = threading.Thread(target=p2pcodistill.evaluate_teachers, args=arguments, daemon=True)
     site.start()
-
-    def events() -> list[str]:
-        return [told.record["event"] for told in stub_node.messages if isinstance(told, EventHappened)]
-
-    stub_node.wait_for(lambda: "teacher-refused" in events())
-    assert events()[0] == "evaluating-started"
+    stub_node.wait_for_event(TeacherRefused)
+    assert stub_node.events[0] == EvaluatingStarted()
     stub_node.send(FrameOffered(offer_of("lima", nn.Linear(3, 2), tmp_path)))
     stub_node.send(TeachersFinished(tuple(teachers[0])))
     stub_node.wait_for(lambda: len(stub_node.frames) == 1)
