@@ -91,6 +91,11 @@ class PeerChannels:
         self._heard_s = 0.0  # when that process was last heard on a channel that is now lost
         self._retired: deque[bytes] = deque(maxlen=_MAX_RETIRED_SESSIONS)
 
+    @property
+    def session(self) -> bytes | None:
+        """The session id of the peer's newest process."""
+        return self._session
+
     def add(self, channel: Channel) -> None:
         """A dial begins, by either side."""
         self.channels.append(channel)

@@ -112,8 +112,8 @@ class Lanes:
             link.round_trip_s,
         )
 
-    def _is_check(self, channel: Channel) -> bool:
-        return channel.session is not None and channel.session.startswith(self._check_tag)
+    def _is_check(self, session: bytes | None) -> bool:
+        return session is not None and session.startswith(self._check_tag)
 
     def refuse(self, peer: str | None, reason: str, why: str) -> None:
         """Report something that was refused."""
@@ -156,7 +156,7 @@ class Lanes:
             await asyncio.sleep(0)  # receiving what is already there never yields; others need a turn
 
     def _hear_dialled(self, channel: Channel, lane: Lane, frames: list[zmq.Frame]) -> None:
-        if not self._is_check(channel):
+        if not self._is_check(channel.session):
             self._num_received[channel.peer] += _num_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
         self._on_message(channel, lane, frames)
 
@@ -172,7 +172,8 @@ class Lanes:
         if known is not None and known[0].peer != peer:  # anybody may take a routing id that is free again
             self.lose(known[0], f"the connection with {known[0].peer} broke")
             known = None
-        if known is None or not self._is_check(known[0]):
+        # Ballast may still arrive when the check has said goodbye on the other lane.
+        if not self._is_check(self.peers[peer].session if known is None else known[0].session):
             self._num_received[peer] += _num_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
         if known is not None:
             self._on_message(*known, frames)
@@ -290,7 +291,7 @@ class Lanes:
         if lane not in channel.routes or channel.broken:
             return False
         failure = send_now(channel.routes[lane], frames)
-        if failure is None and not self._is_check(channel):
+        if failure is None and not self._is_check(channel.session):
             self._num_sent[channel.peer] += sum(map(len, frames)) + FRAME_ENVELOPE_BYTES * len(frames)
         elif failure == errno.EHOSTUNREACH:
             channel.broken = channel.broken or f"the connection with {channel.peer} broke"
