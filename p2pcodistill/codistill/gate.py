@@ -5,7 +5,8 @@ two guards. The first acts without delay; the second decides the same on all ran
 
 - *Within a step.* A teacher is left out of the target of this batch on this rank if its predictions are not finite, or if
   its loss on the batch exceeds the student's by more than twice the margin, or more than that if the batch is small (see
-  `soundness`).
+  `soundness`). Where weights are averaged, one margin is enough: the teacher still teaches by its weights, and a few
+  batches with one that knows other classes undo much of that.
 - *In a round of agreement.* The measurements of all steps since the last round are added up over the ranks. A teacher is
   gated if its predictions were not finite in any step, or if its mean loss exceeds the student's by more than the margin,
   once enough predictions have been compared. If its versions change faster than that, they are judged together.
@@ -194,6 +195,7 @@ class Gate:
                 theirs.is_sound,
                 num_predictions,
                 self._margin,
+                is_strict=MEAN in self._rows,
             )
             self._tally.add(self._rows[teacher], counts)
             watched[teacher] = Watched(theirs.logits, is_sound)

@@ -59,6 +59,17 @@ def one_round(
 
 
 @pytest.mark.parametrize(
+    ("tries_means", "loss", "is_sound"), [(False, 2.0, True), (True, 2.0, False), (True, 1.3, True)]
+)
+def test_where_weights_are_averaged_one_margin_keeps_a_teacher_out_of_its_first_batch(
+    tries_means: bool, loss: float, is_sound: bool
+) -> None:
+    gate = Gate(["a"], MARGIN, CPU, tries_means=tries_means)
+    watched = gate.watch(logits_with_loss(0.5), {"a": logits_with_loss(loss)}, TARGETS)
+    assert bool(watched["a"].is_sound) == is_sound
+
+
+@pytest.mark.parametrize(
     ("loss", "value"),
     [
         *itertools.product(LOSSES, [float("nan"), float("inf"), 2 * MAX_LOGIT]),
