@@ -71,7 +71,8 @@ def main(arguments: list[str]) -> None:
         alone, taught = lone_sites.mean(1), measure(Arm(is_taught=True, is_corrected=is_corrected))[1].mean(1)
         closed = (alone - taught) / (alone - pooled)
         for column, of in enumerate(("loss", "accuracy")):
-            value, spread = closed[:, column].mean(), (closed[:, column].max() - closed[:, column].min()) / 2
+            value = ((alone - taught).mean(0) / (alone - pooled).mean(0))[column]  # as in scenarios' claims
+            spread = (closed[:, column].max() - closed[:, column].min()) / 2
             means = {"alone": alone, "predictions": taught, "pooled": pooled}
             print_figure(
                 f"skewed_gap_{'corrected_' * is_corrected}{of}",
