@@ -25,7 +25,7 @@ GPU_PYTHON ?= 3.12
 demo: $(READY) ## two sites codistil on real text, with a live view; ends with a table and a report
 	$(BIN)/p2pcodistill simulate simulations/pair.toml $(ARGS)
 
-reproduce: $(READY) ## run the scenarios of all claims; takes four hours, resumes where it was stopped (ARGS="two_phase" for one)
+reproduce: $(READY) ## run the scenarios of all claims; takes five hours, resumes where it was stopped (ARGS="two_phase" for one)
 	$(BIN)/python simulations/reproduce.py $(ARGS)
 
 test: $(READY) ## the test suite
