@@ -67,7 +67,7 @@ def worker() -> None:
     """The training script: rank 0 of the first site publishes on command; all wait until told to stop."""
     import threading
 
-    from p2pcodistill.config import GroupSpec
+    from p2pcodistill.config.site import GroupSpec
     from p2pcodistill.group.lifeline import die_with_parent
     from p2pcodistill.group.link import RankLink
     from p2pcodistill.group.link_messages import FrameReady, StopRequested

@@ -20,7 +20,7 @@ from p2pcodistill.checkpoint.frames import read_header
 from p2pcodistill.checkpoint.quantize import ALPHABETS
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 
 MAX_BYTES = 1 << 34
 

@@ -22,7 +22,7 @@ from p2pcodistill.checkpoint.decoder import decode_frame
 from p2pcodistill.checkpoint.encoder import FrameEncoder
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 
 NUM_FRAMES = 7  # the first is a keyframe, the second warms up
 MAX_BYTES = 1 << 34

@@ -22,7 +22,7 @@ from typing import Any
 from benchmarks.figure import print_figure
 from benchmarks.quality_jobs import ChainJob, ChainResult, TrainJob, run_jobs
 from benchmarks.training import EXACT, SITES, Run, SiteResult, codistillation_config, demo_scenario
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 
 MIN_RUN_RATIO = 20
 MAX_FINAL_LOSS_PERCENT = 0.5

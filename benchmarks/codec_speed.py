@@ -38,7 +38,7 @@ from p2pcodistill.checkpoint.encoder import FrameEncoder
 from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, digest_chunks
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 
 NUM_PARAMETERS = 64_000_000
 NUM_PAIRS = 7

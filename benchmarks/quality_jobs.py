@@ -27,7 +27,7 @@ from benchmarks.chains import (
 )
 from benchmarks.training import Run, SiteResult, evaluate_tensors, make_task, train
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 
 EVALUATION_STRIDE = 2  # teachers' losses are measured on every second checkpoint of a chain
 

@@ -24,7 +24,8 @@ from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.outside import Exchange
 from p2pcodistill.codistill.teachers import map_tensors
-from p2pcodistill.config import CodistillationConfig, FramesConfig, GroupSpec, TrainingConfig
+from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupSpec, TrainingConfig
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.group.device import choose_precision
 from p2pcodistill.group.optimizer import learning_rate
 from p2pcodistill.group.task import Task
@@ -32,7 +33,6 @@ from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.data import split_scenario_text
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.scenario_loading import load_scenario
-from p2pcodistill.task_configs import LanguageModelConfig
 from p2pcodistill.tasks.language_model import LanguageModelTask
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import FramePublished

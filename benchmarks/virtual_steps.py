@@ -29,14 +29,20 @@ from torch.func import functional_call, vmap
 from benchmarks.figure import print_figure
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.codistill.losses import distillation_loss
-from p2pcodistill.config import CodistillationConfig, FramesConfig, GroupConfig, GroupSpec, TrainingConfig
+from p2pcodistill.config.site import (
+    CodistillationConfig,
+    FramesConfig,
+    GroupConfig,
+    GroupSpec,
+    TrainingConfig,
+)
+from p2pcodistill.config.tasks.models import ClicksConfig
 from p2pcodistill.group.optimizer import make_optimizer, set_step
 from p2pcodistill.group.task import load_task
 from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.scenario_tables import VirtualConfig
 from p2pcodistill.simulation.virtual.step_time import StepTimes
-from p2pcodistill.task_configs import ClicksConfig
 
 NUM_MODELS = 8
 BATCH_SIZES = (32, 128, 512)

@@ -19,7 +19,10 @@ from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
 import p2pcodistill
-from p2pcodistill import cli, config, task_configs
+from p2pcodistill.cli import commands as cli
+from p2pcodistill.config import site as config
+from p2pcodistill.config.strict import StrictModel
+from p2pcodistill.config.tasks import models as task_configs
 from p2pcodistill.simulation import (
     arm_config,
     fault_config,
@@ -30,7 +33,6 @@ from p2pcodistill.simulation import (
     synthetic_config,
 )
 from p2pcodistill.simulation.report import claim_config
-from p2pcodistill.strict import StrictModel
 
 FOLDER = Path(__file__).parent
 TABLES: dict[str, dict[str, type[StrictModel]]] = {

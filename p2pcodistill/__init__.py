@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from p2pcodistill.codistill.codistiller import Codistiller as Codistiller
     from p2pcodistill.codistill.shared import Shared as Shared
-    from p2pcodistill.config import CodistillationConfig as CodistillationConfig
+    from p2pcodistill.config.site import CodistillationConfig as CodistillationConfig
     from p2pcodistill.group.evaluating import evaluate_teachers as evaluate_teachers
     from p2pcodistill.group.joining import join as join
 
     __version__: str
 
 _HOMES = {
-    "CodistillationConfig": "p2pcodistill.config",
+    "CodistillationConfig": "p2pcodistill.config.site",
     "Codistiller": "p2pcodistill.codistill.codistiller",
     "Shared": "p2pcodistill.codistill.shared",
     "evaluate_teachers": "p2pcodistill.group.evaluating",

@@ -2,7 +2,7 @@
 
 import sys
 
-from p2pcodistill.cli import main
+from p2pcodistill.cli.commands import main
 
 if __name__ == "__main__":
     sys.exit(main())

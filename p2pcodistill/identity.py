@@ -22,8 +22,8 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from p2pcodistill.decoding import decode
 from p2pcodistill.errors import SECRET_PREFIX, IdentityError, SignatureError
+from p2pcodistill.files.encoding import decode
 from p2pcodistill.pasted import tidy_key
 
 SIGNATURE_BYTES = 64

@@ -30,8 +30,8 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any
 
-from p2pcodistill.checkpoint.durable import write_durably
 from p2pcodistill.errors import DataError, DeviceError, FolderInUseError, MachineError, RunFolderError
+from p2pcodistill.files.atomic import write_durably
 
 CONFIG_FILE = "config.json"
 EVENTS_FILE = "events.jsonl"

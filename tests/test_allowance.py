@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pcodistill.allowance import Allowance
+from p2pcodistill.transport.rate_limit import Allowance
 
 
 def test_an_allowance_is_a_burst_and_a_rate() -> None:

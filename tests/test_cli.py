@@ -16,9 +16,10 @@ import pytest
 import tomli_w
 from patience import GENEROUS_S
 
-from p2pcodistill import cli, site_plan
-from p2pcodistill.cli import main
+from p2pcodistill.cli import commands as cli
+from p2pcodistill.cli.commands import main
 from p2pcodistill.identity import Identity, PublicIdentity
+from p2pcodistill.node import plan as site_plan
 from p2pcodistill.runfolder import lock_folder
 
 
@@ -240,7 +241,7 @@ def test_a_run_that_is_all_burn_in_is_told_so_at_once_and_may_start(folder, caps
 def test_a_check_says_what_it_loads_before_it_does(folder, capsys, monkeypatch):
     told = []
     monkeypatch.setattr(
-        "p2pcodistill.site_check._check_workers",
+        "p2pcodistill.cli.check._check_workers",
         lambda *_, **__: told.append(capsys.readouterr().out) or ([], ""),
     )
     monkeypatch.setattr("p2pcodistill.tasks.preflight.require_data", lambda *_, **__: None)
@@ -339,7 +340,7 @@ def test_a_node_loads_only_what_it_needs_and_then_collects_garbage_again(folder)
     program = (
         "import gc, os, sys, p2pcodistill.cli\n"
         "p2pcodistill.cli.main(['node', 'berlin.toml', '--set', 'no_such_key=1'])\n"
-        "unneeded = {'torch', 'numpy', 'p2pcodistill.workers.attached', 'cryptography.hazmat.primitives.serialization'}\n"
+        "unneeded = {'torch', 'numpy', 'p2pcodistill.node.workers.attached', 'cryptography.hazmat.primitives.serialization'}\n"
         "print('p2pcodistill.node' in sys.modules, sorted(unneeded & sys.modules.keys()))\n"
         "print(gc.isenabled(), 'PYDANTIC_DISABLE_PLUGINS' in os.environ)"
     )

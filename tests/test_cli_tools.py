@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.cli import main
+from p2pcodistill.cli.commands import main
 
 
 def test_graph_files_of_the_package_are_found_unless_one_of_your_own_has_the_name(

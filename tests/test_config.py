@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pcodistill.config import NodeConfig, TrainingConfig, parse_peer
+from p2pcodistill.config.site import NodeConfig, TrainingConfig, parse_peer
+from p2pcodistill.config.strict import MAX_CONFIG_FILE_BYTES, load_toml, override, parse_model
 from p2pcodistill.errors import ConfigError, UserError
 from p2pcodistill.identity import Identity
-from p2pcodistill.strict import MAX_CONFIG_FILE_BYTES, load_toml, override, parse_model
 
 PUBLIC = str(Identity.from_secrets(b"s" * 32, b"c" * 32).public)
 

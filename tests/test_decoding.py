@@ -6,8 +6,8 @@ import codecs
 
 import pytest
 
-from p2pcodistill.decoding import decode
 from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.files.encoding import decode
 
 TEXT = "Zürich\nGenève €\n"
 

@@ -16,9 +16,10 @@ from typing import Any
 import pytest
 
 from docs import tables
-from p2pcodistill import cli, config
+from p2pcodistill.cli import commands as cli
+from p2pcodistill.config import site as config
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.simulation.scenario_loading import load_scenario
-from p2pcodistill.strict import parse_model
 
 ROOT = Path(__file__).parent.parent
 DOCS = sorted((ROOT / "docs").glob("*.md"))

@@ -2,8 +2,6 @@ from __future__ import annotations
 
 import pytest
 
-from p2pcodistill.state.ending import ending_of
-from p2pcodistill.state.site import SiteState
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     FramePublished,
@@ -17,6 +15,8 @@ from p2pcodistill.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.telemetry.records import to_record
+from p2pcodistill.telemetry.state.ending import ending_of
+from p2pcodistill.telemetry.state.site import SiteState
 from p2pcodistill.telemetry.training_events import (
     EvaluatingStarted,
     SnapshotSkipped,

@@ -9,9 +9,6 @@ from pathlib import Path
 import pytest
 
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.state import saving
-from p2pcodistill.state.saving import read_state, saved
-from p2pcodistill.state.site import SiteState
 from p2pcodistill.telemetry import log as log_module
 from p2pcodistill.telemetry.log import EventLog, EventTail
 from p2pcodistill.telemetry.node_events import (
@@ -23,6 +20,9 @@ from p2pcodistill.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.telemetry.records import Record
+from p2pcodistill.telemetry.state import saving
+from p2pcodistill.telemetry.state.saving import read_state, saved
+from p2pcodistill.telemetry.state.site import SiteState
 from p2pcodistill.telemetry.training_events import (
     StepMeasured,
     TeacherGated,

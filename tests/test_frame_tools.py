@@ -23,8 +23,8 @@ from p2pcodistill.checkpoint.manifest import (
 )
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.checkpoint.store import FrameStore
-from p2pcodistill.cli import main
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.cli.commands import main
+from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.identity import Identity
 
 BERLIN = Identity.from_secrets(b"\1" * 32, b"\1" * 32)

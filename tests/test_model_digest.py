@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from p2pcodistill.model_digest import digest_model
-from p2pcodistill.task_configs import ClicksConfig, LanguageModelConfig
+from p2pcodistill.config.tasks.models import ClicksConfig, LanguageModelConfig
+from p2pcodistill.node.model_digest import digest_model
 
 
 def test_only_what_decides_the_model_counts(tmp_path: Path) -> None:

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.config import NodeConfig
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.identity import Identity
-from p2pcodistill.strict import parse_model
 from p2pcodistill.topology.build import build_topology
 
 NODES = Path(__file__).parent.parent / "nodes"

@@ -20,8 +20,8 @@ from test_transformers import DEFAULTS, KL, LENGTH, Site, llama, second_half, te
 from torch import Tensor, nn
 from transformers import AutoTokenizer, Trainer, TrainingArguments
 
-from p2pcodistill import transformers as integration
 from p2pcodistill.checkpoint.shards import is_sharded, whole
+from p2pcodistill.transformers import trainer as integration
 
 OPTIONS = DEFAULTS | {
     "max_steps": 3,

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.config import NodeConfig
+from p2pcodistill.cli.new import KINDS, write_sites
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.errors import ConfigError, UserError
 from p2pcodistill.identity import Identity
-from p2pcodistill.starter import KINDS, write_sites
-from p2pcodistill.strict import load_toml, parse_model
 from p2pcodistill.topology.build import build_topology
 
 

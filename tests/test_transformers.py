@@ -32,12 +32,11 @@ from transformers import (
     TrainingArguments,
 )
 
-from p2pcodistill import transformers as integration
 from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.outside import Exchange
 from p2pcodistill.codistill.part import ModelPart
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.telemetry.event import Event
@@ -48,6 +47,7 @@ from p2pcodistill.telemetry.training_events import (
     TrainingEnded,
     TrainingStarted,
 )
+from p2pcodistill.transformers import trainer as integration
 
 NUM_WORDS = 40
 LENGTH = 8

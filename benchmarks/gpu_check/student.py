@@ -19,12 +19,12 @@ from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.outside import Exchange, Inbox
-from p2pcodistill.config import CodistillationConfig, FramesConfig
+from p2pcodistill.config.site import CodistillationConfig, FramesConfig
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.group.link_messages import EventHappened, FrameReady, FrameTaken
 from p2pcodistill.group.receiving import FrameReceiver
 from p2pcodistill.group.sending import FrameSender
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.task_configs import LanguageModelConfig
 from p2pcodistill.tasks.transformer import TransformerModel
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import TeacherRefused

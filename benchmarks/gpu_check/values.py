@@ -29,14 +29,14 @@ from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.codistill.copying import in_eval_mode
 from p2pcodistill.codistill.precision import Precision
 from p2pcodistill.codistill.teachers import TeacherBank
-from p2pcodistill.config import FramesConfig, GroupConfig, TrainingConfig
+from p2pcodistill.config.site import FramesConfig, GroupConfig, TrainingConfig
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.group.device import choose_device, choose_precision
 from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.scenario_tables import VirtualConfig
 from p2pcodistill.simulation.virtual.step_time import StepTimes
-from p2pcodistill.task_configs import LanguageModelConfig
 from p2pcodistill.tasks.image_models import SmallCNN
 from p2pcodistill.tasks.recurrent import LSTMModel
 

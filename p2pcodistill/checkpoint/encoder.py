@@ -49,7 +49,7 @@ from p2pcodistill.checkpoint.scan import (
     scan_tensor,
 )
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 
 _KEYFRAME_DTYPES = {
     "fp16": torch.float16,

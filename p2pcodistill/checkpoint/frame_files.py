@@ -21,7 +21,6 @@ from pathlib import Path
 
 import msgpack
 
-from p2pcodistill.checkpoint.durable import move, sync, write_whole
 from p2pcodistill.checkpoint.manifest import (
     MAX_MANIFEST_BYTES,
     Manifest,
@@ -40,6 +39,7 @@ from p2pcodistill.errors import (
     SignatureError,
     UnknownPeerError,
 )
+from p2pcodistill.files.atomic import move, sync, write_whole
 from p2pcodistill.identity import SIGNATURE_BYTES, PublicIdentity
 
 _MAX_MANIFEST_FILE_BYTES = MAX_MANIFEST_BYTES + SIGNATURE_BYTES + 16

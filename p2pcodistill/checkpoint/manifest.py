@@ -25,8 +25,8 @@ import msgpack
 from blake3 import blake3
 
 from p2pcodistill.errors import MalformedError, OversizedError
+from p2pcodistill.files.limits import open_patiently
 from p2pcodistill.identity import Identity, PublicIdentity
-from p2pcodistill.open_files import open_patiently
 
 FORMAT_VERSION = 2
 SIGNATURE_DOMAIN = b"p2pcodistill manifest 2\0"

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from p2pcodistill.checkpoint.manifest import SignedManifest, digest_chunk
-from p2pcodistill.open_files import open_patiently
+from p2pcodistill.files.limits import open_patiently
 
 _WRITE_BYTES = 64 << 10
 """The most that is written in one call. The kernel caches the file in pieces as large as each write, and may have to search

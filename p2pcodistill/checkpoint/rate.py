@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.checkpoint.quantize import ALPHABETS, DEAD_ZONE, Alphabet
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 
 MAX_LEFT_SHARE = 0.88
 """With constant quality: the largest share of a change (rms) that a frame may leave to later ones, however small the change

@@ -6,9 +6,9 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from p2pcodistill.checkpoint.durable import write_durably
 from p2pcodistill.checkpoint.manifest import DIGEST_BYTES
 from p2pcodistill.errors import RunFolderError
+from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.identity import PublicIdentity
 
 _FORMAT_VERSION = 1

@@ -41,7 +41,7 @@ from p2pcodistill.codistill.table_judge import TableJudge
 from p2pcodistill.codistill.tally import NUM_COLUMNS
 from p2pcodistill.codistill.teachers import Forward, TeacherBank, forward_stateless
 from p2pcodistill.codistill.training_log import Number, TrainingLog, to_float
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.telemetry.event import Event
 

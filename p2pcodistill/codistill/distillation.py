@@ -21,7 +21,7 @@ from p2pcodistill.codistill.shared import SharedPredictions
 from p2pcodistill.codistill.soundness import keep_sound
 from p2pcodistill.codistill.table_judge import TableJudge
 from p2pcodistill.codistill.teachers import TeacherBank, map_tensors
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 
 

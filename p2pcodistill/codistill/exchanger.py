@@ -28,7 +28,7 @@ from p2pcodistill.codistill.shared import SharedPredictions
 from p2pcodistill.codistill.table_judge import TableJudge
 from p2pcodistill.codistill.teachers import TeacherBank
 from p2pcodistill.codistill.weight_averaging import WeightAveraging
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.telemetry.training_events import StartTaken
 
 NO_STATE = dict.fromkeys(("noted_held_out_loss", "average", "averaging", "start"))

@@ -23,7 +23,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from p2pcodistill.checkpoint.manifest import Version
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from p2pcodistill.codistill.moving_average import MovingAverage
 from p2pcodistill.codistill.outside import Exchange
 from p2pcodistill.codistill.part import ModelPart
 from p2pcodistill.codistill.schedule import averaging_is_due
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import SchemaMismatchError
 from p2pcodistill.telemetry.training_events import SnapshotSkipped
 

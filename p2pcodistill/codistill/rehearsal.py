@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from p2pcodistill.codistill.gate import Gate
 from p2pcodistill.codistill.losses import distillation_loss
 from p2pcodistill.codistill.teachers import TeacherBank, map_tensors
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 
 _logger = logging.getLogger("p2pcodistill")

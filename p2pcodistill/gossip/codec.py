@@ -49,7 +49,6 @@ from p2pcodistill.checkpoint.manifest import (
     Version,
 )
 from p2pcodistill.errors import MalformedError, OversizedError, RefusedError
-from p2pcodistill.flow import Lane
 from p2pcodistill.gossip.events import SendPayload
 from p2pcodistill.gossip.messages import (
     HELLO_VERSION,
@@ -78,6 +77,7 @@ from p2pcodistill.gossip.messages import (
     Want,
 )
 from p2pcodistill.identity import SIGNATURE_BYTES
+from p2pcodistill.transport.bandwidth import Lane
 
 MAX_HEADER_BYTES = 16 << 10
 _T = TypeVar("_T")

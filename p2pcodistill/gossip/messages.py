@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from p2pcodistill.checkpoint.manifest import DIGEST_BYTES, MAX_MANIFEST_BYTES, Version
-from p2pcodistill.flow import Lane as Lane
+from p2pcodistill.transport.bandwidth import Lane as Lane
 
 PROTOCOL_VERSION = 7
 """The newest version of the protocol that this release speaks."""

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TypeAlias
 
-from p2pcodistill.allowance import Allowance
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.checkpoint.manifest import (
     MAX_CREDIBLE_INCARNATION,
@@ -38,6 +37,7 @@ from p2pcodistill.errors import (
 from p2pcodistill.gossip.codec import finished_text
 from p2pcodistill.gossip.messages import Announce, CatchUp, Chunk, Finished
 from p2pcodistill.identity import PublicIdentity
+from p2pcodistill.transport.rate_limit import Allowance
 
 MAX_VERSIONS_PER_S = 10.0
 MAX_BURST_VERSIONS = 10_000.0

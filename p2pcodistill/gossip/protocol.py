@@ -34,7 +34,6 @@ from enum import Enum, auto
 
 import msgpack
 
-from p2pcodistill.allowance import Allowance
 from p2pcodistill.checkpoint.manifest import (
     MAX_CHUNK_BYTES,
     MAX_CREDIBLE_INCARNATION,
@@ -56,7 +55,6 @@ from p2pcodistill.errors import (
     SchemaMismatchError,
     SignatureError,
 )
-from p2pcodistill.flow import LinkEstimate
 from p2pcodistill.gossip import events, messages
 from p2pcodistill.gossip.codec import decode_message, is_about_session, send, terms_in
 from p2pcodistill.gossip.events import Action, Report
@@ -66,6 +64,8 @@ from p2pcodistill.gossip.sharing import Publishing, Sharing
 from p2pcodistill.gossip.transfer import Serving, Transfers
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.telemetry import node_events
+from p2pcodistill.transport.bandwidth import LinkEstimate
+from p2pcodistill.transport.rate_limit import Allowance
 
 DEFAULT_WINDOW_BYTES = 8 * MAX_CHUNK_BYTES
 """What a link of 1 Gbit/s holds at a round trip of a quarter of a second. Each window is only as large as necessary."""

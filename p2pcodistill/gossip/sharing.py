@@ -9,7 +9,6 @@ from bisect import bisect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pcodistill.allowance import Allowance
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES, cheapest_path, worth_keeping
 from p2pcodistill.checkpoint.manifest import MAX_RECALLED_INCARNATION, SignedManifest, Version
 from p2pcodistill.errors import MalformedError, ReplayedError, UnknownPeerError
@@ -38,6 +37,7 @@ from p2pcodistill.gossip.origins import MAX_PLAN_MANIFEST_BYTES, Accepted, Annou
 from p2pcodistill.gossip.transfer import Serving, Transfers
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.telemetry import node_events
+from p2pcodistill.transport.rate_limit import Allowance
 
 MAX_FOLLOWERS = 256
 """Of one origin, at the origin itself or at a relay: any further `Follow` is declined."""

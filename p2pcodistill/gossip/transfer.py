@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES, worth_keeping
 from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest, Version
 from p2pcodistill.errors import ChecksumError, MalformedError, UnaskedError
-from p2pcodistill.flow import LinkEstimate
 from p2pcodistill.gossip.codec import send
 from p2pcodistill.gossip.events import (
     AbandonFrame,
@@ -32,6 +31,7 @@ from p2pcodistill.gossip.events import (
 from p2pcodistill.gossip.messages import MAX_WANT_INDICES, CatchUp, Chunk, Gone, Have, Want
 from p2pcodistill.gossip.origins import MAX_PLAN_MANIFEST_BYTES, Download, Plan
 from p2pcodistill.telemetry import node_events
+from p2pcodistill.transport.bandwidth import LinkEstimate
 
 FASTER_FACTOR = 4.0
 """An origin whose link is this many times as fast as those of all others together is not held back to spare it."""

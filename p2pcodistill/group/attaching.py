@@ -17,11 +17,11 @@ import torch.distributed as dist
 
 from p2pcodistill.codistill.agreement import WAIT_TOLD_S
 from p2pcodistill.codistill.codistiller import COLLECTIVE_TIMEOUT
-from p2pcodistill.config import JOB_KEY_VARIABLE, NODE_VARIABLE, ExchangeSpec
+from p2pcodistill.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, ExchangeSpec
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import AddressError, ConfigError, GroupError, IdentityError, MachineError, UserError
 from p2pcodistill.group.job_key import read_job
 from p2pcodistill.group.job_link import JobLink
-from p2pcodistill.strict import parse_model
 
 MEETING_TIMEOUT = timedelta(minutes=30)
 """How long ranks wait for each other to call `join`: as long as torch does for a gloo collective."""

@@ -27,8 +27,8 @@ from typing import Any, TypeAlias
 import torch
 import torch.distributed as dist
 
-from p2pcodistill.checkpoint.durable import sync
 from p2pcodistill.errors import ChecksumError, GroupError, MachineError
+from p2pcodistill.files.atomic import sync
 from p2pcodistill.runfolder import is_full_disk
 
 MAX_KEPT_CHECKPOINTS = 2

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pcodistill.config import GroupConfig, TrainingConfig
+from p2pcodistill.config.site import GroupConfig, TrainingConfig
 from p2pcodistill.errors import DeviceError, GroupError, MachineError
 
 _UNSUPPORTED = ("driver on your system is too old", "no kernel image")

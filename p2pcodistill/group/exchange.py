@@ -28,7 +28,7 @@ from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.codistill.outside import NO_VERSION, Inbox
-from p2pcodistill.config import ExchangeSpec, GroupSpec
+from p2pcodistill.config.site import ExchangeSpec, GroupSpec
 from p2pcodistill.group.attaching import Attachment
 from p2pcodistill.group.courier import Courier
 from p2pcodistill.group.job_link import JobLink

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from p2pcodistill.config import NODE_VARIABLE
+from p2pcodistill.config.site import NODE_VARIABLE
 from p2pcodistill.errors import GroupError, IdentityError, MachineError, MalformedError
 from p2pcodistill.group import job_messages
 from p2pcodistill.group.job_key import Job

@@ -20,13 +20,13 @@ from p2pcodistill.codistill.criterion import Criterion
 from p2pcodistill.codistill.part import ModelPart, Published
 from p2pcodistill.codistill.shared import Shared, predictions_of
 from p2pcodistill.codistill.teachers import Forward
-from p2pcodistill.config import GROUP_SPEC_VARIABLE, CodistillationConfig, GroupSpec
+from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, CodistillationConfig, GroupSpec
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, GroupError, UserError, may_pass
 from p2pcodistill.group.attaching import attach, told_in_one_line
 from p2pcodistill.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
 from p2pcodistill.group.job_key import is_in_job, read_job
 from p2pcodistill.group.lifeline import die_with_parent
-from p2pcodistill.strict import parse_model
 
 _FRAME_SLACK_BYTES = 16 << 20
 

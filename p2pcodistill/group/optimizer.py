@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from p2pcodistill.config import TrainingConfig
+from p2pcodistill.config.site import TrainingConfig
 
 _IS_DECAYED = "is_decayed"
 

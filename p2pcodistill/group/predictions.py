@@ -7,7 +7,7 @@ from pathlib import Path
 
 from safetensors.torch import save
 
-from p2pcodistill.checkpoint.durable import write_durably
+from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.group.task import Predictions
 
 

@@ -18,11 +18,10 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from p2pcodistill.allowance import MAX_FRAMES_PER_S, publishing_allowance
 from p2pcodistill.checkpoint.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.checkpoint.rate import LinkBudget
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import NonFiniteError
 from p2pcodistill.group.link_messages import EventHappened, FrameReady, FrameTaken
 from p2pcodistill.group.machine import THIS_MACHINE, Machine, submit
@@ -30,6 +29,7 @@ from p2pcodistill.runfolder import FULL_DISK, is_full_disk
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.training_events import SnapshotSkipped
+from p2pcodistill.transport.rate_limit import MAX_FRAMES_PER_S, publishing_allowance
 
 _SLOW_DISK_BYTES_PER_S = 20e6
 

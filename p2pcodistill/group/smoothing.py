@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.codistill.criterion import are_classes
-from p2pcodistill.config import TrainingConfig
+from p2pcodistill.config.site import TrainingConfig
 from p2pcodistill.errors import ConfigError
 
 

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.codistill.teachers import State
-from p2pcodistill.config import GroupSpec
+from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.config.tasks.models import CustomTaskConfig
 from p2pcodistill.group.custom_task import find_task_class
-from p2pcodistill.task_configs import CustomTaskConfig
 
 MAX_PREDICTIONS = 4096
 """The largest number of held-out examples for which a task returns predictions, to compare models."""

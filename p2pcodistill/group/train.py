@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from p2pcodistill.codistill.codistiller import COLLECTIVE_TIMEOUT
-from p2pcodistill.config import MAY_DIVERGE_VARIABLE, GroupSpec
+from p2pcodistill.config.site import MAY_DIVERGE_VARIABLE, GroupSpec
 from p2pcodistill.errors import GroupError, UserError
 from p2pcodistill.group.device import choose_device
 from p2pcodistill.group.joining import read_group_spec, tell_node

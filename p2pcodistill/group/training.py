@@ -29,7 +29,7 @@ from p2pcodistill.codistill.moving_average import MovingAverage
 from p2pcodistill.codistill.part import Published
 from p2pcodistill.codistill.shared import Shared
 from p2pcodistill.codistill.teachers import Forward, State, map_tensors
-from p2pcodistill.config import GroupSpec
+from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.errors import GroupError
 from p2pcodistill.group.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 from p2pcodistill.group.device import choose_precision, require_same_device

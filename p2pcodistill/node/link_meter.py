@@ -11,8 +11,8 @@ from collections.abc import Callable, Collection, Mapping
 from operator import itemgetter
 
 from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MAX_CHUNK_BYTES
-from p2pcodistill.flow import LinkEstimate
 from p2pcodistill.telemetry.node_events import LinkMeasured
+from p2pcodistill.transport.bandwidth import LinkEstimate
 from p2pcodistill.transport.base import Traffic
 from p2pcodistill.transport.shaper import BYTES_PER_MBIT, UploadCaps
 

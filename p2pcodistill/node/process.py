@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
-from p2pcodistill import open_files
 from p2pcodistill.checkpoint.store import DEFAULT_MAX_STORE_BYTES, FrameStore
-from p2pcodistill.config import NodeConfig
+from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.errors import MachineError, RunFolderError, UnansweredError, UserError
+from p2pcodistill.files import limits as open_files
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.group.link_messages import (
     ChainBroken,
@@ -32,24 +32,24 @@ from p2pcodistill.group.link_messages import (
     TrustChanged,
     Welcome,
 )
-from p2pcodistill.metrics_server import MetricsServer, open_metrics
+from p2pcodistill.node.http_server import MetricsServer, open_metrics
 from p2pcodistill.node.linger import linger
+from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.reload import Reload, compare
 from p2pcodistill.node.site import TICK_S, Site
+from p2pcodistill.node.workers.supervise import StopSwitch, first_of
 from p2pcodistill.node.world import Role, World
 from p2pcodistill.runfolder import is_full_disk
-from p2pcodistill.site_plan import SitePlan
-from p2pcodistill.state.ending import ending_of
-from p2pcodistill.state.saving import read_state, saved
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import ConfigReloaded, NodeStarted, NodeStopped, Refused
 from p2pcodistill.telemetry.records import Record
+from p2pcodistill.telemetry.state.ending import ending_of
+from p2pcodistill.telemetry.state.saving import read_state, saved
 from p2pcodistill.transport.buffers import keep_freed_buffers
 from p2pcodistill.transport.shaper import UploadCaps
 from p2pcodistill.transport.sockets import Timing
 from p2pcodistill.transport.zeromq import ZeroMQTransport
-from p2pcodistill.workers import NodeHooks, RankNews, workers_of
-from p2pcodistill.workers.supervise import StopSwitch, first_of
+from p2pcodistill.node.workers import NodeHooks, RankNews, workers_of
 
 P = ParamSpec("P")
 T = TypeVar("T")

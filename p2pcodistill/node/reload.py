@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pcodistill.config import NodeConfig, PeerConfig
+from p2pcodistill.config.site import NodeConfig, PeerConfig
+from p2pcodistill.config.strict import StrictModel
 from p2pcodistill.identity import PublicIdentity
-from p2pcodistill.strict import StrictModel
 from p2pcodistill.transport.base import check_address
 
 _REPLACED_WHY = "its public identity was replaced"

@@ -12,8 +12,8 @@ import math
 from collections.abc import Callable, Iterator
 from typing import TypeAlias
 
-from p2pcodistill import open_files
 from p2pcodistill.errors import OversizedError
+from p2pcodistill.files import limits as open_files
 from p2pcodistill.gossip.codec import encode_message, lane_of
 from p2pcodistill.gossip.messages import Chunk, Gone
 from p2pcodistill.node.world import World

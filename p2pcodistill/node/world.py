@@ -15,12 +15,12 @@ from p2pcodistill.checkpoint.manifest import (
     verify_manifest,
 )
 from p2pcodistill.checkpoint.store import AnyStore
-from p2pcodistill.flow import Lane
 from p2pcodistill.gossip.messages import MODEL_DIGEST_BYTES
 from p2pcodistill.gossip.protocol import DEFAULT_WINDOW_BYTES
 from p2pcodistill.group.link_messages import NodeOrder
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.telemetry.event import Event
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import Traffic
 from p2pcodistill.transport.shaper import UploadCaps
 

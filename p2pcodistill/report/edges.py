@@ -9,9 +9,9 @@ from dataclasses import dataclass
 
 from p2pcodistill.report.steps_behind import StepsBehindTracker
 from p2pcodistill.report.table import ABSENT, byte_count, number
-from p2pcodistill.state.lives import TrafficTotals
 from p2pcodistill.telemetry.node_events import NodeStarted, TrafficMeasured
 from p2pcodistill.telemetry.records import Record, from_record
+from p2pcodistill.telemetry.state.totals import TrafficTotals
 
 MAX_ROWS = 200
 """Edges in a report's table; of a larger run, those furthest behind."""

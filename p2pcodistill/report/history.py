@@ -19,9 +19,6 @@ from pathlib import Path
 from typing import NamedTuple, TypeAlias, TypeVar
 
 from p2pcodistill.report.peers import PeerHistory, note_peers
-from p2pcodistill.state.fetched import Fetched
-from p2pcodistill.state.lives import Elapsed
-from p2pcodistill.state.site import SiteState
 from p2pcodistill.telemetry.log import EventTail
 from p2pcodistill.telemetry.node_events import (
     FrameFetched,
@@ -36,6 +33,9 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.simulation_events import FaultInjected
+from p2pcodistill.telemetry.state.fetched import Fetched
+from p2pcodistill.telemetry.state.site import SiteState
+from p2pcodistill.telemetry.state.totals import Elapsed
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
     FinalMeanAwaited,

@@ -17,8 +17,8 @@ from rich.live import Live
 from p2pcodistill.report.plain import PlainView, time_stamp
 from p2pcodistill.report.run_progress import RunProgress
 from p2pcodistill.report.screen import Groups, screen
-from p2pcodistill.state.site import SiteState
 from p2pcodistill.telemetry.records import Record
+from p2pcodistill.telemetry.state.site import SiteState
 
 REDRAW_INTERVAL_S = 0.25
 

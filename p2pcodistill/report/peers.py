@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pcodistill.state.site import SiteState
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     LinkMeasured,
@@ -15,6 +14,7 @@ from p2pcodistill.telemetry.node_events import (
     Refused,
 )
 from p2pcodistill.telemetry.simulation_events import LinkCarried
+from p2pcodistill.telemetry.state.site import SiteState
 
 
 @dataclass(slots=True)

@@ -19,8 +19,7 @@ from p2pcodistill.report.progress import (
     stall_in_words,
 )
 from p2pcodistill.report.run_progress import RunProgress
-from p2pcodistill.state.averaging import final_mean_in_words, wait_in_words
-from p2pcodistill.state.site import SiteState, printable
+from p2pcodistill.report.terminal.averaging import final_mean_in_words, wait_in_words
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     ConfigReloaded,
@@ -39,6 +38,7 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
+from p2pcodistill.telemetry.state.site import SiteState, printable
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
     EvaluatingStarted,

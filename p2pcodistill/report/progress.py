@@ -7,9 +7,9 @@ from collections import Counter
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
 from p2pcodistill.report.notes import reasons_in_words
 from p2pcodistill.report.table import ABSENT, against_fp16, byte_count
-from p2pcodistill.state.site import ENDED, SiteState, printable
 from p2pcodistill.telemetry.node_events import ConfigReloaded, GroupStalled, Refused
 from p2pcodistill.telemetry.simulation_events import SyntheticMeasured
+from p2pcodistill.telemetry.state.site import ENDED, SiteState, printable
 
 _MAX_NAMED_PEERS = 3
 

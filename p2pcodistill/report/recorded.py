@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
+from p2pcodistill.config.tasks.models import CustomTaskConfig, LanguageModelConfig, TaskConfig
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.runfolder import flatten
-from p2pcodistill.task_configs import CustomTaskConfig, LanguageModelConfig, TaskConfig
 
 Clock: TypeAlias = Literal["wall clock", "virtual"]
 """The kind of seconds that a run is measured in."""

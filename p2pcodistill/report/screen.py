@@ -20,8 +20,8 @@ from p2pcodistill.report.progress import (
 )
 from p2pcodistill.report.run_progress import RunProgress
 from p2pcodistill.report.table import ABSENT, byte_count, number, times
-from p2pcodistill.state.averaging import wait_in_words
-from p2pcodistill.state.site import ENDED, SiteState, State, printable
+from p2pcodistill.report.terminal.averaging import wait_in_words
+from p2pcodistill.telemetry.state.site import ENDED, SiteState, State, printable
 
 Groups: TypeAlias = dict[str, dict[str, SiteState]]
 """The sites' progress, by group and site, in the order in which they were first heard of."""

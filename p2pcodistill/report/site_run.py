@@ -6,7 +6,9 @@ import json
 from pathlib import Path
 from typing import TextIO
 
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, RunFolderError
+from p2pcodistill.node.plan import RunDescription
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.notes import step_in_words
@@ -22,9 +24,7 @@ from p2pcodistill.report.results import REPORT_FILE, tell, write_summary
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.table import table
 from p2pcodistill.runfolder import CONFIG_FILE, EVENTS_FILE, PREDICTIONS_FILE
-from p2pcodistill.site_plan import RunDescription
-from p2pcodistill.state.ending import tell_endings
-from p2pcodistill.strict import parse_model
+from p2pcodistill.telemetry.state.ending import tell_endings
 
 
 def is_site_run(folder: Path) -> bool:

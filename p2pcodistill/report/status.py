@@ -23,12 +23,12 @@ from p2pcodistill.report.progress import (
     stall_in_words,
 )
 from p2pcodistill.report.table import byte_count, number
+from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words, wait_in_words
 from p2pcodistill.runfolder import EVENTS_FILE, is_locked
-from p2pcodistill.state.averaging import averaging_in_words, final_mean_in_words, wait_in_words
-from p2pcodistill.state.ending import ending_of
-from p2pcodistill.state.saving import read_state
-from p2pcodistill.state.site import ENDED, SiteState, printable
-from p2pcodistill.state.teachers import TeacherState
+from p2pcodistill.telemetry.state.ending import ending_of
+from p2pcodistill.telemetry.state.saving import read_state
+from p2pcodistill.telemetry.state.site import ENDED, SiteState, printable
+from p2pcodistill.telemetry.state.teachers import TeacherState
 
 _PARTS = ("store", "training")
 """Folders of a run folder whose sizes are told."""

@@ -22,8 +22,8 @@ from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.notes import notes
 from p2pcodistill.report.peers import PeerHistory
 from p2pcodistill.report.reaching import Point, mean_curve, steps_ratio
-from p2pcodistill.state.ending import ending_of
-from p2pcodistill.state.fetched import fp16_ratio
+from p2pcodistill.telemetry.state.ending import ending_of
+from p2pcodistill.telemetry.state.fetched import fp16_ratio
 
 Summary: TypeAlias = dict[str, Any]
 

@@ -7,11 +7,11 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field, model_validator
 
+from p2pcodistill.config.strict import NonNegativeInt, PositiveFloat, PositiveInt, StrictModel
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.arms.kinds import KINDS, ArmKind
 from p2pcodistill.simulation.fault_config import FaultConfig
 from p2pcodistill.simulation.link_config import LinkConfig
-from p2pcodistill.strict import NonNegativeInt, PositiveFloat, PositiveInt, StrictModel
 
 Sharing = Literal["disjoint", "same", "first"]
 """What sites train on: their own data; all data, each in its own order; or the first site's data."""

@@ -39,7 +39,7 @@ from p2pcodistill.codistill.criterion import Criterion
 from p2pcodistill.codistill.part import Published
 from p2pcodistill.codistill.shared import Shared, predictions_of
 from p2pcodistill.codistill.teachers import Forward
-from p2pcodistill.config import CodistillationConfig, FramesConfig
+from p2pcodistill.config.site import CodistillationConfig, FramesConfig
 from p2pcodistill.errors import GroupError
 from p2pcodistill.group.link_messages import NodeOrder, StopRequested
 from p2pcodistill.group.randomness import random_states, restore_random_states

@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pcodistill.config.tasks.models import LanguageModelConfig, TaskConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.simulation.arm_config import ArmConfig
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.search_config import trial_arms
-from p2pcodistill.task_configs import LanguageModelConfig, TaskConfig
 from p2pcodistill.tasks.entries import distinct_entries
 from p2pcodistill.tasks.preflight import require_data
 from p2pcodistill.tasks.site_text import (

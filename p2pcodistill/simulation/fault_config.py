@@ -7,8 +7,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
+from p2pcodistill.config.strict import NonNegativeFloat, NonNegativeInt, PositiveFloat, SiteName, StrictModel
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.strict import NonNegativeFloat, NonNegativeInt, PositiveFloat, SiteName, StrictModel
 
 FaultKind = Literal[
     "kill",

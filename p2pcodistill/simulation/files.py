@@ -32,9 +32,9 @@ from typing import Any, TypeAlias
 
 import tomli_w
 
-from p2pcodistill.checkpoint.durable import write_durably
-from p2pcodistill.config import NodeConfig, PeerConfig
+from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.errors import RunFolderError
+from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.identity import Identity
 from p2pcodistill.simulation.data import ScenarioText, task_of_site
 from p2pcodistill.simulation.jobs import Job, SiteRun, seeded_training

@@ -15,8 +15,8 @@ import math
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.checkpoint.durable import sync, write_durably
 from p2pcodistill.errors import GroupError, RunFolderError
+from p2pcodistill.files.atomic import sync, write_durably
 from p2pcodistill.runfolder import PREDICTIONS_FILE
 from p2pcodistill.simulation.files import SCENARIO_FILE, NodeFiles, node_files, simulator_events
 from p2pcodistill.simulation.job_run import expected_to_finish, failure

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from p2pcodistill.errors import GroupError, UserError
+from p2pcodistill.node.workers.group_process import log_tail
 from p2pcodistill.simulation.clocks import WrongClock
 from p2pcodistill.simulation.fault_config import NEEDS_RUNNING, FaultConfig
 from p2pcodistill.simulation.faults import FaultSchedule, absentees, joiners, told
@@ -33,7 +34,6 @@ from p2pcodistill.telemetry.node_events import NodeStopped
 from p2pcodistill.telemetry.records import Record, from_record, to_record
 from p2pcodistill.telemetry.training_events import StepMeasured, TrainingEnded, TrainingStarted
 from p2pcodistill.topology.build import build_topology
-from p2pcodistill.workers.group_process import log_tail
 
 POLL_INTERVAL_S = 0.25
 FAULT_POLL_INTERVAL_S = 0.05

@@ -12,7 +12,7 @@ import heapq
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from p2pcodistill.config import TrainingConfig
+from p2pcodistill.config.site import TrainingConfig
 from p2pcodistill.simulation.arm_config import ArmConfig
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
 from p2pcodistill.simulation.scenario import ScenarioConfig

@@ -6,9 +6,9 @@ import shutil
 
 import tomli_w
 
+from p2pcodistill.config.strict import load_toml
 from p2pcodistill.simulation.faults import impostor_of
 from p2pcodistill.simulation.files import NodeFiles, loopback
-from p2pcodistill.strict import load_toml
 
 
 def replace_machine(place: NodeFiles) -> None:

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from rich.console import RenderableType
 
-from p2pcodistill.checkpoint.durable import write_whole
 from p2pcodistill.errors import GroupError, RunFolderError
+from p2pcodistill.files.atomic import write_whole
 from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms
 from p2pcodistill.report.columns import FittedTable
 from p2pcodistill.report.history import SiteHistory

@@ -12,7 +12,9 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from p2pcodistill.config import CodistillationConfig, FramesConfig, GroupConfig, TrainingConfig
+from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupConfig, TrainingConfig
+from p2pcodistill.config.strict import NonNegativeInt, StrictModel, parse_model
+from p2pcodistill.config.tasks.models import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.arm_config import ArmConfig, Label
 from p2pcodistill.simulation.arms.kinds import KINDS, OF_GROUPS, POOLED_SITE
@@ -23,8 +25,6 @@ from p2pcodistill.simulation.scenario_file import lay_over
 from p2pcodistill.simulation.scenario_tables import DataConfig, ReportConfig, SiteConfig, VirtualConfig
 from p2pcodistill.simulation.search_config import SearchConfig, trial_arms
 from p2pcodistill.simulation.synthetic_config import MAX_SITES, SyntheticConfig
-from p2pcodistill.strict import NonNegativeInt, StrictModel, parse_model
-from p2pcodistill.task_configs import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.topology.build import map_files
 
 # Names that have another meaning in the run folder.

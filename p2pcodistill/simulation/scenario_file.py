@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.config.strict import load_toml, override
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.strict import load_toml, override
 
 _KEY = "extends"
 _WITHOUT_KEY = "without_arms"

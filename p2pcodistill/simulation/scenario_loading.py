@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.config.strict import override, parse_model
+from p2pcodistill.config.tasks.models import entry_in
 from p2pcodistill.errors import ConfigError, DataError, TopologyError
 from p2pcodistill.simulation.arm_config import ArmConfig
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.scenario_checks import check_edges, refuse_overlaps, refuse_waiting
 from p2pcodistill.simulation.scenario_file import load_scenario_table
 from p2pcodistill.simulation.synthetic_config import complete_table, numbered_sites
-from p2pcodistill.strict import override, parse_model
-from p2pcodistill.task_configs import entry_in
 from p2pcodistill.topology.build import default_members
 
 INSTALLED_SCENARIOS = Path(__file__).parent.parent / "scenarios"

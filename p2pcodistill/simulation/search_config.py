@@ -8,9 +8,9 @@ from typing import Annotated, Any, TypeAlias
 
 from pydantic import Field
 
+from p2pcodistill.config.strict import NonNegativeInt, StrictModel, parse_model
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.arm_config import ArmConfig, Label
-from p2pcodistill.strict import NonNegativeInt, StrictModel, parse_model
 
 MAX_TRIALS = 1000
 _SECTIONS = ("training", "task", "codistillation")

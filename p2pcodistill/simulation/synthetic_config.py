@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from p2pcodistill.config.strict import NonNegativeInt, PositiveFloat, PositiveInt, StrictModel
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.fault_config import FaultConfig
-from p2pcodistill.strict import NonNegativeInt, PositiveFloat, PositiveInt, StrictModel
 
 MAX_SITES = 1000
 SYNTHETIC_ARM = "synthetic"

@@ -12,8 +12,8 @@ import torch
 from numpy.typing import NDArray
 
 from p2pcodistill.codistill.criterion import IGNORED_CLASS
+from p2pcodistill.config.tasks.models import TextClassificationConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.task_configs import TextClassificationConfig
 from p2pcodistill.tasks.examples import split_examples
 from p2pcodistill.tasks.labelled_texts import LabelledTexts, read_labelled_texts, read_texts
 from p2pcodistill.tasks.tokenized import TokenizedTexts

@@ -23,9 +23,9 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pcodistill.decoding import declared_encoding, packed_as
+from p2pcodistill.config.tasks.models import ClicksConfig, MalformedRows
 from p2pcodistill.errors import DataError
-from p2pcodistill.task_configs import ClicksConfig, MalformedRows
+from p2pcodistill.files.encoding import declared_encoding, packed_as
 from p2pcodistill.tasks.click_rows import (
     MISSING,
     NUM_CATEGORIES,

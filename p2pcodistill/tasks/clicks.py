@@ -21,11 +21,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.codistill.shared import Shared
-from p2pcodistill.config import GroupSpec
+from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.config.tasks.models import ClicksConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.group.device import to_device
 from p2pcodistill.group.task import MAX_PREDICTIONS, Evaluation, Predictions
-from p2pcodistill.task_configs import ClicksConfig
 from p2pcodistill.tasks.click_files import (
     NUM_DENSE,
     Clicks,

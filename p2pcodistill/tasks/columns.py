@@ -6,8 +6,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, TypeAlias
 
+from p2pcodistill.config.tasks.models import simplified
 from p2pcodistill.errors import DataError
-from p2pcodistill.task_configs import simplified
 
 Columns: TypeAlias = Mapping[str, str]
 """The wanted columns: for each key of the configuration, the name that the user gave."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from logging.handlers import BufferingHandler
 
-from p2pcodistill.task_configs import (
+from p2pcodistill.config.tasks.models import (
     ClicksConfig,
     ImagesConfig,
     LanguageModelConfig,

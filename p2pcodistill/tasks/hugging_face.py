@@ -16,9 +16,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.decoding import decode
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.task_configs import LanguageModelConfig
+from p2pcodistill.files.encoding import decode
 from p2pcodistill.tasks.hub import first_line
 
 _MAX_CONFIG_BYTES = 1 << 20

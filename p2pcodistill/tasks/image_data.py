@@ -17,8 +17,8 @@ import torch
 from PIL import Image
 from torch import Tensor
 
+from p2pcodistill.config.tasks.models import ImagesConfig, is_hub_source
 from p2pcodistill.errors import DataError
-from p2pcodistill.task_configs import ImagesConfig, is_hub_source
 from p2pcodistill.tasks.entries import distinct_entries
 from p2pcodistill.tasks.examples import ExampleOrder, split_examples, spread_evenly
 from p2pcodistill.tasks.folders import portable_name

@@ -14,11 +14,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.codistill.shared import Shared
-from p2pcodistill.config import GroupSpec
+from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.config.tasks.models import ImagesConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.device import to_device
 from p2pcodistill.group.task import MAX_PREDICTIONS, Evaluation, Predictions
-from p2pcodistill.task_configs import ImagesConfig
 from p2pcodistill.tasks.examples import spread_evenly
 from p2pcodistill.tasks.image_batches import BatchesAhead, ImageBatches
 from p2pcodistill.tasks.image_data import ImagesInMemory, load_site_images

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pcodistill.config.tasks.models import TextClassificationConfig, simplified
 from p2pcodistill.errors import DataError
-from p2pcodistill.task_configs import TextClassificationConfig, simplified
 from p2pcodistill.tasks.columns import shorten
 from p2pcodistill.tasks.docstrings import read_docstrings
 from p2pcodistill.tasks.tables import read_table, table_files

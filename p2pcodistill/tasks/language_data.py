@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.config import TrainingConfig
-from p2pcodistill.task_configs import LanguageModelConfig
+from p2pcodistill.config.site import TrainingConfig
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.tasks.hub_text import (
     ShuffledDocuments,
     count_documents,

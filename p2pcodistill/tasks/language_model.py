@@ -17,11 +17,11 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.codistill.criterion import cross_entropy
-from p2pcodistill.config import GroupSpec
+from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.device import to_device
 from p2pcodistill.group.task import MAX_PREDICTIONS, Evaluation, Predictions
-from p2pcodistill.task_configs import LanguageModelConfig
 from p2pcodistill.tasks.hugging_face import make_hugging_face_model
 from p2pcodistill.tasks.language_data import LanguageData
 from p2pcodistill.tasks.pretrained_language import (

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from torch import nn
 
-from p2pcodistill.group.custom_task import find_task_class
-from p2pcodistill.group.task import Task
-from p2pcodistill.task_configs import (
+from p2pcodistill.config.tasks.models import (
     ClicksConfig,
     CustomTaskConfig,
     ImagesConfig,
     LanguageModelConfig,
     TaskConfig,
 )
+from p2pcodistill.group.custom_task import find_task_class
+from p2pcodistill.group.task import Task
 
 _USUAL_CLASSES, _USUAL_PIXELS = 10, 32
 

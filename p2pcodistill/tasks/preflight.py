@@ -6,14 +6,14 @@ import itertools
 from collections.abc import Iterable
 from pathlib import Path
 
-from p2pcodistill.errors import DataError
-from p2pcodistill.task_configs import (
+from p2pcodistill.config.tasks.models import (
     ClicksConfig,
     LanguageModelConfig,
     TaskConfig,
     TextClassificationConfig,
     is_hub_source,
 )
+from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.entries import have_overlap
 from p2pcodistill.tasks.folders import linked_folders
 from p2pcodistill.tasks.labelled_texts import read_labelled_texts, read_texts

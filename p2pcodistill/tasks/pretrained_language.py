@@ -9,9 +9,9 @@ from typing import Any
 
 from torch import nn
 
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.task import FineTuning
-from p2pcodistill.task_configs import LanguageModelConfig
 from p2pcodistill.tasks.hugging_face import HuggingFaceModel, is_causal
 from p2pcodistill.tasks.pretrained import (
     add_adapters,

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pcodistill.config.tasks.models import LanguageModelConfig, is_hub_source
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.task_configs import LanguageModelConfig, is_hub_source
 from p2pcodistill.tasks.folders import files_in
 from p2pcodistill.tasks.hub_text import document_of, hub_documents, split_stream
 from p2pcodistill.tasks.left_out import warn_of_left_out

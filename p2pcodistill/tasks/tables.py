@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.decoding import decode
+from p2pcodistill.config.tasks.models import is_hub_source
 from p2pcodistill.errors import DataError
-from p2pcodistill.task_configs import is_hub_source
+from p2pcodistill.files.encoding import decode
 from p2pcodistill.tasks.columns import Columns, Row, as_text, find_columns, shorten
 from p2pcodistill.tasks.delimited import delimited_rows
 from p2pcodistill.tasks.folders import files_in

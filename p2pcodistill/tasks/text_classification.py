@@ -15,10 +15,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.codistill.shared import Shared
-from p2pcodistill.config import GroupSpec
+from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.config.tasks.models import TextClassificationConfig
 from p2pcodistill.group.device import to_device
 from p2pcodistill.group.task import MAX_PREDICTIONS, Evaluation, FineTuning, Predictions
-from p2pcodistill.task_configs import TextClassificationConfig
 from p2pcodistill.tasks.calibration import calibration_error
 from p2pcodistill.tasks.classification_data import ClassificationData
 from p2pcodistill.tasks.examples import ExampleOrder, spread_evenly

@@ -22,9 +22,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Protocol
 
-from p2pcodistill.checkpoint.durable import write_durably
-from p2pcodistill.decoding import declared_encoding, to_utf8
 from p2pcodistill.errors import DataError
+from p2pcodistill.files.atomic import write_durably
+from p2pcodistill.files.encoding import declared_encoding, to_utf8
 
 NUM_BYTE_VALUES = 256
 MAX_VOCABULARY_FILE_BYTES = 64 << 20

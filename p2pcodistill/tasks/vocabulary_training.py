@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TextIO
 
-from p2pcodistill.checkpoint.durable import write_durably
 from p2pcodistill.errors import DataError
+from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.tasks.site_text import split_corpus
 from p2pcodistill.tasks.text import split_documents
 from p2pcodistill.tasks.vocabulary import (

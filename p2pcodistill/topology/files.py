@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pcodistill.decoding import declared_encoding, decode
 from p2pcodistill.errors import TopologyError
+from p2pcodistill.files.encoding import declared_encoding, decode
 from p2pcodistill.topology.edge_lists import parse_edge_list, parse_number
 from p2pcodistill.topology.graph import Edge, LinkAttributes
 

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
 from p2pcodistill.errors import AddressError, MalformedError, OversizedError, RefusedError
-from p2pcodistill.flow import Lane
+from p2pcodistill.transport.bandwidth import Lane
 
 MAX_PAYLOAD_PARTS = 4
 MAX_PART_BYTES = 5 << 20

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from p2pcodistill.errors import MalformedError, ReplayedError
-from p2pcodistill.flow import Lane, LinkEstimate
+from p2pcodistill.transport.bandwidth import Lane, LinkEstimate
 from p2pcodistill.transport.base import Closed, Opened, Rejected
 from p2pcodistill.transport.receipts import Deliveries, Receipts
 

@@ -19,11 +19,11 @@ import zmq.asyncio
 from zmq.utils import z85
 from zmq.utils.monitor import parse_monitor_message
 
-from p2pcodistill import open_files
 from p2pcodistill.errors import OversizedError, UnansweredError, UnknownPeerError, UnresolvedError
-from p2pcodistill.flow import Lane
+from p2pcodistill.files import limits as open_files
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport.backoff import Backoff
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import split_address
 from p2pcodistill.transport.channels import Channel
 from p2pcodistill.transport.lanes import Lanes

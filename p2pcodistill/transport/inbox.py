@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, deque
 
-from p2pcodistill.flow import Lane
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import Closed, Opened, Received, TransportEvent
 
 EVENT_OVERHEAD_BYTES = 256

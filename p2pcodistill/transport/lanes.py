@@ -20,14 +20,14 @@ import zmq
 import zmq.asyncio
 from zmq.utils import z85
 
-from p2pcodistill.allowance import Allowance
 from p2pcodistill.errors import FloodedError, MalformedError, RefusedError, RevokedError
-from p2pcodistill.flow import Lane, LinkEstimate
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport import wire
+from p2pcodistill.transport.bandwidth import Lane, LinkEstimate
 from p2pcodistill.transport.base import Received, Rejected, Traffic, check_payload
 from p2pcodistill.transport.channels import Channel, Drop, PeerChannels, Pick, Step
 from p2pcodistill.transport.inbox import Inbox
+from p2pcodistill.transport.rate_limit import Allowance
 from p2pcodistill.transport.receipts import RECEIPT_INTERVAL_S, Deliveries
 from p2pcodistill.transport.refusals import RefusalLog
 from p2pcodistill.transport.sockets import Route, cut_connection, send_now

@@ -11,7 +11,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.flow import LinkEstimate
+from p2pcodistill.transport.bandwidth import LinkEstimate
 
 MIN_UNDER_WAY_BYTES = 4 << 20
 MAX_UNDER_WAY_BYTES = 64 << 20

@@ -10,7 +10,7 @@ from collections.abc import Collection, Hashable, Mapping
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from p2pcodistill.config import NodeConfig
+from p2pcodistill.config.site import NodeConfig
 
 BYTES_PER_MBIT = 125_000.0
 BURST_S = 0.25

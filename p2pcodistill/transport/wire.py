@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from p2pcodistill.errors import HelloMismatchError, MalformedError
-from p2pcodistill.flow import Lane
+from p2pcodistill.transport.bandwidth import Lane
 
 WIRE_VERSION = 2
 ID_BYTES = 8

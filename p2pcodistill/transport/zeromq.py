@@ -21,14 +21,14 @@ import zmq
 import zmq.asyncio
 from zmq.utils import z85
 
-from p2pcodistill.allowance import Allowance
 from p2pcodistill.errors import AddressError, MalformedError, QuarantinedError, RevokedError, UnknownPeerError
-from p2pcodistill.flow import Lane
 from p2pcodistill.identity import Identity, PublicIdentity
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import Traffic, TransportEvent, check_address, check_sendable
 from p2pcodistill.transport.dialling import Dialler, PeerEndpoint
 from p2pcodistill.transport.inbox import Inbox
 from p2pcodistill.transport.lanes import Lanes, revoked
+from p2pcodistill.transport.rate_limit import Allowance
 from p2pcodistill.transport.refusals import RefusalLog
 from p2pcodistill.transport.sockets import (
     Timing,

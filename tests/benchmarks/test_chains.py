@@ -18,7 +18,7 @@ from benchmarks.chains import (
 )
 from benchmarks.training import SiteResult
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 
 
 def make_checkpoints() -> list[Snapshot]:

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from benchmarks.virtual_steps import Batched, OneByOne, VirtualRun, make_models, make_spec
-from p2pcodistill.config import GroupSpec
+from p2pcodistill.config.site import GroupSpec
 
 NUM_STEPS = 4
 

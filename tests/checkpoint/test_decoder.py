@@ -21,7 +21,7 @@ from p2pcodistill.checkpoint.encoder import FrameEncoder, encode_reference_keyfr
 from p2pcodistill.checkpoint.quantize import ALPHABETS, BLOCK_ELEMENTS
 from p2pcodistill.checkpoint.reference import Reference, raw_bytes
 from p2pcodistill.checkpoint.snapshot import Schema, Snapshot
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import (
     ChecksumError,
     MalformedError,

@@ -16,7 +16,7 @@ from p2pcodistill.checkpoint.frames import read_header
 from p2pcodistill.checkpoint.quantize import Quantizer
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.checkpoint.start import Start
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import ChecksumError, NonFiniteError
 
 MAX_BYTES = 1 << 30

@@ -20,7 +20,7 @@ from p2pcodistill.checkpoint.frames import read_header
 from p2pcodistill.checkpoint.quantize import ALPHABETS, SEGMENT_ELEMENTS
 from p2pcodistill.checkpoint.reference import raw_bytes
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import MalformedError
 
 MAX_BYTES = 1 << 26

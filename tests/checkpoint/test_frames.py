@@ -32,7 +32,7 @@ from p2pcodistill.checkpoint.frames import (
 from p2pcodistill.checkpoint.quantize import SEGMENT_ELEMENTS
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import MalformedError, OversizedError, RefusedError
 
 MAX_BYTES = 1_000_000

@@ -9,7 +9,7 @@ from p2pcodistill.checkpoint.encoder import FrameEncoder
 from p2pcodistill.checkpoint.quantize import ALPHABETS, Quantizer
 from p2pcodistill.checkpoint.rate import MAX_LEFT_SHARE, LinkBudget, RateControl, sample_difference
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 
 NUM_ELEMENTS = 300_000
 

@@ -10,7 +10,7 @@ from p2pcodistill.checkpoint.decoder import decode_frame
 from p2pcodistill.checkpoint.encoder import FrameEncoder
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.checkpoint.start import Start
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 
 
 @pytest.mark.parametrize("drift", [0.002, 0.02])

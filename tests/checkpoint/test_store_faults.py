@@ -35,7 +35,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from patience import GENEROUS_S
 
-from p2pcodistill import open_files
 from p2pcodistill.checkpoint.manifest import (
     MIN_CHUNK_BYTES,
     SignedManifest,
@@ -44,6 +43,7 @@ from p2pcodistill.checkpoint.manifest import (
 )
 from p2pcodistill.checkpoint.store import FrameStore
 from p2pcodistill.errors import RunFolderError
+from p2pcodistill.files import limits as open_files
 
 # --- durable ---------------------------------------------------------------------------------------------------------
 

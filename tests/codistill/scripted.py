@@ -18,7 +18,7 @@ from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.outside import Inbox
 from p2pcodistill.codistill.part import ModelPart
-from p2pcodistill.config import CodistillationConfig, FramesConfig
+from p2pcodistill.config.site import CodistillationConfig, FramesConfig
 from p2pcodistill.telemetry.event import Event
 
 EACH_STEP = CodistillationConfig(

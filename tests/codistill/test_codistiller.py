@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.telemetry.event import Event

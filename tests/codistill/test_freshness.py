@@ -13,7 +13,7 @@ from p2pcodistill.codistill.freshness import (
     staleness_steps,
     weigh_by_age,
 )
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 
 
 class Clock:

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from p2pcodistill.codistill.copying import in_training_mode
 from p2pcodistill.codistill.part import ModelPart
 from p2pcodistill.codistill.precision import PackedTensor, Precision, pack_weights
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.group.device import has_bfloat16_layers
-from p2pcodistill.task_configs import LanguageModelConfig
 from p2pcodistill.tasks.recurrent import LSTMModel
 
 LOW: tuple[Precision, ...] = ("float16", "bfloat16", "int8")

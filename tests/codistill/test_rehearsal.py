@@ -14,7 +14,7 @@ from torch.nn import functional
 
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.teachers import Forward, TeacherBank
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from tests.codistill.test_teachers_under_faults import EACH_STEP, Teachers
 

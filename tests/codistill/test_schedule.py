@@ -11,7 +11,7 @@ from p2pcodistill.codistill.schedule import (
     exchange_is_due,
     teachers_due,
 )
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 
 
 def test_burn_in_has_exactly_its_steps_without_distillation() -> None:

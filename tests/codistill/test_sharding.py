@@ -30,7 +30,7 @@ from p2pcodistill.checkpoint.shards import own_part, whole
 from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.part import ModelPart, Published
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.telemetry.training_events import WeightsAveraged
 

@@ -23,7 +23,7 @@ from p2pcodistill.checkpoint.snapshot import take_snapshot, unwrap
 from p2pcodistill.codistill.copying import in_training_mode
 from p2pcodistill.codistill.precision import Precision
 from p2pcodistill.codistill.teachers import TeacherBank, forward_stateless, map_tensors
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import MalformedError, SchemaMismatchError
 from p2pcodistill.group.device import has_bfloat16_layers
 

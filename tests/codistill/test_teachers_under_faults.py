@@ -28,7 +28,7 @@ from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.gate import MIN_PREDICTIONS, PROBE_INTERVAL_ROUNDS
 from p2pcodistill.codistill.losses import distillation_loss
 from p2pcodistill.codistill.outside import NO_VERSION, Inbox
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.telemetry.event import Event

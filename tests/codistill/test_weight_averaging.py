@@ -17,7 +17,7 @@ from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.criterion import Criterion
 from p2pcodistill.codistill.part import ModelPart
 from p2pcodistill.codistill.weight_averaging import WeightAveraging
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import SchemaMismatchError
 from p2pcodistill.group.training import Join
 from p2pcodistill.simulation.copies import Copies

@@ -12,9 +12,9 @@ import pytest
 from patience import GENEROUS_S
 
 from p2pcodistill.errors import AddressError
-from p2pcodistill.flow import Lane
 from p2pcodistill.identity import Identity
 from p2pcodistill.transport import wire
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import (
     MAX_CONTROL_BYTES,
     MAX_PART_BYTES,

@@ -16,7 +16,7 @@ import torch
 from patience import GENEROUS_S
 
 from p2pcodistill.checkpoint.offer import Offer
-from p2pcodistill.config import (
+from p2pcodistill.config.site import (
     GROUP_SPEC_VARIABLE,
     CodistillationConfig,
     FramesConfig,
@@ -24,6 +24,7 @@ from p2pcodistill.config import (
     GroupSpec,
     TrainingConfig,
 )
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.group import joining
 from p2pcodistill.group.link import NodeLink
@@ -37,7 +38,6 @@ from p2pcodistill.group.link_messages import (
     VersionKnown,
     Welcome,
 )
-from p2pcodistill.task_configs import LanguageModelConfig
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.records import from_record
 

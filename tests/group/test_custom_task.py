@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from p2pcodistill.config import GroupSpec
+from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.config.strict import parse_model
+from p2pcodistill.config.tasks.models import CustomTaskConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.task import load_task
 from p2pcodistill.group.train import train
-from p2pcodistill.strict import parse_model
-from p2pcodistill.task_configs import CustomTaskConfig
 from p2pcodistill.telemetry.training_events import Evaluated, TrainingEnded
 
 CODE = (Path(__file__).parents[2] / "examples" / "rings.py").read_text()

@@ -17,7 +17,7 @@ from p2pcodistill.checkpoint.decoder import decode_frame
 from p2pcodistill.checkpoint.encoder import FrameEncoder
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.config import GROUP_SPEC_VARIABLE, FramesConfig, GroupSpec
+from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, FramesConfig, GroupSpec
 from p2pcodistill.group.link_messages import (
     FrameOffered,
     StopRequested,

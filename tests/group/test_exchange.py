@@ -23,7 +23,7 @@ from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.codistill.gate import MIN_PREDICTIONS
 from p2pcodistill.codistill.outside import NO_VERSION
 from p2pcodistill.codistill.part import ModelPart
-from p2pcodistill.config import GROUP_SPEC_VARIABLE, FramesConfig, GroupSpec
+from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, FramesConfig, GroupSpec
 from p2pcodistill.errors import ConfigError, GroupError, MachineError
 from p2pcodistill.group import exchange as exchange_module
 from p2pcodistill.group.exchange import GroupExchange

@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 from patience import GENEROUS_S
 
-from p2pcodistill.cli import main
-from p2pcodistill.config import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE
+from p2pcodistill.cli.commands import main
+from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.errors import IdentityError, MachineError, UserError
 from p2pcodistill.group import attaching
 from p2pcodistill.group.job_key import JobKey, read_job

@@ -13,12 +13,11 @@ import torch
 from patience import GENEROUS_S
 from torch import nn
 
-from p2pcodistill.allowance import Allowance
 from p2pcodistill.checkpoint.decoder import decode_frame
 from p2pcodistill.checkpoint.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.group import sending
 from p2pcodistill.group.link_messages import (
     EventHappened,
@@ -33,6 +32,7 @@ from p2pcodistill.runfolder import FULL_DISK
 from p2pcodistill.simulation.virtual.wiring import VirtualExchange
 from p2pcodistill.telemetry.records import from_record
 from p2pcodistill.telemetry.training_events import Evaluated, SnapshotSkipped
+from p2pcodistill.transport.rate_limit import Allowance
 
 MAX_FRAME_BYTES = 1 << 24
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.nn import functional
 
-from p2pcodistill.config import TrainingConfig
+from p2pcodistill.config.site import TrainingConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.smoothing import LabelSmoothing
 

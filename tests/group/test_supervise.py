@@ -14,13 +14,13 @@ from typing import cast
 import psutil
 import pytest
 
-from p2pcodistill.config import GroupConfig, GroupSpec
+from p2pcodistill.config.site import GroupConfig, GroupSpec
 from p2pcodistill.errors import CrashLoopError, GroupError, MachineError
 from p2pcodistill.group import lifeline
+from p2pcodistill.node.workers import group_process, supervise
+from p2pcodistill.node.workers.group_process import Group, command_of, restart_delay_s, shorten_log
+from p2pcodistill.node.workers.supervise import GroupEnd, StopSwitch, Supervisor
 from p2pcodistill.telemetry.log import EventLog, EventTail
-from p2pcodistill.workers import group_process, supervise
-from p2pcodistill.workers.group_process import Group, command_of, restart_delay_s, shorten_log
-from p2pcodistill.workers.supervise import GroupEnd, StopSwitch, Supervisor
 
 
 class Spec:

@@ -21,7 +21,7 @@ from p2pcodistill.checkpoint.decoder import decode_frame
 from p2pcodistill.checkpoint.encoder import FrameEncoder
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.config import GROUP_SPEC_VARIABLE, FramesConfig, GroupConfig, GroupSpec, TrainingConfig
+from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, FramesConfig, GroupConfig, GroupSpec, TrainingConfig
 from p2pcodistill.errors import DataError, GroupError, MachineError
 from p2pcodistill.group import device as device_module
 from p2pcodistill.group import exchange as exchange_module

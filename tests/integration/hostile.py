@@ -14,12 +14,12 @@ from p2pcodistill.checkpoint import encoder
 from p2pcodistill.checkpoint.encoder import FrameEncoder
 from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest, Version, digest_chunks
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.gossip.codec import decode_message, encode_message, lane_of
 from p2pcodistill.gossip.messages import HELLO_VERSION, Announce, CatchUp, Chunk, Hello, Message, Want
 from p2pcodistill.gossip.protocol import members_digest
 from p2pcodistill.identity import Identity
-from p2pcodistill.task_configs import LanguageModelConfig
 from p2pcodistill.tasks.recurrent import LSTMModel
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.transport.base import Opened, Received

@@ -7,7 +7,7 @@ import sys
 import threading
 from pathlib import Path
 
-from p2pcodistill.config import GroupSpec
+from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.group.lifeline import die_with_parent
 from p2pcodistill.group.link import RankLink
 from p2pcodistill.group.link_messages import FrameReady, StopRequested

@@ -8,9 +8,9 @@ import tomllib
 from pathlib import Path
 
 from p2pcodistill.checkpoint.store import FrameStore
-from p2pcodistill.config import NodeConfig
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.identity import Identity
-from p2pcodistill.strict import parse_model
 
 
 def require_whole_store(node_file: Path, run_folder: Path) -> None:

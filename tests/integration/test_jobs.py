@@ -18,7 +18,7 @@ import pytest
 from integration.conftest import Site, Sites, free_ports
 from patience import GENEROUS_S
 
-from p2pcodistill import cli
+from p2pcodistill.cli import commands as cli
 from p2pcodistill.errors import NamespaceError
 from p2pcodistill.simulation.namespaces import SiteNetwork, require_namespaces
 

@@ -1,7 +1,6 @@
 """Measuring links: what is reported and when, and how frames are cut into chunks for the slowest link."""
 
 from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MAX_CHUNK_BYTES
-from p2pcodistill.flow import LinkEstimate
 from p2pcodistill.node.link_meter import (
     LARGEST_WANTED_CHUNK_BYTES,
     LEAST_CHUNK_BYTES,
@@ -10,6 +9,7 @@ from p2pcodistill.node.link_meter import (
     choose_chunk_bytes,
 )
 from p2pcodistill.telemetry.node_events import LinkMeasured
+from p2pcodistill.transport.bandwidth import LinkEstimate
 from p2pcodistill.transport.base import Traffic
 from p2pcodistill.transport.shaper import UploadCaps
 

@@ -7,7 +7,7 @@ import pytest
 from node.worlds import IDENTITIES, KEYS
 from patience import GENEROUS_S
 
-from p2pcodistill.config import NodeConfig, PeerConfig
+from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.node import Node, Outcome, process
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pcodistill.config import NO_KEY_WHY, REVOKED_WHY, NodeConfig, PeerConfig
+from p2pcodistill.config.site import NO_KEY_WHY, REVOKED_WHY, NodeConfig, PeerConfig
 from p2pcodistill.errors import AddressError, ConfigError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.reload import compare

@@ -8,10 +8,10 @@ import pytest
 from node.worlds import BERLIN, Recorder
 
 from p2pcodistill.checkpoint.manifest import MIN_CHUNK_BYTES, Manifest, Version, digest_chunks, sign_manifest
-from p2pcodistill.flow import Lane
 from p2pcodistill.gossip.codec import decode_message
 from p2pcodistill.gossip.messages import Gone
 from p2pcodistill.node.uploads import MAX_BURST_BYTES, MAX_REQUESTS, Uploads
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.refusals import RefusalLog
 from p2pcodistill.transport.shaper import UploadCaps
 

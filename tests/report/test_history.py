@@ -8,8 +8,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.state.lives import TrafficTotals
-from p2pcodistill.state.teachers import TeacherTracker
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     FrameFetched,
@@ -23,6 +21,8 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.simulation_events import FaultInjected
+from p2pcodistill.telemetry.state.teachers import TeacherTracker
+from p2pcodistill.telemetry.state.totals import TrafficTotals
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
     FinalMeanAwaited,

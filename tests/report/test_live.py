@@ -16,7 +16,6 @@ from rich.console import Console
 from p2pcodistill.report.live import LiveView, make_view
 from p2pcodistill.report.plain import PlainView
 from p2pcodistill.report.screen import screen
-from p2pcodistill.state.site import SiteState
 from p2pcodistill.telemetry.node_events import (
     ConfigReloaded,
     GroupExited,
@@ -30,6 +29,7 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
+from p2pcodistill.telemetry.state.site import SiteState
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
     SnapshotSkipped,

@@ -13,7 +13,6 @@ from p2pcodistill.report.plain import PlainView
 from p2pcodistill.report.progress import describe
 from p2pcodistill.report.screen import MAX_LINK_LINES, screen
 from p2pcodistill.report.summary import summarise
-from p2pcodistill.state.site import SiteState
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     FrameRelayed,
@@ -33,6 +32,7 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.simulation_events import LinkCarried
+from p2pcodistill.telemetry.state.site import SiteState
 from p2pcodistill.telemetry.training_events import TrainingStarted
 
 STARTED = NodeStarted("berlin", "run", "tcp://127.0.0.1:1", 1, ["tokyo", "lima"], 1)

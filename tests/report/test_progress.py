@@ -12,7 +12,6 @@ from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.progress import describe, duration
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.table import against_fp16
-from p2pcodistill.state.site import MAX_SENTENCE_CHARACTERS, SiteState, printable
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     ConfigReloaded,
@@ -30,6 +29,7 @@ from p2pcodistill.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.telemetry.records import to_record
+from p2pcodistill.telemetry.state.site import MAX_SENTENCE_CHARACTERS, SiteState, printable
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
     SnapshotSkipped,

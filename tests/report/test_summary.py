@@ -10,8 +10,8 @@ from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import EvaluationDetail, SiteHistory
 from p2pcodistill.report.summary import HEADLINES, all_reduce_bytes, summarise
 from p2pcodistill.report.table import headline
-from p2pcodistill.state.fetched import Fetched
-from p2pcodistill.state.site import SiteState
+from p2pcodistill.telemetry.state.fetched import Fetched
+from p2pcodistill.telemetry.state.site import SiteState
 
 
 def site(*evaluations: tuple[int, float], finished: bool = True, **fields) -> SiteHistory:

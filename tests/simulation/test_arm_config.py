@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import tomli_w
 
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, TopologyError
 from p2pcodistill.simulation.arm_config import ArmConfig
 from p2pcodistill.simulation.arms.kinds import KINDS, POOLED_SITE
@@ -15,7 +16,6 @@ from p2pcodistill.simulation.files import scenario_toml
 from p2pcodistill.simulation.jobs import make_jobs, seeded_training
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.scenario_loading import load_scenario
-from p2pcodistill.strict import parse_model
 
 
 def table(*arms: dict[str, Any], **changes: Any) -> dict[str, Any]:

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from p2pcodistill.checkpoint.manifest import MIN_CHUNK_BYTES
-from p2pcodistill.config import CodistillationConfig, FramesConfig
+from p2pcodistill.config.site import CodistillationConfig, FramesConfig
 from p2pcodistill.errors import GroupError
 from p2pcodistill.group.training import Join
 from p2pcodistill.simulation import copies as copies_module

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 import tomli_w
 
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.simulation.data import ScenarioText, prepare_data, task_of_site
 from p2pcodistill.simulation.outcome import loss_unit_of
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.scenario_loading import load_scenario
-from p2pcodistill.task_configs import LanguageModelConfig
 from p2pcodistill.tasks.site_text import load_site_text
 from p2pcodistill.tasks.vocabulary import load_vocabulary
 from p2pcodistill.tasks.vocabulary_training import train_word_pieces

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.simulation.fault_config import FaultConfig
 from p2pcodistill.simulation.faults import (
     FaultSchedule,
@@ -15,7 +16,6 @@ from p2pcodistill.simulation.faults import (
     joiners,
     told,
 )
-from p2pcodistill.strict import parse_model
 from p2pcodistill.telemetry.simulation_events import FaultInjected
 
 

@@ -10,7 +10,9 @@ from typing import Any
 import pytest
 import tomli_w
 
-from p2pcodistill.config import NodeConfig
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import load_toml, parse_model
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.identity import Identity
 from p2pcodistill.simulation.data import ScenarioText, prepare_data
@@ -27,8 +29,6 @@ from p2pcodistill.simulation.files import (
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.scenario_loading import load_scenario
-from p2pcodistill.strict import load_toml, parse_model
-from p2pcodistill.task_configs import LanguageModelConfig
 from p2pcodistill.tasks.site_text import load_site_text
 from p2pcodistill.topology.build import build_topology
 

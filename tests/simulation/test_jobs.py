@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.simulation.arm_config import ArmConfig
 from p2pcodistill.simulation.jobs import (
     MAX_PLANNED_THREADS,
@@ -20,7 +21,6 @@ from p2pcodistill.simulation.jobs import (
 )
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.virtual.job import take_gpu
-from p2pcodistill.strict import parse_model
 
 
 def scenario(**changes: Any) -> ScenarioConfig:

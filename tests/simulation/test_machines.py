@@ -6,9 +6,9 @@ from pathlib import Path
 
 import tomli_w
 
+from p2pcodistill.config.strict import load_toml
 from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.machines import add_impostor, replace_machine
-from p2pcodistill.strict import load_toml
 
 
 def make_place(folder: Path) -> NodeFiles:

@@ -15,17 +15,17 @@ import pytest
 import tomli_w
 from torch import nn
 
-from p2pcodistill.cli import main
+from p2pcodistill.cli.commands import main
 from p2pcodistill.codistill.training_log import TrainingLog
-from p2pcodistill.config import NodeConfig
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.errors import ConfigError, RunFolderError
+from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.simulation import run_record
 from p2pcodistill.simulation.processes import simulate
 from p2pcodistill.simulation.recorded import load_recorded_scenario
 from p2pcodistill.simulation.reporting import report_runs
 from p2pcodistill.simulation.scenario_file import scenario_digest
-from p2pcodistill.site_plan import SitePlan
-from p2pcodistill.strict import load_toml, parse_model
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import TrafficMeasured
 

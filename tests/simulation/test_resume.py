@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 import tomli_w
 
-from p2pcodistill.cli import main
+from p2pcodistill.cli.commands import main
 from p2pcodistill.errors import GroupError, RunFolderError
 from p2pcodistill.report.live import make_view
 from p2pcodistill.report.run_progress import RunProgress

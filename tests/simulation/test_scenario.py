@@ -11,10 +11,10 @@ import tomli_w
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, TopologyError, UserError
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.scenario_loading import find_scenario, load_scenario
-from p2pcodistill.strict import parse_model
 
 
 def table(**changes: Any) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import tomli_w
 
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
@@ -20,7 +21,6 @@ from p2pcodistill.simulation.processes import simulate
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.scenario_loading import load_scenario
 from p2pcodistill.simulation.search import choose, describe_choice, search_scenario
-from p2pcodistill.strict import parse_model
 
 RATES = [1e-6, 1e-2, 10.0]
 GRID = [

@@ -14,9 +14,9 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 from patience import GENEROUS_S
 
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.simulation.link_config import LinkConfig
 from p2pcodistill.simulation.shaping import Direction, LinkShape, ShapedLink
-from p2pcodistill.strict import parse_model
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 Dial = Callable[[], Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]

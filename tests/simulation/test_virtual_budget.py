@@ -10,8 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pcodistill import allowance
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.group.training import Join
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.shaping import LinkShape
@@ -22,6 +21,7 @@ from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.topology.build import build_topology
+from p2pcodistill.transport import rate_limit as allowance
 
 NUM_STEPS = 300
 THIN = LinkShape(bandwidth_mbit=0.06, latency_ms=20)

@@ -8,7 +8,8 @@ import pytest
 import tomli_w
 
 from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES
-from p2pcodistill.config import NodeConfig
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.node.link_meter import LEAST_CHUNK_BYTES
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import loopback, write_node_files, write_scenario
@@ -19,7 +20,6 @@ from p2pcodistill.simulation.shaping import LinkShape
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 from p2pcodistill.simulation.virtual.synthetic import SyntheticModel, SyntheticSchedule
 from p2pcodistill.simulation.virtual.synthetic_run import SyntheticRun
-from p2pcodistill.strict import load_toml, parse_model
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import FrameFetched
 from p2pcodistill.topology.build import build_topology, default_members

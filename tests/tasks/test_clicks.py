@@ -12,10 +12,16 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.config import CodistillationConfig, FramesConfig, GroupConfig, GroupSpec, TrainingConfig
+from p2pcodistill.config.site import (
+    CodistillationConfig,
+    FramesConfig,
+    GroupConfig,
+    GroupSpec,
+    TrainingConfig,
+)
+from p2pcodistill.config.tasks.models import ClicksConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.group.task import MAX_PREDICTIONS, load_task
-from p2pcodistill.task_configs import ClicksConfig
 from p2pcodistill.tasks import clicks as clicks_module
 from p2pcodistill.tasks.click_files import NUM_CATEGORIES, NUM_DENSE, NUM_INTEGERS, Clicks
 from p2pcodistill.tasks.clicks import ClickNetwork, ClicksTask, SmeLU, load_site_clicks

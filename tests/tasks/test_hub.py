@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import datasets
 import pytest
 
+from p2pcodistill.config.tasks.models import ImagesConfig, is_hub_source
 from p2pcodistill.errors import DataError, MachineError
-from p2pcodistill.task_configs import ImagesConfig, is_hub_source
 from p2pcodistill.tasks.hub import HubSource, load_hub_dataset, rows_of
 
 

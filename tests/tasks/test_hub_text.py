@@ -14,9 +14,9 @@ import datasets
 import pytest
 import torch
 
-from p2pcodistill.config import TrainingConfig
+from p2pcodistill.config.site import TrainingConfig
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.task_configs import LanguageModelConfig
 from p2pcodistill.tasks import hub_text as hub_text_module
 from p2pcodistill.tasks.hub import HubSource, rows_of
 from p2pcodistill.tasks.hub_text import (

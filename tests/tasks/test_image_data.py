@@ -15,8 +15,8 @@ import pytest
 import torch
 from PIL import Image
 
+from p2pcodistill.config.tasks.models import ImagesConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.task_configs import ImagesConfig
 from p2pcodistill.tasks import image_data
 from p2pcodistill.tasks.image_data import ImagesInMemory, ImagesInPlace, LabelledImages, load_site_images
 from p2pcodistill.tasks.pictures import PictureFormat, folder_source

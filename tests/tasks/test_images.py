@@ -14,10 +14,16 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.config import CodistillationConfig, FramesConfig, GroupConfig, GroupSpec, TrainingConfig
+from p2pcodistill.config.site import (
+    CodistillationConfig,
+    FramesConfig,
+    GroupConfig,
+    GroupSpec,
+    TrainingConfig,
+)
+from p2pcodistill.config.tasks.models import ImagesConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.group.task import load_task
-from p2pcodistill.task_configs import ImagesConfig
 from p2pcodistill.tasks import image_data
 from p2pcodistill.tasks import images as images_module
 from p2pcodistill.tasks.image_data import ImagesInMemory

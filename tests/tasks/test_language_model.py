@@ -12,11 +12,17 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.checkpoint.snapshot import schema_of
-from p2pcodistill.config import CodistillationConfig, FramesConfig, GroupConfig, GroupSpec, TrainingConfig
+from p2pcodistill.config.site import (
+    CodistillationConfig,
+    FramesConfig,
+    GroupConfig,
+    GroupSpec,
+    TrainingConfig,
+)
+from p2pcodistill.config.strict import parse_model
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError, SchemaMismatchError
 from p2pcodistill.group.task import MAX_PREDICTIONS, load_task
-from p2pcodistill.strict import parse_model
-from p2pcodistill.task_configs import LanguageModelConfig
 from p2pcodistill.tasks import language_model as language_model_module
 from p2pcodistill.tasks.language_model import LanguageModelTask
 from p2pcodistill.tasks.recurrent import LSTMModel

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import torch
 
-from p2pcodistill.config import GroupSpec, NodeConfig
+from p2pcodistill.config.site import GroupSpec, NodeConfig
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.group.model_file import save_model
-from p2pcodistill.strict import parse_model
 from p2pcodistill.tasks import pretrained_language
 from p2pcodistill.tasks.language_model import LanguageModelTask
 from p2pcodistill.tasks.pretrained_language import load_language_model, load_pretrained_vocabulary

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.task_configs import LanguageModelConfig
 from p2pcodistill.tasks.site_text import (
     comes_from_hub,
     load_site_text,

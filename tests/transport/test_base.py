@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill.errors import AddressError, MalformedError, OversizedError
-from p2pcodistill.flow import Lane
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import (
     MAX_CONTROL_BYTES,
     MAX_PART_BYTES,

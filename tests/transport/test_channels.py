@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pcodistill.flow import Lane
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import Closed, Opened, Rejected
 from p2pcodistill.transport.channels import RETURN_AFTER_S, Channel, Drop, PeerChannels, Pick, Step
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from p2pcodistill.flow import Lane
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import Closed, Opened, Received
 from p2pcodistill.transport.inbox import EVENT_OVERHEAD_BYTES, Inbox
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.flow import LinkEstimate
+from p2pcodistill.transport.bandwidth import LinkEstimate
 from p2pcodistill.transport.receipts import (
     MAX_UNDER_WAY_BYTES,
     MIN_UNDER_WAY_BYTES,

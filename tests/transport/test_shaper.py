@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from p2pcodistill.config import NodeConfig, PeerConfig
+from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.identity import Identity
 from p2pcodistill.transport.shaper import Shaper, TokenBucket, UploadCaps
 

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill.errors import HelloMismatchError, MalformedError, RefusedError
-from p2pcodistill.flow import Lane
 from p2pcodistill.transport import wire
+from p2pcodistill.transport.bandwidth import Lane
 
 ids = st.binary(min_size=wire.ID_BYTES, max_size=wire.ID_BYTES)
 greetings = st.builds(wire.Greeting, st.sampled_from(Lane), ids, ids)

@@ -37,10 +37,10 @@ from transport.zeromq_sites import (
 )
 
 from p2pcodistill.errors import AddressError
-from p2pcodistill.flow import Lane
 from p2pcodistill.identity import Identity
 from p2pcodistill.simulation.shaping import LinkShape, ShapedLink
 from p2pcodistill.transport import dialling, lanes, sockets, wire, zeromq
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import (
     Closed,
     Opened,

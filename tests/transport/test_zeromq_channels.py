@@ -18,9 +18,9 @@ from transport.zeromq_sites import (
     until_received,
 )
 
-from p2pcodistill.flow import Lane
 from p2pcodistill.identity import Identity
 from p2pcodistill.transport import channels
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import (
     Closed,
     Opened,

@@ -16,8 +16,8 @@ from transport.zeromq_sites import (
     reached_at,
 )
 
-from p2pcodistill.flow import Lane
 from p2pcodistill.transport import lanes, receipts, sockets, wire
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import (
     MAX_PART_BYTES,
     Closed,

@@ -25,9 +25,9 @@ from transport.zeromq_sites import (
 from zmq.utils import z85
 
 from p2pcodistill.errors import AddressError
-from p2pcodistill.flow import Lane
 from p2pcodistill.identity import Identity
 from p2pcodistill.transport import lanes, wire
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import (
     Closed,
     Opened,

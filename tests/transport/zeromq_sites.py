@@ -11,9 +11,9 @@ import zmq.asyncio
 from patience import GENEROUS_S
 from zmq.utils import z85
 
-from p2pcodistill.flow import Lane
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport import sockets, wire
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import (
     Received,
     TransportEvent,

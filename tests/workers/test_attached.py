@@ -26,7 +26,8 @@ from patience import GENEROUS_S
 
 from p2pcodistill import Codistiller, Shared, evaluate_teachers, join
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.config import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE, NodeConfig
+from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE, NodeConfig
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import AddressError, GroupError, IdentityError, MachineError, MalformedError
 from p2pcodistill.group import job_messages
 from p2pcodistill.group.job_connection import JobConnection, attach_message
@@ -53,15 +54,15 @@ from p2pcodistill.group.link_messages import (
 )
 from p2pcodistill.group.receiving import NotDeliveredError
 from p2pcodistill.identity import Identity
+from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.node.workers import attached
+from p2pcodistill.node.workers.supervise import StopSwitch
 from p2pcodistill.runfolder import RunPaths
-from p2pcodistill.site_plan import SitePlan
-from p2pcodistill.strict import parse_model
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import GroupJoined
 from p2pcodistill.telemetry.records import Record, to_record
 from p2pcodistill.telemetry.training_events import Evaluated
-from p2pcodistill.workers import NodeHooks, RankNews, attached, workers_of
-from p2pcodistill.workers.supervise import StopSwitch
+from p2pcodistill.node.workers import NodeHooks, RankNews, workers_of
 
 BERLIN = Identity.from_secrets(b"b" * 32, b"B" * 32)
 KEY = JobKey.of(BERLIN, run="trial", site="berlin")

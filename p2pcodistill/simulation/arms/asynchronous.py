@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pcodistill.config import TrainingConfig
+from p2pcodistill.config.site import TrainingConfig
 from p2pcodistill.simulation.arms.learner import Tell
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.steps import count_steps

@@ -18,7 +18,7 @@ from p2pcodistill.codistill.criterion import Criterion
 from p2pcodistill.codistill.part import Published
 from p2pcodistill.codistill.shared import Shared, predictions_of
 from p2pcodistill.codistill.teachers import Forward
-from p2pcodistill.config import GroupSpec
+from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.group.device import choose_device
 from p2pcodistill.group.randomness import random_states, restore_random_states
 from p2pcodistill.group.training import Training

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 import networkx as nx
 
-from p2pcodistill.config import CodistillationConfig, TrainingConfig
+from p2pcodistill.config.site import CodistillationConfig, TrainingConfig
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
 from p2pcodistill.simulation.arms.learner import Learner, Tell
 from p2pcodistill.simulation.board import MemoryBoard

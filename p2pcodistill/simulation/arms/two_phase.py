@@ -7,7 +7,7 @@ it once. In the log, its steps continue from `teacher_steps`, so that they count
 from __future__ import annotations
 
 from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.config import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.simulation.arms.ensemble import MeanPrediction, train_side_by_side
 from p2pcodistill.simulation.arms.learner import Learner, Tell, wait_for_each_other
 from p2pcodistill.simulation.arms.run import ArmRun

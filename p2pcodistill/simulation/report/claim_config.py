@@ -8,8 +8,8 @@ from typing import Literal, TypeAlias
 
 from pydantic import FiniteFloat, model_validator
 
+from p2pcodistill.config.strict import StrictModel
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.strict import StrictModel
 
 MeasureName: TypeAlias = Literal[
     "final-loss",

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from p2pcodistill.config import GroupSpec, NodeConfig
+from p2pcodistill.config.site import GroupSpec, NodeConfig
+from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.simulation.files import NodeFiles
-from p2pcodistill.strict import load_toml, parse_model
 
 
 def spec_of(place: NodeFiles) -> GroupSpec:

@@ -10,7 +10,6 @@ import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pcodistill.allowance import publishing_allowance
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.checkpoint.manifest import MIN_CHUNK_BYTES
 from p2pcodistill.checkpoint.offer import Offer
@@ -34,6 +33,7 @@ from p2pcodistill.simulation.virtual.knowledge import (
 )
 from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.telemetry import training_events
+from p2pcodistill.transport.rate_limit import publishing_allowance
 
 _MAX_DELTAS = MAX_CHAIN_FRAMES // 2
 """After this many delta frames in a row, a teacher's chain is replaced by a keyframe, as real ranks do."""

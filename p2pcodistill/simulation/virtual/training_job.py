@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from p2pcodistill.config import GroupSpec
+from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.group.device import choose_device
 from p2pcodistill.group.training import Join, Training
 from p2pcodistill.simulation.copies import Copies

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from p2pcodistill.flow import Lane
 from p2pcodistill.simulation.virtual.wires import VirtualLink
+from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import Traffic
 
 

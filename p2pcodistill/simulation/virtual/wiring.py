@@ -13,7 +13,7 @@ import torch
 
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.group.exchange import RankExchange
 from p2pcodistill.group.link_messages import ChainBroken, EventHappened, FrameReady, ReferenceReady, Welcome
 from p2pcodistill.group.machine import Machine

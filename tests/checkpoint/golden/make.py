@@ -23,7 +23,7 @@ from p2pcodistill.checkpoint.frames import FORMAT_VERSION, FrameWriter
 from p2pcodistill.checkpoint.rate import RateControl
 from p2pcodistill.checkpoint.reference import Reference, raw_bytes
 from p2pcodistill.checkpoint.snapshot import Snapshot, dtype_name
-from p2pcodistill.config import FramesConfig
+from p2pcodistill.config.site import FramesConfig
 
 FOLDER = Path(__file__).parent / f"v{FORMAT_VERSION}"
 MAX_KEPT_BYTES = 1 << 16

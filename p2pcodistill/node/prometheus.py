@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from p2pcodistill.state.site import SiteState
+from p2pcodistill.telemetry.state.site import SiteState
 
 PREFIX = "p2pcodistill_"
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pcodistill.errors import HelloMismatchError, NoRoomError, RevokedError, UnknownPeerError
-from p2pcodistill.state.site import SiteState, printable
-from p2pcodistill.state.teachers import TeacherState
+from p2pcodistill.telemetry.state.site import SiteState, printable
+from p2pcodistill.telemetry.state.teachers import TeacherState
 
 _TO_CORRECT = frozenset(
     error.reason for error in (HelloMismatchError, NoRoomError, RevokedError, UnknownPeerError)

@@ -31,10 +31,10 @@ from p2pcodistill.checkpoint.snapshot import unwrap
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.criterion import IGNORED_CLASS
 from p2pcodistill.codistill.part import Published
-from p2pcodistill.config import RUN_FOLDER_VARIABLE
+from p2pcodistill.config.site import RUN_FOLDER_VARIABLE
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.group.joining import find_site, join
-from p2pcodistill.labelled import Call, Student, answer, depends_on, observed, own_model
+from p2pcodistill.transformers.logits import Call, Student, answer, depends_on, observed, own_model
 
 STATE_FILE = "codistiller.pt"
 """In each of the trainer's checkpoints: the codistiller's state, and which site and run it belongs to."""

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from p2pcodistill.config import NodeConfig
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.node.workers.base import NodeHooks, RankNews, Workers
+from p2pcodistill.node.workers.launched import LaunchedWorkers
+from p2pcodistill.node.workers.supervise import StopSwitch
 from p2pcodistill.runfolder import RunPaths
-from p2pcodistill.site_plan import SitePlan
 from p2pcodistill.telemetry.log import EventLog
-from p2pcodistill.workers.base import NodeHooks, RankNews, Workers
-from p2pcodistill.workers.launched import LaunchedWorkers
-from p2pcodistill.workers.supervise import StopSwitch
 
 __all__ = ["NodeHooks", "RankNews", "Workers", "workers_of"]
 
@@ -19,6 +19,6 @@ def workers_of(
     """The workers that `config` asks for. They hold nothing that needs closing, except while they `run`."""
     if config.job.listen is None:
         return LaunchedWorkers(config, plan, folder, events, stop, node)
-    from p2pcodistill.workers.attached import AttachedWorkers  # other nodes start sooner without it
+    from p2pcodistill.node.workers.attached import AttachedWorkers  # other nodes start sooner without it
 
     return AttachedWorkers(config, plan, folder, events, stop, node)

@@ -7,7 +7,7 @@ import os
 import shutil
 from pathlib import Path
 
-from p2pcodistill.open_files import open_patiently
+from p2pcodistill.files.limits import open_patiently
 
 
 def sync(path: Path) -> None:

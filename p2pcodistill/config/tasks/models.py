@@ -13,8 +13,15 @@ from typing import Annotated, Any, Literal, Self, TypeAlias
 
 from pydantic import Discriminator, Field, FiniteFloat, Tag, model_validator
 
+from p2pcodistill.config.strict import (
+    Model,
+    NonNegativeInt,
+    PositiveFloat,
+    PositiveInt,
+    StrictModel,
+    with_defaults,
+)
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.strict import Model, NonNegativeInt, PositiveFloat, PositiveInt, StrictModel, with_defaults
 
 MalformedRows: TypeAlias = Literal["error", "skip", "pad"]
 """What to do with rows that cannot be read."""

@@ -19,8 +19,8 @@ from typing import Annotated, Any, TypeVar
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, Tag, ValidationError
 from pydantic_core import PydanticCustomError, to_jsonable_python
 
-from p2pcodistill.decoding import decode
 from p2pcodistill.errors import ConfigError, UserError
+from p2pcodistill.files.encoding import decode
 from p2pcodistill.identity import check_site_name
 
 MAX_CONFIG_FILE_BYTES = 1 << 20

@@ -8,10 +8,10 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from p2pcodistill.state.site import SiteState
 from p2pcodistill.telemetry.log import EventTail, read_since
 from p2pcodistill.telemetry.node_events import StateSaved
 from p2pcodistill.telemetry.records import Record, from_record
+from p2pcodistill.telemetry.state.site import SiteState
 
 FORMAT = 1
 """Raise it when a field of the state changes its meaning: older ones are then computed afresh from the events."""

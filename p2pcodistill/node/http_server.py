@@ -12,10 +12,10 @@ from http import HTTPStatus
 from pathlib import Path
 
 import p2pcodistill
-from p2pcodistill.config import NodeConfig
+from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.errors import AddressError
-from p2pcodistill.metrics import metrics_of, render
-from p2pcodistill.state.site import ENDED, SiteState
+from p2pcodistill.node.prometheus import metrics_of, render
+from p2pcodistill.telemetry.state.site import ENDED, SiteState
 from p2pcodistill.transport.base import is_ip_literal
 from p2pcodistill.transport.sockets import explain_bind_error
 

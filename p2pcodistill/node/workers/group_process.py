@@ -21,7 +21,7 @@ import sys
 from datetime import datetime
 from pathlib import Path
 
-from p2pcodistill.config import GROUP_SPEC_VARIABLE, RUN_FOLDER_VARIABLE, GroupSpec
+from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, RUN_FOLDER_VARIABLE, GroupSpec
 from p2pcodistill.errors import GroupError, MachineError
 
 MAX_RESTART_DELAY_S = 60.0

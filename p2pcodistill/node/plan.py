@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.config import (
+from p2pcodistill.config.site import (
     CodistillationConfig,
     ExchangeSpec,
     FramesConfig,
@@ -14,12 +14,12 @@ from p2pcodistill.config import (
     PeerConfig,
     TrainingConfig,
 )
+from p2pcodistill.config.strict import StrictModel, defaults_of, parse_model
+from p2pcodistill.config.tasks.models import CustomTaskConfig, TaskConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.identity import Identity, PublicIdentity
-from p2pcodistill.model_digest import NOT_OF_THE_MODEL, UNKNOWN_MODEL, digest_model
+from p2pcodistill.node.model_digest import NOT_OF_THE_MODEL, UNKNOWN_MODEL, digest_model
 from p2pcodistill.runfolder import RunFolder, RunPaths, require_same_run
-from p2pcodistill.strict import StrictModel, defaults_of, parse_model
-from p2pcodistill.task_configs import CustomTaskConfig, TaskConfig
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.transport.base import check_address, is_loopback, split_address
 from p2pcodistill.transport.zeromq import PeerEndpoint

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from p2pcodistill.state.site import printable
-from p2pcodistill.state.teachers import TeacherState
+from p2pcodistill.telemetry.state.site import printable
+from p2pcodistill.telemetry.state.teachers import TeacherState
 from p2pcodistill.telemetry.training_events import FinalMeanAwaited, FinalMeanTried
 
 

@@ -10,10 +10,6 @@ from dataclasses import dataclass, field, replace
 from typing import Literal, TypeAlias
 
 from p2pcodistill.errors import UnansweredError, UnresolvedError
-from p2pcodistill.state.fetched import Fetched, fp16_ratio, note_fetched
-from p2pcodistill.state.lives import TrafficTotals
-from p2pcodistill.state.refusals import Refusals
-from p2pcodistill.state.teachers import TeacherTracker
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     ConfigReloaded,
@@ -41,6 +37,10 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import Record, from_record
 from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
+from p2pcodistill.telemetry.state.fetched import Fetched, fp16_ratio, note_fetched
+from p2pcodistill.telemetry.state.refusals import Refusals
+from p2pcodistill.telemetry.state.teachers import TeacherTracker
+from p2pcodistill.telemetry.state.totals import TrafficTotals
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
     EvaluatingStarted,

@@ -24,11 +24,11 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pcodistill.cli_tools import add_tools
+from p2pcodistill.cli.tools import add_tools
 from p2pcodistill.errors import ConfigError, MachineError, UserError, may_pass
 
 if TYPE_CHECKING:
-    from p2pcodistill.config import NodeConfig
+    from p2pcodistill.config.site import NodeConfig
 
 USER_ERROR_STATUS = UserError.exit_status
 _NO_PLUGINS = "PYDANTIC_DISABLE_PLUGINS"
@@ -293,7 +293,7 @@ def _keygen(options: argparse.Namespace) -> int:
 
 
 def _new(options: argparse.Namespace) -> int:
-    from p2pcodistill.starter import write_sites
+    from p2pcodistill.cli.new import write_sites
 
     for file in write_sites(options.folder, options.sites, options.kind):
         print(file)
@@ -310,11 +310,11 @@ def _node(options: argparse.Namespace) -> int:
         import asyncio
 
         from p2pcodistill.node import Node
+        from p2pcodistill.node.plan import identity_file_of, run_folder_of
         from p2pcodistill.report.live import make_view
         from p2pcodistill.runfolder import blame_machine_if_trained
-        from p2pcodistill.site_plan import identity_file_of, run_folder_of
-        from p2pcodistill.state.ending import tell_endings
         from p2pcodistill.tasks.preflight import require_data
+        from p2pcodistill.telemetry.state.ending import tell_endings
 
     config, base_folder = _node_config(options)
     if options.job_key is not None:
@@ -375,10 +375,10 @@ def _importing_quickly() -> Iterator[None]:
 
 
 def _write_job_key(config: NodeConfig, base_folder: Path, path: Path) -> int:
-    from p2pcodistill.config import JOB_KEY_VARIABLE, NODE_VARIABLE
+    from p2pcodistill.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE
     from p2pcodistill.group.job_key import JobKey
     from p2pcodistill.identity import Identity
-    from p2pcodistill.site_plan import identity_file_of
+    from p2pcodistill.node.plan import identity_file_of
     from p2pcodistill.transport.base import split_address
 
     if config.job.listen is None:
@@ -398,9 +398,9 @@ def _write_job_key(config: NodeConfig, base_folder: Path, path: Path) -> int:
 
 
 def _check_node(config: NodeConfig, base_folder: Path, *, tries_peers: bool) -> int:
-    from p2pcodistill.peer_check import try_peers
-    from p2pcodistill.site_check import check_site, what_must_agree
-    from p2pcodistill.site_plan import SitePlan
+    from p2pcodistill.cli.check import check_site, what_must_agree
+    from p2pcodistill.cli.check_peers import try_peers
+    from p2pcodistill.node.plan import SitePlan
 
     plan = SitePlan(config, base_folder=base_folder)
     for told in check_site(config, plan):
@@ -416,9 +416,9 @@ def _drop_output() -> None:
 
 
 def _node_config(options: argparse.Namespace) -> tuple[NodeConfig, Path]:
-    from p2pcodistill.config import NodeConfig, parse_peer
-    from p2pcodistill.strict import load_toml, override, parse_model
-    from p2pcodistill.task_configs import entry_in
+    from p2pcodistill.config.site import NodeConfig, parse_peer
+    from p2pcodistill.config.strict import load_toml, override, parse_model
+    from p2pcodistill.config.tasks.models import entry_in
     from p2pcodistill.topology.build import map_files
 
     _require_file_first(options.file, options.peers, options.data)

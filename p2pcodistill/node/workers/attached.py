@@ -19,11 +19,10 @@ import zmq
 import zmq.asyncio
 from zmq.utils import z85
 
-from p2pcodistill.allowance import Allowance
-from p2pcodistill.checkpoint.durable import write_durably
 from p2pcodistill.checkpoint.offer import Offer
-from p2pcodistill.config import NodeConfig
+from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.errors import MalformedError, NoRoomError, OversizedError
+from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.group import job_messages
 from p2pcodistill.group.job_key import JobKey, node_secret
 from p2pcodistill.group.job_messages import (
@@ -56,8 +55,10 @@ from p2pcodistill.group.link_messages import (
     Stepping,
     StopRequested,
 )
+from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.node.workers.base import NodeHooks
+from p2pcodistill.node.workers.supervise import STALL_TOLD_S, StopSwitch
 from p2pcodistill.runfolder import FULL_DISK, RunPaths, is_full_disk
-from p2pcodistill.site_plan import SitePlan
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import (
     GroupExited,
@@ -67,9 +68,8 @@ from p2pcodistill.telemetry.node_events import (
     JobAwaited,
     Refused,
 )
+from p2pcodistill.transport.rate_limit import Allowance
 from p2pcodistill.transport.sockets import Route, answer_zap, bind_socket, has_arrivals, open_zap, send_now
-from p2pcodistill.workers.base import NodeHooks
-from p2pcodistill.workers.supervise import STALL_TOLD_S, StopSwitch
 
 RELAUNCH_S = 120.0
 """How long a node that was killed after its job had finished waits for another."""

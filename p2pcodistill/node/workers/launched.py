@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 
-from p2pcodistill.config import GroupSpec, NodeConfig
+from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.group.lifeline import adopt_orphans
 from p2pcodistill.group.link import NodeLink
@@ -16,12 +16,12 @@ from p2pcodistill.group.link_messages import (
     Stepping,
     StopRequested,
 )
+from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.node.workers.base import NodeHooks
+from p2pcodistill.node.workers.supervise import StopSwitch, Supervisor, first_of
 from p2pcodistill.runfolder import RunPaths
-from p2pcodistill.site_plan import SitePlan
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import GroupJoined, Refused
-from p2pcodistill.workers.base import NodeHooks
-from p2pcodistill.workers.supervise import StopSwitch, Supervisor, first_of
 
 LAST_WORDS_TIMEOUT_S = 20.0
 

@@ -9,17 +9,17 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.config import NodeConfig
+from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.errors import AddressError, RunFolderError
-from p2pcodistill.model_digest import UNKNOWN_MODEL
+from p2pcodistill.node.model_digest import UNKNOWN_MODEL
+from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.node.workers.group_process import require_script
 from p2pcodistill.runfolder import CONFIG_FILE, RunPaths, is_locked, require_access
-from p2pcodistill.site_plan import SitePlan
 from p2pcodistill.tasks.data_summary import summarise_data
 from p2pcodistill.tasks.preflight import is_read_early
 from p2pcodistill.transport.base import split_address
 from p2pcodistill.transport.sockets import explain_bind_error
 from p2pcodistill.transport.zeromq import check_addresses
-from p2pcodistill.workers.group_process import require_script
 
 _CHECKPOINT_BYTES = 3 * 12
 """Three training checkpoints, per parameter: with Adam, each has the weights and two moments in float32."""

@@ -11,8 +11,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.config.tasks.models import LanguageModelConfig, TaskConfig
 from p2pcodistill.gossip.messages import MODEL_DIGEST_BYTES
-from p2pcodistill.task_configs import LanguageModelConfig, TaskConfig
 
 UNKNOWN_MODEL = bytes(MODEL_DIGEST_BYTES)
 """The digest of a model that a user's own script makes."""

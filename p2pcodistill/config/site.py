@@ -13,10 +13,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from p2pcodistill.errors import ConfigError, IdentityError
-from p2pcodistill.identity import PublicIdentity, check_site_name
-from p2pcodistill.pasted import tidy_address
-from p2pcodistill.strict import (
+from p2pcodistill.config.strict import (
     NonNegativeFloat,
     NonNegativeInt,
     PositiveFloat,
@@ -26,7 +23,10 @@ from p2pcodistill.strict import (
     parse_model,
     read_by,
 )
-from p2pcodistill.task_configs import LanguageModelConfig, TaskConfig, take_suggestions
+from p2pcodistill.config.tasks.models import LanguageModelConfig, TaskConfig, take_suggestions
+from p2pcodistill.errors import ConfigError, IdentityError
+from p2pcodistill.identity import PublicIdentity, check_site_name
+from p2pcodistill.pasted import tidy_address
 
 
 class CodistillationConfig(StrictModel):

@@ -12,9 +12,10 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from p2pcodistill.config import GroupConfig, GroupSpec
+from p2pcodistill.config.site import GroupConfig, GroupSpec
 from p2pcodistill.errors import CrashLoopError, GroupError, MachineError
 from p2pcodistill.group.lifeline import kill_descendants
+from p2pcodistill.node.workers.group_process import Group, restart_delay_s, shorten_log
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import (
     GroupExited,
@@ -23,7 +24,6 @@ from p2pcodistill.telemetry.node_events import (
     GroupStarted,
     NodeStopping,
 )
-from p2pcodistill.workers.group_process import Group, restart_delay_s, shorten_log
 
 HANG_CHECK_INTERVAL_S = 1.0
 STALL_TOLD_S = 90.0

@@ -16,14 +16,14 @@ from enum import IntEnum
 from typing import TextIO
 
 from p2pcodistill.checkpoint.manifest import MAX_INCARNATION
-from p2pcodistill.config import NodeConfig
+from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.errors import HelloMismatchError, RefusedError, UnansweredError, UnresolvedError
 from p2pcodistill.gossip.codec import decode_message, encode_message
 from p2pcodistill.gossip.messages import HELLO_VERSION, PROTOCOL_VERSION, Ballast, Hello, Lane, Refusal, Terms
 from p2pcodistill.gossip.protocol import Membership, common_version
-from p2pcodistill.model_digest import UNKNOWN_MODEL, digest_model
+from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model
+from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.runfolder import is_locked
-from p2pcodistill.site_plan import SitePlan
 from p2pcodistill.transport.base import Closed, Opened, Received, Rejected, split_address
 from p2pcodistill.transport.lanes import CHECK_RUN
 from p2pcodistill.transport.sockets import Timing, resolve_address

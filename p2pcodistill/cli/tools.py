@@ -331,8 +331,8 @@ def _find_graph_file(given: str) -> str:
 
 
 def _topology(options: argparse.Namespace) -> int:
+    from p2pcodistill.cli.topology import Assumptions, describe
     from p2pcodistill.topology.build import map_files
-    from p2pcodistill.topology.description import Assumptions, describe
 
     bits = CODEC_BITS[options.codec] if options.bits is None else options.bits
     if options.codec == "adaptive" and options.bits is None:
@@ -370,7 +370,7 @@ def _train_vocabulary(options: argparse.Namespace) -> int:
 
 
 def _inspect_frame(options: argparse.Namespace) -> int:
-    from p2pcodistill import frame_tools
+    from p2pcodistill.cli import frame as frame_tools
 
     return frame_tools.inspect(
         options.file, as_json=options.json, max_bytes=options.max_bytes, stream=sys.stdout
@@ -378,7 +378,7 @@ def _inspect_frame(options: argparse.Namespace) -> int:
 
 
 def _decode_frames(options: argparse.Namespace) -> int:
-    from p2pcodistill import frame_tools
+    from p2pcodistill.cli import frame as frame_tools
 
     return frame_tools.decode(
         options.files, options.out, origin=options.origin, max_bytes=options.max_bytes, stream=sys.stdout
