@@ -73,7 +73,7 @@ class LettersTask:
         return self._make_images(self._batch_size, self._generator)
 
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
-        """A `codistill.teachers.Forward`, without state."""
+        """A `teachers.bank.Forward`, without state."""
         return model(inputs), state
 
     def loss(self, logits: Tensor, targets: Tensor) -> Tensor:

@@ -19,10 +19,10 @@ from torch.nn import functional
 
 from benchmarks.figure import print_figure
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.shared import Shared, SharedPredictions
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
+from p2pcodistill.strategies.shared_examples import Shared, SharedPredictions
 from p2pcodistill.tasks.language_model import make_language_model
 from p2pcodistill.tasks.pretrained import add_adapters, load_network
 from p2pcodistill.tasks.vocabulary import load_vocabulary

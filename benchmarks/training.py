@@ -22,8 +22,7 @@ from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.outside import Exchange
-from p2pcodistill.codistill.teachers import map_tensors
+from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupSpec, TrainingConfig
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.group.device import choose_precision
@@ -34,6 +33,7 @@ from p2pcodistill.simulation.data import split_scenario_text
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.scenario_loading import load_scenario
 from p2pcodistill.tasks.language_model import LanguageModelTask
+from p2pcodistill.teachers.bank import map_tensors
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.training_events import SnapshotSkipped, TeacherRefused

@@ -28,7 +28,6 @@ from torch.func import functional_call, vmap
 
 from benchmarks.figure import print_figure
 from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.codistill.losses import distillation_loss
 from p2pcodistill.config.site import (
     CodistillationConfig,
     FramesConfig,
@@ -43,6 +42,7 @@ from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.scenario_tables import VirtualConfig
 from p2pcodistill.simulation.virtual.step_time import StepTimes
+from p2pcodistill.teachers.losses import distillation_loss
 
 NUM_MODELS = 8
 BATCH_SIZES = (32, 128, 512)

@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from p2pcodistill.codistill.codistiller import Codistiller as Codistiller
-    from p2pcodistill.codistill.shared import Shared as Shared
     from p2pcodistill.config.site import CodistillationConfig as CodistillationConfig
     from p2pcodistill.group.evaluating import evaluate_teachers as evaluate_teachers
     from p2pcodistill.group.joining import join as join
+    from p2pcodistill.strategies.shared_examples import Shared as Shared
 
     __version__: str
 
 _HOMES = {
     "CodistillationConfig": "p2pcodistill.config.site",
     "Codistiller": "p2pcodistill.codistill.codistiller",
-    "Shared": "p2pcodistill.codistill.shared",
+    "Shared": "p2pcodistill.strategies.shared_examples",
     "evaluate_teachers": "p2pcodistill.group.evaluating",
     "join": "p2pcodistill.group.joining",
 }

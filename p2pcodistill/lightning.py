@@ -17,10 +17,10 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.criterion import Criterion
-from p2pcodistill.codistill.part import Published
-from p2pcodistill.codistill.teachers import Forward
 from p2pcodistill.group.joining import join
+from p2pcodistill.teachers.bank import Forward
+from p2pcodistill.teachers.criterion import Criterion
+from p2pcodistill.teachers.part import Published
 
 
 class Codistillation(Callback):  # type: ignore[misc]

@@ -18,8 +18,8 @@ from torch import nn
 from transformers import AutoModelForSequenceClassification
 
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.part import ModelPart
 from p2pcodistill.simulation.board import MemoryBoard
+from p2pcodistill.teachers.part import ModelPart
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 LOADED: dict[str, tuple[str, Callable[[str], object]]] = {

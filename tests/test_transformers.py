@@ -34,11 +34,11 @@ from transformers import (
 
 from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.outside import Exchange
-from p2pcodistill.codistill.part import ModelPart
+from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.simulation.board import MemoryBoard
+from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import (
     Evaluated,

@@ -23,7 +23,7 @@ from benchmarks.codec_gpu import time_codec
 from benchmarks.gpu_check.student import Finding, Loopback, Scale, Size, Student, find_waits
 from benchmarks.large_model import change_weights
 from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.codistill import losses
+from p2pcodistill.teachers import losses
 
 _NUM_SLOWEST = 15
 _WAITS = (

@@ -18,7 +18,7 @@ from torch.profiler import record_function
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.outside import Exchange, Inbox
+from p2pcodistill.codistill.exchange import Exchange, Inbox
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.group.link_messages import EventHappened, FrameReady, FrameTaken

@@ -26,9 +26,6 @@ from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.reference import Reference, raw_bytes
 from p2pcodistill.checkpoint.scan import scan_tensor
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
-from p2pcodistill.codistill.copying import in_eval_mode
-from p2pcodistill.codistill.precision import Precision
-from p2pcodistill.codistill.teachers import TeacherBank
 from p2pcodistill.config.site import FramesConfig, GroupConfig, TrainingConfig
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import RefusedError
@@ -39,6 +36,9 @@ from p2pcodistill.simulation.scenario_tables import VirtualConfig
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.tasks.image_models import SmallCNN
 from p2pcodistill.tasks.recurrent import LSTMModel
+from p2pcodistill.teachers.bank import TeacherBank
+from p2pcodistill.teachers.copying import in_eval_mode
+from p2pcodistill.teachers.precision import Precision
 
 _MAX_ERRORS: dict[Precision, float] = {"float32": 1e-5, "float16": 2e-3, "bfloat16": 2e-2, "int8": 5e-2}
 """How far a teacher's logits may be from those of the model that was published, relative to their norm."""

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from p2pcodistill.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.reference import Reference
-from p2pcodistill.codistill.agreement import Vote
-from p2pcodistill.codistill.outside import Exchange
+from p2pcodistill.codistill.consensus import Vote
+from p2pcodistill.codistill.exchange import Exchange
 
 
 @dataclass(slots=True)

@@ -27,22 +27,22 @@ from torch import Tensor, nn
 from p2pcodistill.checkpoint.ages import AgeClock
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.shards import whole
-from p2pcodistill.codistill.agreement import Agreement
-from p2pcodistill.codistill.criterion import Criterion
-from p2pcodistill.codistill.distillation import Distillation
+from p2pcodistill.codistill.consensus import Agreement
+from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.codistill.exchanger import NO_STATE, Exchanger
-from p2pcodistill.codistill.freshness import Limits
-from p2pcodistill.codistill.gate import Gate
-from p2pcodistill.codistill.outside import Exchange
-from p2pcodistill.codistill.part import ModelPart, Published
-from p2pcodistill.codistill.sharding import has_shards
-from p2pcodistill.codistill.shared import SharedPredictions
-from p2pcodistill.codistill.table_judge import TableJudge
-from p2pcodistill.codistill.tally import NUM_COLUMNS
-from p2pcodistill.codistill.teachers import Forward, TeacherBank, forward_stateless
 from p2pcodistill.codistill.training_log import Number, TrainingLog, to_float
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.strategies.distillation import Distillation
+from p2pcodistill.strategies.shared_examples import SharedPredictions
+from p2pcodistill.strategies.table_gate import TableJudge
+from p2pcodistill.teachers.bank import Forward, TeacherBank, forward_stateless
+from p2pcodistill.teachers.criterion import Criterion
+from p2pcodistill.teachers.gate import Gate
+from p2pcodistill.teachers.gate_stats import NUM_COLUMNS
+from p2pcodistill.teachers.part import ModelPart, Published
+from p2pcodistill.teachers.sharding import has_shards
+from p2pcodistill.teachers.staleness import Limits
 from p2pcodistill.telemetry.event import Event
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
@@ -59,7 +59,7 @@ class Codistiller:
     graph never changes, and none without teachers. `num_students` neighbours learn from this student; if there are none, it
     publishes nothing.
 
-    `forward` runs the model for stateful teachers (see `teachers.Forward`). `criterion(logits, targets)` is the loss by
+    `forward` runs the model for stateful teachers (see `teachers.bank.Forward`). `criterion(logits, targets)` is the loss by
     which the gate compares teachers with the student, by default the cross-entropy of classes. `clock` is monotonic, in
     seconds, and measures the age of teachers and the time of steps. `process_group` is a gloo group of all ranks; by
     default, one is created if torch.distributed is initialised with more than one rank. With `snapshots_on_device`, what is
@@ -235,7 +235,7 @@ class Codistiller:
         With shared examples, the student and its teachers are compared on some of these instead of this batch: the student
         runs on them here.
 
-        The first call also tries out a teacher on the batch (see `rehearsal`). Raises ConfigError if that fails, and
+        The first call also tries out a teacher on the batch (see `strategies.dry_run`). Raises ConfigError if that fails, and
         ValueError if the mask has the wrong shape.
         """
         if not isinstance(logits, Tensor):

@@ -15,20 +15,20 @@ from torch import Tensor
 
 from p2pcodistill.checkpoint.ages import AgeClock
 from p2pcodistill.checkpoint.start import Start
-from p2pcodistill.codistill.agreement import Agreement
-from p2pcodistill.codistill.final_mean import FinalMean
-from p2pcodistill.codistill.freshness import Limits
-from p2pcodistill.codistill.gate import Gate
-from p2pcodistill.codistill.mean_trials import MeanTrials
-from p2pcodistill.codistill.outside import Exchange
+from p2pcodistill.codistill.consensus import Agreement
+from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.codistill.publishing import Publisher
-from p2pcodistill.codistill.rounds import Rounds
-from p2pcodistill.codistill.schedule import agreement_is_due, exchange_is_due
-from p2pcodistill.codistill.shared import SharedPredictions
-from p2pcodistill.codistill.table_judge import TableJudge
-from p2pcodistill.codistill.teachers import TeacherBank
-from p2pcodistill.codistill.weight_averaging import WeightAveraging
+from p2pcodistill.codistill.sync import Rounds
 from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.strategies.averaging import WeightAveraging
+from p2pcodistill.strategies.averaging_trials import MeanTrials
+from p2pcodistill.strategies.final_average import FinalMean
+from p2pcodistill.strategies.shared_examples import SharedPredictions
+from p2pcodistill.strategies.table_gate import TableJudge
+from p2pcodistill.teachers.bank import TeacherBank
+from p2pcodistill.teachers.gate import Gate
+from p2pcodistill.teachers.schedule import agreement_is_due, exchange_is_due
+from p2pcodistill.teachers.staleness import Limits
 from p2pcodistill.telemetry.training_events import StartTaken
 
 NO_STATE = dict.fromkeys(("noted_held_out_loss", "average", "averaging", "start"))

@@ -8,13 +8,13 @@ from typing import Any
 from torch import Tensor
 
 from p2pcodistill.checkpoint.start import Start
-from p2pcodistill.codistill.copying import in_training_mode
-from p2pcodistill.codistill.moving_average import MovingAverage
-from p2pcodistill.codistill.outside import Exchange
-from p2pcodistill.codistill.part import ModelPart
-from p2pcodistill.codistill.schedule import averaging_is_due
+from p2pcodistill.codistill.ema import MovingAverage
+from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import SchemaMismatchError
+from p2pcodistill.teachers.copying import in_training_mode
+from p2pcodistill.teachers.part import ModelPart
+from p2pcodistill.teachers.schedule import averaging_is_due
 from p2pcodistill.telemetry.training_events import SnapshotSkipped
 
 

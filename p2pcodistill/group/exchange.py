@@ -27,7 +27,7 @@ from p2pcodistill.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Schema, Snapshot
-from p2pcodistill.codistill.outside import NO_VERSION, Inbox
+from p2pcodistill.codistill.exchange import NO_VERSION, Inbox
 from p2pcodistill.config.site import ExchangeSpec, GroupSpec
 from p2pcodistill.group.attaching import Attachment
 from p2pcodistill.group.courier import Courier

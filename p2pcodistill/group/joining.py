@@ -16,10 +16,6 @@ import torch.distributed as dist
 from torch import nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.criterion import Criterion
-from p2pcodistill.codistill.part import ModelPart, Published
-from p2pcodistill.codistill.shared import Shared, predictions_of
-from p2pcodistill.codistill.teachers import Forward
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, CodistillationConfig, GroupSpec
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, GroupError, UserError, may_pass
@@ -27,6 +23,10 @@ from p2pcodistill.group.attaching import attach, told_in_one_line
 from p2pcodistill.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
 from p2pcodistill.group.job_key import is_in_job, read_job
 from p2pcodistill.group.lifeline import die_with_parent
+from p2pcodistill.strategies.shared_examples import Shared, predictions_of
+from p2pcodistill.teachers.bank import Forward
+from p2pcodistill.teachers.criterion import Criterion
+from p2pcodistill.teachers.part import ModelPart, Published
 
 _FRAME_SLACK_BYTES = 16 << 20
 

@@ -12,9 +12,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pcodistill.codistill.criterion import are_classes
 from p2pcodistill.config.site import TrainingConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.teachers.criterion import are_classes
 
 
 class LabelSmoothing:

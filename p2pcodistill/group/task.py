@@ -14,10 +14,10 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.codistill.teachers import State
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import CustomTaskConfig
 from p2pcodistill.group.custom_task import find_task_class
+from p2pcodistill.teachers.bank import State
 
 MAX_PREDICTIONS = 4096
 """The largest number of held-out examples for which a task returns predictions, to compare models."""
@@ -74,7 +74,7 @@ class Task(Protocol):
         """(inputs, targets) of this rank's next batch, on the task's device. Never ends."""
 
     def forward(self, model: nn.Module, inputs: Any, state: State) -> tuple[Tensor, State]:
-        """(logits, next state) of a student or teacher; a `codistill.teachers.Forward`.
+        """(logits, next state) of a student or teacher; a `teachers.bank.Forward`.
 
         This runs under autocast. On GPUs, that computes recurrent layers in float16, where small gradients vanish: run them
         under `torch.autocast("cuda", enabled=False)`.

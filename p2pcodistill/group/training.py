@@ -23,12 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.checkpoint.snapshot import schema_of
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.copying import in_eval_mode
-from p2pcodistill.codistill.criterion import Criterion
-from p2pcodistill.codistill.moving_average import MovingAverage
-from p2pcodistill.codistill.part import Published
-from p2pcodistill.codistill.shared import Shared
-from p2pcodistill.codistill.teachers import Forward, State, map_tensors
+from p2pcodistill.codistill.ema import MovingAverage
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.errors import GroupError
 from p2pcodistill.group.checkpoints import TrainingCheckpoint, TrainingCheckpoints
@@ -42,6 +37,11 @@ from p2pcodistill.group.randomness import random_states, restore_random_states, 
 from p2pcodistill.group.smoothing import LabelSmoothing
 from p2pcodistill.group.task import Evaluation, FineTuning, Predictions, load_task
 from p2pcodistill.runfolder import CONFIG_FILE, PREDICTIONS_FILE
+from p2pcodistill.strategies.shared_examples import Shared
+from p2pcodistill.teachers.bank import Forward, State, map_tensors
+from p2pcodistill.teachers.copying import in_eval_mode
+from p2pcodistill.teachers.criterion import Criterion
+from p2pcodistill.teachers.part import Published
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import (
     Evaluated,

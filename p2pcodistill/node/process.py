@@ -37,6 +37,7 @@ from p2pcodistill.node.linger import linger
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.reload import Reload, compare
 from p2pcodistill.node.site import TICK_S, Site
+from p2pcodistill.node.workers import NodeHooks, RankNews, workers_of
 from p2pcodistill.node.workers.supervise import StopSwitch, first_of
 from p2pcodistill.node.world import Role, World
 from p2pcodistill.runfolder import is_full_disk
@@ -49,7 +50,6 @@ from p2pcodistill.transport.buffers import keep_freed_buffers
 from p2pcodistill.transport.shaper import UploadCaps
 from p2pcodistill.transport.sockets import Timing
 from p2pcodistill.transport.zeromq import ZeroMQTransport
-from p2pcodistill.node.workers import NodeHooks, RankNews, workers_of
 
 P = ParamSpec("P")
 T = TypeVar("T")

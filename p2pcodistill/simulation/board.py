@@ -11,7 +11,7 @@ from p2pcodistill.checkpoint.encoder import FrameEncoder
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.codistill.outside import Exchange, Inbox
+from p2pcodistill.codistill.exchange import Exchange, Inbox
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import NonFiniteError
 from p2pcodistill.telemetry.event import Event

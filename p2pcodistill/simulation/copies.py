@@ -35,10 +35,6 @@ from torch import nn
 
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.criterion import Criterion
-from p2pcodistill.codistill.part import Published
-from p2pcodistill.codistill.shared import Shared, predictions_of
-from p2pcodistill.codistill.teachers import Forward
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig
 from p2pcodistill.errors import GroupError
 from p2pcodistill.group.link_messages import NodeOrder, StopRequested
@@ -51,6 +47,10 @@ from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.simulation.virtual.run import Shapes, VirtualRun
 from p2pcodistill.simulation.virtual.surroundings import OnEvent, VirtualSettings
 from p2pcodistill.simulation.virtual.wiring import VirtualExchange
+from p2pcodistill.strategies.shared_examples import Shared, predictions_of
+from p2pcodistill.teachers.bank import Forward
+from p2pcodistill.teachers.criterion import Criterion
+from p2pcodistill.teachers.part import Published
 from p2pcodistill.topology.graph import Topology
 
 STUCK_S = 3600.0

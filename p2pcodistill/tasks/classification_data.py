@@ -11,12 +11,12 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from p2pcodistill.codistill.criterion import IGNORED_CLASS
 from p2pcodistill.config.tasks.models import TextClassificationConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.examples import split_examples
 from p2pcodistill.tasks.labelled_texts import LabelledTexts, read_labelled_texts, read_texts
 from p2pcodistill.tasks.tokenized import TokenizedTexts
+from p2pcodistill.teachers.criterion import IGNORED_CLASS
 
 _MIXED_SHARE = 10
 

@@ -20,12 +20,12 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.codistill.shared import Shared
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import ClicksConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.group.device import to_device
 from p2pcodistill.group.task import MAX_PREDICTIONS, Evaluation, Predictions
+from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.click_files import (
     NUM_DENSE,
     Clicks,
@@ -186,7 +186,7 @@ class ClicksTask:
         return (dense_BD, buckets_BK), labels_B.long()
 
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
-        """(logits_B2, state) of `model`; a `codistill.teachers.Forward`."""
+        """(logits_B2, state) of `model`; a `teachers.bank.Forward`."""
         return model(*inputs), state
 
     def loss(self, logits_B2: Tensor, labels_B: Tensor) -> Tensor:

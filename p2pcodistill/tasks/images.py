@@ -13,12 +13,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.codistill.shared import Shared
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import ImagesConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.device import to_device
 from p2pcodistill.group.task import MAX_PREDICTIONS, Evaluation, Predictions
+from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.examples import spread_evenly
 from p2pcodistill.tasks.image_batches import BatchesAhead, ImageBatches
 from p2pcodistill.tasks.image_data import ImagesInMemory, load_site_images
@@ -84,7 +84,7 @@ class ImagesTask:
         return self._normalised(images_BCHW), to_device(labels_B, self._device)
 
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
-        """Return (logits_BK, the unchanged state) of `model`; a `codistill.teachers.Forward`."""
+        """Return (logits_BK, the unchanged state) of `model`; a `teachers.bank.Forward`."""
         return model(inputs), state
 
     def loss(self, logits_BK: Tensor, labels_B: Tensor) -> Tensor:

@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.codistill.criterion import cross_entropy
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
@@ -33,6 +32,7 @@ from p2pcodistill.tasks.pretrained_language import (
 from p2pcodistill.tasks.recurrent import LayerNormLSTMModel, LSTMModel
 from p2pcodistill.tasks.transformer import TransformerModel
 from p2pcodistill.tasks.vocabulary import Vocabulary, keep_vocabulary, load_vocabulary
+from p2pcodistill.teachers.criterion import cross_entropy
 
 MAX_PREDICTION_BYTES = 64 << 20
 """Limits the probabilities that `predict` returns: with a large vocabulary, there are fewer than `MAX_PREDICTIONS` rows."""
@@ -106,7 +106,7 @@ class LanguageModelTask:
         return to_device(inputs_BT, self._device), to_device(targets_BT, self._device)
 
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
-        """Return (logits_BTV, hidden) of `model`; a `codistill.teachers.Forward`."""
+        """Return (logits_BTV, hidden) of `model`; a `teachers.bank.Forward`."""
         logits_BTV, hidden = model(inputs, state)
         return logits_BTV, hidden
 

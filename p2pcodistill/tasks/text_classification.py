@@ -14,11 +14,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.codistill.shared import Shared
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import TextClassificationConfig
 from p2pcodistill.group.device import to_device
 from p2pcodistill.group.task import MAX_PREDICTIONS, Evaluation, FineTuning, Predictions
+from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.calibration import calibration_error
 from p2pcodistill.tasks.classification_data import ClassificationData
 from p2pcodistill.tasks.examples import ExampleOrder, spread_evenly
@@ -120,7 +120,7 @@ class TextClassificationTask:
         )
 
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
-        """Return (logits_BK, the unchanged state) of `model`; a `codistill.teachers.Forward`."""
+        """Return (logits_BK, the unchanged state) of `model`; a `teachers.bank.Forward`."""
         return model(*inputs), state
 
     def loss(self, logits_BK: Tensor, labels_B: Tensor) -> Tensor:

@@ -14,11 +14,11 @@ from torch import Tensor, nn
 from transformers.loss.loss_utils import ForCausalLMLoss
 
 from p2pcodistill.checkpoint.snapshot import unwrap
-from p2pcodistill.codistill.criterion import IGNORED_CLASS
-from p2pcodistill.codistill.distillation import first_rows
-from p2pcodistill.codistill.sharding import has_shards
-from p2pcodistill.codistill.teachers import State
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.strategies.distillation import first_rows
+from p2pcodistill.teachers.bank import State
+from p2pcodistill.teachers.criterion import IGNORED_CLASS
+from p2pcodistill.teachers.sharding import has_shards
 
 _FOR_THE_LOSS = (
     "labels",

@@ -29,11 +29,11 @@ from transformers.trainer import TRAINER_STATE_NAME
 
 from p2pcodistill.checkpoint.snapshot import unwrap
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.criterion import IGNORED_CLASS
-from p2pcodistill.codistill.part import Published
 from p2pcodistill.config.site import RUN_FOLDER_VARIABLE
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.group.joining import find_site, join
+from p2pcodistill.teachers.criterion import IGNORED_CLASS
+from p2pcodistill.teachers.part import Published
 from p2pcodistill.transformers.logits import Call, Student, answer, depends_on, observed, own_model
 
 STATE_FILE = "codistiller.pt"

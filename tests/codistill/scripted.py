@@ -16,9 +16,9 @@ from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.outside import Inbox
-from p2pcodistill.codistill.part import ModelPart
+from p2pcodistill.codistill.exchange import Inbox
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig
+from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.event import Event
 
 EACH_STEP = CodistillationConfig(

@@ -13,9 +13,9 @@ from patience import GENEROUS_S
 
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.codistill import agreement as agreement_module
-from p2pcodistill.codistill.agreement import Ages, Agreement, Vote
-from p2pcodistill.codistill.outside import NO_VERSION, Inbox
+from p2pcodistill.codistill import consensus as agreement_module
+from p2pcodistill.codistill.consensus import Ages, Agreement, Vote
+from p2pcodistill.codistill.exchange import NO_VERSION, Inbox
 
 TEACHERS = ("berlin", "tokyo")
 NUMBERS = st.integers(0, 2**62)

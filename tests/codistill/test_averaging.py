@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.codistill.moving_average import MovingAverage
+from p2pcodistill.codistill.ema import MovingAverage
 
 
 def set_weight(model: nn.Module, value: float) -> None:

@@ -8,8 +8,8 @@ from typing import Any
 
 from p2pcodistill.checkpoint.manifest import MAX_CREDIBLE_INCARNATION
 from p2pcodistill.checkpoint.offer import Offer
-from p2pcodistill.codistill.agreement import Vote
 from p2pcodistill.codistill.candidates import Candidates
+from p2pcodistill.codistill.consensus import Vote
 
 
 class Decoder:

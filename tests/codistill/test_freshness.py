@@ -6,14 +6,14 @@ import pytest
 
 from p2pcodistill.checkpoint.ages import MAX_HEARD_VERSIONS, AgeClock
 from p2pcodistill.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
-from p2pcodistill.codistill.freshness import (
+from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.teachers.staleness import (
     Freshness,
     Limits,
     find_excess,
     staleness_steps,
     weigh_by_age,
 )
-from p2pcodistill.config.site import CodistillationConfig
 
 
 class Clock:

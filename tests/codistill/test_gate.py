@@ -12,18 +12,18 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.nn import functional
 
-from p2pcodistill.codistill import losses
-from p2pcodistill.codistill.criterion import IGNORED_CLASS, cross_entropy
-from p2pcodistill.codistill.gate import (
+from p2pcodistill.teachers import losses
+from p2pcodistill.teachers.batch_checks import MAX_DISTANCE, MAX_LOGIT, keep_sound
+from p2pcodistill.teachers.criterion import IGNORED_CLASS, cross_entropy
+from p2pcodistill.teachers.gate import (
     MIN_PREDICTIONS,
     PROBE_INTERVAL_ROUNDS,
     SAMPLE_INTERVAL_BATCHES,
     Gate,
     Verdict,
 )
-from p2pcodistill.codistill.losses import distillation_loss
-from p2pcodistill.codistill.soundness import MAX_DISTANCE, MAX_LOGIT, keep_sound
-from p2pcodistill.codistill.tally import NUM_COLUMNS, read_counts
+from p2pcodistill.teachers.gate_stats import NUM_COLUMNS, read_counts
+from p2pcodistill.teachers.losses import distillation_loss
 from tests.codistill.test_losses import AGGREGATIONS, LOSSES, Operations
 
 CPU = torch.device("cpu")

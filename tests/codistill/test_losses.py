@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from p2pcodistill.codistill import losses
-from p2pcodistill.codistill.losses import Aggregation, DistillationLoss, blank_out, distillation_loss
+from p2pcodistill.teachers import losses
+from p2pcodistill.teachers.losses import Aggregation, DistillationLoss, blank_out, distillation_loss
 
 LOSSES: tuple[DistillationLoss, ...] = ("soft-cross-entropy", "kl", "squared-error")
 AGGREGATIONS: tuple[Aggregation, ...] = ("mean-probabilities", "mean-logits", "mean-losses")

@@ -10,9 +10,9 @@ from codistill.scripted import reference_of
 from torch import Tensor, nn
 
 from p2pcodistill.checkpoint.manifest import Version
-from p2pcodistill.codistill.part import ModelPart
-from p2pcodistill.codistill.teachers import TeacherBank, forward_stateless
 from p2pcodistill.errors import ConfigError, SchemaMismatchError
+from p2pcodistill.teachers.bank import TeacherBank, forward_stateless
+from p2pcodistill.teachers.part import ModelPart
 
 
 class Adapted(nn.Module):

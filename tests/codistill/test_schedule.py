@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from p2pcodistill.codistill.schedule import (
+from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.teachers.schedule import (
     agreement_is_due,
     averaging_is_due,
     distillation_weight,
     exchange_is_due,
     teachers_due,
 )
-from p2pcodistill.config.site import CodistillationConfig
 
 
 def test_burn_in_has_exactly_its_steps_without_distillation() -> None:

@@ -29,9 +29,9 @@ from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.shards import own_part, whole
 from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.part import ModelPart, Published
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.teachers.part import ModelPart, Published
 from p2pcodistill.telemetry.training_events import WeightsAveraged
 
 WIDTH, NUM_TOKENS, NUM_STEPS = 8, 11, 8  # tokens do not divide evenly

@@ -21,8 +21,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.reference import Reference
-from p2pcodistill.codistill.agreement import Agreement
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import NonFiniteError
 from p2pcodistill.telemetry.training_events import (

@@ -11,11 +11,11 @@ from torch import Tensor, nn
 
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.part import ModelPart
-from p2pcodistill.codistill.shared import Shared, SharedPredictions
-from p2pcodistill.codistill.teachers import TeacherBank, forward_stateless
 from p2pcodistill.errors import ConfigError, MalformedError, SchemaMismatchError
 from p2pcodistill.simulation.board import MemoryBoard
+from p2pcodistill.strategies.shared_examples import Shared, SharedPredictions
+from p2pcodistill.teachers.bank import TeacherBank, forward_stateless
+from p2pcodistill.teachers.part import ModelPart
 
 INPUTS = torch.randn(5, 3, generator=torch.Generator().manual_seed(0))
 

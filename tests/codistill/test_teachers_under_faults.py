@@ -25,12 +25,12 @@ from p2pcodistill.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.gate import MIN_PREDICTIONS, PROBE_INTERVAL_ROUNDS
-from p2pcodistill.codistill.losses import distillation_loss
-from p2pcodistill.codistill.outside import NO_VERSION, Inbox
+from p2pcodistill.codistill.exchange import NO_VERSION, Inbox
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.simulation.board import MemoryBoard
+from p2pcodistill.teachers.gate import MIN_PREDICTIONS, PROBE_INTERVAL_ROUNDS
+from p2pcodistill.teachers.losses import distillation_loss
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import (
     TeacherExpired,

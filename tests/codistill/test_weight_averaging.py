@@ -14,14 +14,14 @@ from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import START, Snapshot
 from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.criterion import Criterion
-from p2pcodistill.codistill.part import ModelPart
-from p2pcodistill.codistill.weight_averaging import WeightAveraging
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import SchemaMismatchError
 from p2pcodistill.group.training import Join
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.shaping import LinkShape
+from p2pcodistill.strategies.averaging import WeightAveraging
+from p2pcodistill.teachers.criterion import Criterion
+from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import (
     FinalMeanAwaited,

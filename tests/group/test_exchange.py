@@ -20,9 +20,7 @@ from p2pcodistill.checkpoint.encoder import FrameEncoder
 from p2pcodistill.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.codistill.gate import MIN_PREDICTIONS
-from p2pcodistill.codistill.outside import NO_VERSION
-from p2pcodistill.codistill.part import ModelPart
+from p2pcodistill.codistill.exchange import NO_VERSION
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, FramesConfig, GroupSpec
 from p2pcodistill.errors import ConfigError, GroupError, MachineError
 from p2pcodistill.group import exchange as exchange_module
@@ -37,6 +35,8 @@ from p2pcodistill.group.link_messages import (
     TrustChanged,
     VersionKnown,
 )
+from p2pcodistill.teachers.gate import MIN_PREDICTIONS
+from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.training_events import Evaluated, TeacherGated, TeacherRefused, TeacherSwapped
 
 MAX_FRAME_BYTES = 1 << 20

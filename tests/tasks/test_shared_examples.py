@@ -12,7 +12,6 @@ import torch
 from torch import nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.shared import Shared, SharedPredictions, predictions_of
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, DataError
@@ -20,6 +19,7 @@ from p2pcodistill.group.task import Task, load_task
 from p2pcodistill.group.training import Training
 from p2pcodistill.node.model_digest import digest_model
 from p2pcodistill.simulation.board import MemoryBoard
+from p2pcodistill.strategies.shared_examples import Shared, SharedPredictions, predictions_of
 from p2pcodistill.tasks.examples import split_examples
 from p2pcodistill.tasks.preflight import require_data
 

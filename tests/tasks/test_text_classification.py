@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.part import ModelPart
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, DataError, SchemaMismatchError
@@ -23,6 +22,7 @@ from p2pcodistill.tasks.labelled_texts import read_labelled_texts
 from p2pcodistill.tasks.preflight import require_data
 from p2pcodistill.tasks.pretrained import load_network
 from p2pcodistill.tasks.text_classification import TextClassificationTask
+from p2pcodistill.teachers.part import ModelPart
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
 CPU = torch.device("cpu")

@@ -55,14 +55,13 @@ from p2pcodistill.group.link_messages import (
 from p2pcodistill.group.receiving import NotDeliveredError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.plan import SitePlan
-from p2pcodistill.node.workers import attached
+from p2pcodistill.node.workers import NodeHooks, RankNews, attached, workers_of
 from p2pcodistill.node.workers.supervise import StopSwitch
 from p2pcodistill.runfolder import RunPaths
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import GroupJoined
 from p2pcodistill.telemetry.records import Record, to_record
 from p2pcodistill.telemetry.training_events import Evaluated
-from p2pcodistill.node.workers import NodeHooks, RankNews, workers_of
 
 BERLIN = Identity.from_secrets(b"b" * 32, b"B" * 32)
 KEY = JobKey.of(BERLIN, run="trial", site="berlin")

@@ -6,8 +6,7 @@ from unittest.mock import AsyncMock, Mock
 from patience import GENEROUS_S
 
 from p2pcodistill.group.link_messages import ChainBroken, Joined, Left
-from p2pcodistill.node.workers import launched
-from p2pcodistill.node.workers import NodeHooks
+from p2pcodistill.node.workers import NodeHooks, launched
 
 
 async def test_last_words_are_awaited_although_those_of_the_launch_before_came_late(monkeypatch):

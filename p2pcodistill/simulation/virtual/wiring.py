@@ -46,11 +46,11 @@ class VirtualExchange(RankExchange):
         self.greet(Welcome(tuple(offers)))
 
     def publish(self, snapshot: Snapshot) -> None:
-        """See `codistill.outside.Exchange`."""
+        """See `codistill.exchange.Exchange`."""
         super().publish(snapshot if self.ruin is None else _ruined(snapshot, self.ruin))
 
     def report(self, event: Event) -> None:
-        """See `codistill.outside.Exchange`. Real time spent on the exchange is not virtual time."""
+        """See `codistill.exchange.Exchange`. Real time spent on the exchange is not virtual time."""
         if isinstance(event, StepMeasured | TrainingEnded):
             event = replace(event, exchange_s=0.0)
         if isinstance(event, Evaluated):

@@ -16,10 +16,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from p2pcodistill.codistill.criterion import IGNORED_CLASS, are_classes
-from p2pcodistill.codistill.gate import Verdict
-from p2pcodistill.codistill.shared import SharedPredictions
-from p2pcodistill.codistill.teachers import TeacherBank
+from p2pcodistill.strategies.shared_examples import SharedPredictions
+from p2pcodistill.teachers.bank import TeacherBank
+from p2pcodistill.teachers.criterion import IGNORED_CLASS, are_classes
+from p2pcodistill.teachers.gate import Verdict
 
 MIN_CORRELATION = 0.05
 """Sites with the same classes have 0.25 or more after burn-in; those that mostly know different ones, 0.06 to 0.2."""

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from p2pcodistill.checkpoint.manifest import Version
-from p2pcodistill.codistill.gate import Gate
-from p2pcodistill.codistill.teachers import TeacherBank
-from p2pcodistill.codistill.weight_averaging import Move, WeightAveraging, floats_of
+from p2pcodistill.strategies.averaging import Move, WeightAveraging, floats_of
+from p2pcodistill.teachers.bank import TeacherBank
+from p2pcodistill.teachers.gate import Gate
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import WeightsAveraged, WeightsKept
 

@@ -12,11 +12,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.codistill.gate import Gate
-from p2pcodistill.codistill.losses import distillation_loss
-from p2pcodistill.codistill.teachers import TeacherBank, map_tensors
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.teachers.bank import TeacherBank, map_tensors
+from p2pcodistill.teachers.gate import Gate
+from p2pcodistill.teachers.losses import distillation_loss
 
 _logger = logging.getLogger("p2pcodistill")
 _PASSING = (torch.OutOfMemoryError, torch.AcceleratorError, MemoryError)

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 
 from p2pcodistill.checkpoint.shards import is_sharded, own_part
 from p2pcodistill.checkpoint.snapshot import own_state, unwrap
-from p2pcodistill.codistill.copying import copy_frozen
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.teachers.copying import copy_frozen
 
 _FSDP = "torch.distributed.fsdp"
 _COMPOSABLE_KEYS = "__composable_api_"

@@ -21,8 +21,8 @@ from torch import Tensor
 from p2pcodistill.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.checkpoint.shards import own_part
 from p2pcodistill.checkpoint.start import Start
-from p2pcodistill.codistill.copying import in_training_mode
-from p2pcodistill.codistill.part import ModelPart
+from p2pcodistill.teachers.copying import in_training_mode
+from p2pcodistill.teachers.part import ModelPart
 
 MAX_SNAPSHOTS = 3
 """A copy that is later than this many exchanges cannot be compared any more."""
@@ -180,7 +180,7 @@ class WeightAveraging:
 
 
 def floats_of(part: ModelPart) -> dict[str, Tensor]:
-    """The tensors of `part` that can be averaged: its own, as they are now. Of sharded ones, this rank's parts."""
+    """The tensors of `teachers.part` that can be averaged: its own, as they are now. Of sharded ones, this rank's parts."""
     return {
         name: own_part(tensor) for name, tensor in part.read().tensors.items() if tensor.is_floating_point()
     }

@@ -11,12 +11,12 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from p2pcodistill.codistill.agreement import Agreement
-from p2pcodistill.codistill.copying import in_training_mode
-from p2pcodistill.codistill.mean_trials import MeanTrials
-from p2pcodistill.codistill.rounds import Rounds
-from p2pcodistill.codistill.teachers import TeacherBank
-from p2pcodistill.codistill.weight_averaging import floats_of
+from p2pcodistill.codistill.consensus import Agreement
+from p2pcodistill.codistill.sync import Rounds
+from p2pcodistill.strategies.averaging import floats_of
+from p2pcodistill.strategies.averaging_trials import MeanTrials
+from p2pcodistill.teachers.bank import TeacherBank
+from p2pcodistill.teachers.copying import in_training_mode
 from p2pcodistill.telemetry.training_events import FinalMeanAwaited, FinalMeanTried
 
 

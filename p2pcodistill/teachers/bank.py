@@ -21,11 +21,11 @@ from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.shards import own_part, whole
 from p2pcodistill.checkpoint.snapshot import START, Schema
-from p2pcodistill.codistill.copying import in_training_mode
-from p2pcodistill.codistill.gate import MEAN
-from p2pcodistill.codistill.part import ModelPart
-from p2pcodistill.codistill.precision import PackedTensor, Precision, copy_packed
 from p2pcodistill.errors import MalformedError
+from p2pcodistill.teachers.copying import in_training_mode
+from p2pcodistill.teachers.gate import MEAN
+from p2pcodistill.teachers.part import ModelPart
+from p2pcodistill.teachers.precision import PackedTensor, Precision, copy_packed
 
 State: TypeAlias = Any
 """What a model carries from one batch to the next: tensors in (named) tuples, lists and dicts, or None."""

@@ -25,7 +25,7 @@ from torch import Tensor
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.offer import read_offer
-from p2pcodistill.codistill.outside import Inbox
+from p2pcodistill.codistill.exchange import Inbox
 
 WAIT_TOLD_S = 60
 """After waiting for another rank this long, say so."""

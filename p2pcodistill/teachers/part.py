@@ -31,9 +31,9 @@ from p2pcodistill.checkpoint.snapshot import (
     read_state,
     unwrap,
 )
-from p2pcodistill.codistill.copying import copy_frozen
-from p2pcodistill.codistill.sharding import copy_sharded, has_shards, make_like, reshard
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.teachers.copying import copy_frozen
+from p2pcodistill.teachers.sharding import copy_sharded, has_shards, make_like, reshard
 
 Published: TypeAlias = Literal["all", "trained"]
 """What of a model travels."""

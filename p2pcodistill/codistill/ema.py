@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.checkpoint.snapshot import Snapshot, own_names
-from p2pcodistill.codistill.part import ModelPart
+from p2pcodistill.teachers.part import ModelPart
 
 
 class MovingAverage:

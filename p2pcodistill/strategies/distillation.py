@@ -12,17 +12,17 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.codistill.freshness import Limits, weigh_by_age
-from p2pcodistill.codistill.gate import Gate
-from p2pcodistill.codistill.losses import blank_out, distillation_loss
-from p2pcodistill.codistill.rehearsal import rehearse
-from p2pcodistill.codistill.schedule import distillation_weight, teachers_due
-from p2pcodistill.codistill.shared import SharedPredictions
-from p2pcodistill.codistill.soundness import keep_sound
-from p2pcodistill.codistill.table_judge import TableJudge
-from p2pcodistill.codistill.teachers import TeacherBank, map_tensors
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.strategies.dry_run import rehearse
+from p2pcodistill.strategies.shared_examples import SharedPredictions
+from p2pcodistill.strategies.table_gate import TableJudge
+from p2pcodistill.teachers.bank import TeacherBank, map_tensors
+from p2pcodistill.teachers.batch_checks import keep_sound
+from p2pcodistill.teachers.gate import Gate
+from p2pcodistill.teachers.losses import blank_out, distillation_loss
+from p2pcodistill.teachers.schedule import distillation_weight, teachers_due
+from p2pcodistill.teachers.staleness import Limits, weigh_by_age
 
 
 def first_rows(inputs: Any, num_taken: int, *, of: int) -> Any:

@@ -16,9 +16,9 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.codistill.copying import merged_by_eval
-from p2pcodistill.codistill.part import ModelPart
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.teachers.copying import merged_by_eval
+from p2pcodistill.teachers.part import ModelPart
 
 Precision: TypeAlias = Literal["float32", "float16", "bfloat16", "int8"]
 

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from p2pcodistill.checkpoint.ages import AgeClock
 from p2pcodistill.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.codistill.agreement import Ages, Agreement, Decision, Vote
 from p2pcodistill.codistill.candidates import Candidate, Candidates
-from p2pcodistill.codistill.freshness import Freshness, Limits, staleness_steps
-from p2pcodistill.codistill.gate import Gate, Verdict
-from p2pcodistill.codistill.mean_trials import MeanTrials
-from p2pcodistill.codistill.outside import Exchange, Inbox
-from p2pcodistill.codistill.table_judge import TableJudge
-from p2pcodistill.codistill.teachers import TeacherBank
+from p2pcodistill.codistill.consensus import Ages, Agreement, Decision, Vote
+from p2pcodistill.codistill.exchange import Exchange, Inbox
 from p2pcodistill.errors import RefusedError
+from p2pcodistill.strategies.averaging_trials import MeanTrials
+from p2pcodistill.strategies.table_gate import TableJudge
+from p2pcodistill.teachers.bank import TeacherBank
+from p2pcodistill.teachers.gate import Gate, Verdict
+from p2pcodistill.teachers.staleness import Freshness, Limits, staleness_steps
 from p2pcodistill.telemetry.training_events import (
     TeacherExpired,
     TeacherGated,

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 from torch import Tensor
 from torch.nn import functional
 
-from p2pcodistill.codistill.losses import in_parts
+from p2pcodistill.teachers.losses import in_parts
 
 Criterion: TypeAlias = Callable[[Tensor, Any], Tensor]
 """(logits, targets) -> the mean loss of a batch, a scalar."""

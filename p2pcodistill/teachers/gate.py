@@ -35,15 +35,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pcodistill.codistill.criterion import IGNORED_CLASS, Criterion, cross_entropy, have_labels
-from p2pcodistill.codistill.losses import DistillationLoss
-from p2pcodistill.codistill.soundness import (
+from p2pcodistill.teachers.batch_checks import (
     Watched,
     are_finite_classes,
     are_finite_numbers,
     compare_losses,
 )
-from p2pcodistill.codistill.tally import NUM_COLUMNS, Counts, Tally, count_as_earlier, read_counts
+from p2pcodistill.teachers.criterion import IGNORED_CLASS, Criterion, cross_entropy, have_labels
+from p2pcodistill.teachers.gate_stats import NUM_COLUMNS, Counts, Tally, count_as_earlier, read_counts
+from p2pcodistill.teachers.losses import DistillationLoss
 
 MIN_PREDICTIONS = 256
 """Mean losses over fewer predictions are not compared."""

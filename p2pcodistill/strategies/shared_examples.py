@@ -20,12 +20,12 @@ from torch import Tensor, nn
 
 from p2pcodistill.checkpoint.reference import raw_bytes
 from p2pcodistill.checkpoint.snapshot import PREDICTIONS, unwrap
-from p2pcodistill.codistill.agreement import Agreement
-from p2pcodistill.codistill.copying import in_eval_mode
-from p2pcodistill.codistill.part import ModelPart
-from p2pcodistill.codistill.rehearsal import are_probabilities
-from p2pcodistill.codistill.teachers import Forward, forward_stateless, map_tensors
+from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.strategies.dry_run import are_probabilities
+from p2pcodistill.teachers.bank import Forward, forward_stateless, map_tensors
+from p2pcodistill.teachers.copying import in_eval_mode
+from p2pcodistill.teachers.part import ModelPart
 
 Read: TypeAlias = Callable[[Tensor], Any]
 """(rows) -> what `forward` takes for the shared examples with these indices."""
@@ -246,5 +246,5 @@ class SharedPredictions:
 def predictions_of(
     model: nn.Module, shared: Shared | None, forward: Forward | None
 ) -> SharedPredictions | None:
-    """The model's side of `shared`, if there are such examples."""
+    """The model's side of `shared_examples`, if there are such examples."""
     return None if shared is None else SharedPredictions(model, shared, forward)
