@@ -82,7 +82,7 @@ $(READY): pyproject.toml constraints.txt
 	@$(COMPILE) 'import torch._dynamo, torch.distributed.run' 2>/dev/null & \
 	  { $(if $(WITH_UV),$(BIN)/uv pip install --quiet --python $(BIN)/python --constraint constraints.txt --editable '.[dev]' ||) \
 	    PYTHONWARNINGS=ignore $(INSTALL) --editable '.[dev]'; } && wait
-	@$(COMPILE) 'import p2pcodistill.group.train, torch._dynamo, matplotlib.figure'
+	@$(COMPILE) 'import p2pcodistill.trainer.main, torch._dynamo, matplotlib.figure'
 	@touch $@
 
 $(PEERS_READY): constraints.txt

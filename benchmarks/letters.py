@@ -18,7 +18,7 @@ from PIL import Image, ImageDraw, ImageFont
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.group.task import Evaluation
+from p2pcodistill.tasks.base import Evaluation
 
 CHARACTERS = "ABCDEFGHJKLMNPQRSTUVWXYZabdefghnqrt23456789"
 _FONTS = ("DejaVuSans", "DejaVuSans-Bold", "DejaVuSansMono", "DejaVuSerif", "STIXGeneral", "STIXGeneralBol",
@@ -55,7 +55,7 @@ class LetterNet(nn.Module):
 
 
 class LettersTask:
-    """The part of a `group.task.Task` that `training` needs. The seed is the site's; images are never repeated."""
+    """The part of a `tasks.base.Task` that `training` needs. The seed is the site's; images are never repeated."""
 
     def __init__(self, *, batch_size: int, seed: int) -> None:
         self._glyphs = torch.from_numpy(_draw_glyphs())

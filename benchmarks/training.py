@@ -25,18 +25,18 @@ from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupSpec, TrainingConfig
 from p2pcodistill.config.tasks.models import LanguageModelConfig
-from p2pcodistill.group.device import choose_precision
-from p2pcodistill.group.optimizer import learning_rate
-from p2pcodistill.group.task import Task
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.data import split_scenario_text
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.tasks.base import Task
 from p2pcodistill.tasks.language_model import LanguageModelTask
 from p2pcodistill.teachers.bank import map_tensors
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.training_events import SnapshotSkipped, TeacherRefused
+from p2pcodistill.trainer.device import choose_precision
+from p2pcodistill.trainer.optimizer import learning_rate
 
 DEMO = Path(__file__).parent.parent / "simulations" / "pair_long.toml"
 SITES = ("berlin", "tokyo")
@@ -184,7 +184,7 @@ class _Student:
         )
 
     def update(self) -> None:
-        """Make one update, as in `group.training`, and evaluate if it is time."""
+        """Make one update, as in `trainer.loop`, and evaluate if it is time."""
         inputs, targets = self._task.next_batch()
         with torch.autocast("cpu", torch.bfloat16, enabled=self._dtype == torch.bfloat16):
             logits, state = self._task.forward(self._model, inputs, self._state)

@@ -36,13 +36,13 @@ from p2pcodistill.config.site import (
     TrainingConfig,
 )
 from p2pcodistill.config.tasks.models import ClicksConfig
-from p2pcodistill.group.optimizer import make_optimizer, set_step
-from p2pcodistill.group.task import load_task
 from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.scenario_tables import VirtualConfig
 from p2pcodistill.simulation.virtual.step_time import StepTimes
+from p2pcodistill.tasks.base import load_task
 from p2pcodistill.teachers.losses import distillation_loss
+from p2pcodistill.trainer.optimizer import make_optimizer, set_step
 
 NUM_MODELS = 8
 BATCH_SIZES = (32, 128, 512)

@@ -9,7 +9,7 @@ from typing import NoReturn
 
 from patience import GENEROUS_S
 
-from p2pcodistill.group.lifeline import die_with_parent
+from p2pcodistill.group.orphans import die_with_parent
 
 
 def run_ranks(script: str | Path, folder: Path, *arguments: str) -> None:

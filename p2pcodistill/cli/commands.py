@@ -303,7 +303,7 @@ def _new(options: argparse.Namespace) -> int:
 
 def _node(options: argparse.Namespace) -> int:
     if options.die_with_parent is not None:
-        from p2pcodistill.group.lifeline import die_with_parent
+        from p2pcodistill.group.orphans import die_with_parent
 
         die_with_parent(options.die_with_parent)
     with _importing_quickly():
@@ -376,7 +376,7 @@ def _importing_quickly() -> Iterator[None]:
 
 def _write_job_key(config: NodeConfig, base_folder: Path, path: Path) -> int:
     from p2pcodistill.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE
-    from p2pcodistill.group.job_key import JobKey
+    from p2pcodistill.group.job.key import JobKey
     from p2pcodistill.identity import Identity
     from p2pcodistill.node.plan import identity_file_of
     from p2pcodistill.transport.base import split_address

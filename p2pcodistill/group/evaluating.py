@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.errors import GroupError
-from p2pcodistill.group.job_key import is_in_job
+from p2pcodistill.group.job.key import is_in_job
 from p2pcodistill.group.joining import connect, prepare_launch, read_group_spec
 from p2pcodistill.strategies.shared_examples import Shared, SharedPredictions
 from p2pcodistill.teachers.bank import Forward, forward_stateless

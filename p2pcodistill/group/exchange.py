@@ -29,9 +29,9 @@ from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.codistill.exchange import NO_VERSION, Inbox
 from p2pcodistill.config.site import ExchangeSpec, GroupSpec
-from p2pcodistill.group.attaching import Attachment
-from p2pcodistill.group.courier import Courier
-from p2pcodistill.group.job_link import JobLink
+from p2pcodistill.group.job.attach import Attachment
+from p2pcodistill.group.job.broadcast import Courier
+from p2pcodistill.group.job.link import JobLink
 from p2pcodistill.group.link import RankLink
 from p2pcodistill.group.link_messages import (
     FrameOffered,

@@ -19,10 +19,10 @@ from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, CodistillationConfig, GroupSpec
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, GroupError, UserError, may_pass
-from p2pcodistill.group.attaching import attach, told_in_one_line
 from p2pcodistill.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
-from p2pcodistill.group.job_key import is_in_job, read_job
-from p2pcodistill.group.lifeline import die_with_parent
+from p2pcodistill.group.job.attach import attach, told_in_one_line
+from p2pcodistill.group.job.key import is_in_job, read_job
+from p2pcodistill.group.orphans import die_with_parent
 from p2pcodistill.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.teachers.bank import Forward
 from p2pcodistill.teachers.criterion import Criterion

@@ -38,8 +38,6 @@ from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig
 from p2pcodistill.errors import GroupError
 from p2pcodistill.group.link_messages import NodeOrder, StopRequested
-from p2pcodistill.group.randomness import random_states, restore_random_states
-from p2pcodistill.group.training import Join
 from p2pcodistill.simulation.fault_config import FaultConfig
 from p2pcodistill.simulation.faults import absentees, impostor_of
 from p2pcodistill.simulation.virtual.clock import VirtualClock
@@ -52,6 +50,8 @@ from p2pcodistill.teachers.bank import Forward
 from p2pcodistill.teachers.criterion import Criterion
 from p2pcodistill.teachers.part import Published
 from p2pcodistill.topology.graph import Topology
+from p2pcodistill.trainer.loop import Join
+from p2pcodistill.trainer.rng import random_states, restore_random_states
 
 STUCK_S = 3600.0
 """If nobody makes a step for this many virtual seconds, and no fault is due, nobody ever will."""

@@ -23,9 +23,8 @@ from torch.nn import functional
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import ClicksConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.group.device import to_device
-from p2pcodistill.group.task import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.strategies.shared_examples import Shared
+from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.tasks.click_files import (
     NUM_DENSE,
     Clicks,
@@ -36,6 +35,7 @@ from p2pcodistill.tasks.click_files import (
 from p2pcodistill.tasks.click_generator import generate_clicks
 from p2pcodistill.tasks.click_rows import NUM_CATEGORIES
 from p2pcodistill.tasks.examples import ExampleOrder, split_examples, spread_evenly
+from p2pcodistill.trainer.device import to_device
 
 _EVALUATION_BATCH_SIZE = 4096
 
@@ -137,7 +137,7 @@ def load_site_clicks(task: ClicksConfig) -> SiteClicks:
 
 
 class ClicksTask:
-    """What the reference loop trains: implements `group.task.Task`."""
+    """What the reference loop trains: implements `tasks.base.Task`."""
 
     def __init__(self, spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> None:
         """Read or generate the site's examples. Raises DataError if there are too few."""
@@ -173,7 +173,7 @@ class ClicksTask:
         self._row_counts = {name: float(count) for name, count in counts.items() if count}
 
     def make_model(self, config: ClicksConfig | None = None) -> nn.Module:
-        """A new model on the task's device, initialised from torch's random state; see `group.task.Task`."""
+        """A new model on the task's device, initialised from torch's random state; see `tasks.base.Task`."""
         return ClickNetwork(config or self._config).to(self._device)
 
     def next_batch(self) -> tuple[Inputs, Tensor]:

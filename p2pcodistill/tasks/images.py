@@ -16,19 +16,19 @@ from torch.nn import functional
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import ImagesConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.group.device import to_device
-from p2pcodistill.group.task import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.strategies.shared_examples import Shared
+from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.tasks.examples import spread_evenly
 from p2pcodistill.tasks.image_batches import BatchesAhead, ImageBatches
 from p2pcodistill.tasks.image_data import ImagesInMemory, load_site_images
 from p2pcodistill.tasks.image_models import make_image_model
+from p2pcodistill.trainer.device import to_device
 
 _EVALUATION_BATCH_SIZE = 256
 
 
 class ImagesTask:
-    """What the reference loop trains: implements `group.task.Task`."""
+    """What the reference loop trains: implements `tasks.base.Task`."""
 
     def __init__(self, spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> None:
         """Read the site's images. Raises DataError if something is wrong with them, ConfigError for batches of one image."""
@@ -65,7 +65,7 @@ class ImagesTask:
         )
 
     def make_model(self, config: ImagesConfig | None = None) -> nn.Module:
-        """A new model on the task's device, initialised from torch's random state; see `group.task.Task`."""
+        """A new model on the task's device, initialised from torch's random state; see `tasks.base.Task`."""
         images = self._images.format
         model = make_image_model(
             config or self._config,

@@ -19,8 +19,7 @@ from torch import Tensor, nn
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.group.device import to_device
-from p2pcodistill.group.task import MAX_PREDICTIONS, Evaluation, Predictions
+from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.tasks.hugging_face import make_hugging_face_model
 from p2pcodistill.tasks.language_data import LanguageData
 from p2pcodistill.tasks.pretrained_language import (
@@ -33,6 +32,7 @@ from p2pcodistill.tasks.recurrent import LayerNormLSTMModel, LSTMModel
 from p2pcodistill.tasks.transformer import TransformerModel
 from p2pcodistill.tasks.vocabulary import Vocabulary, keep_vocabulary, load_vocabulary
 from p2pcodistill.teachers.criterion import cross_entropy
+from p2pcodistill.trainer.device import to_device
 
 MAX_PREDICTION_BYTES = 64 << 20
 """Limits the probabilities that `predict` returns: with a large vocabulary, there are fewer than `MAX_PREDICTIONS` rows."""
@@ -69,7 +69,7 @@ def make_language_model(config: LanguageModelConfig, vocabulary: Vocabulary) -> 
 
 
 class LanguageModelTask:
-    """What the reference loop trains: implements `group.task.Task`.
+    """What the reference loop trains: implements `tasks.base.Task`.
 
     With `unlabelled` text, a batch has extra rows after the labelled ones, with inputs but no targets: the student learns
     from its teachers on all rows, but from labels only on the first ones.
@@ -95,7 +95,7 @@ class LanguageModelTask:
             self.fine_tuning = fine_tuning_of(config, self._vocabulary, len(self._data.held_out))
 
     def make_model(self, config: LanguageModelConfig | None = None) -> nn.Module:
-        """A new model on the task's device, initialised from torch's random state; see `group.task.Task`."""
+        """A new model on the task's device, initialised from torch's random state; see `tasks.base.Task`."""
         return make_language_model(config or self._config, self._vocabulary).to(self._device)
 
     def next_batch(self) -> tuple[Tensor, Tensor]:

@@ -11,8 +11,8 @@ from p2pcodistill.config.tasks.models import (
     LanguageModelConfig,
     TaskConfig,
 )
-from p2pcodistill.group.custom_task import find_task_class
-from p2pcodistill.group.task import Task
+from p2pcodistill.tasks.base import Task
+from p2pcodistill.tasks.custom import find_task_class
 
 _USUAL_CLASSES, _USUAL_PIXELS = 10, 32
 

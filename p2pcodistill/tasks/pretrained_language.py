@@ -11,7 +11,7 @@ from torch import nn
 
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.group.task import FineTuning
+from p2pcodistill.tasks.base import FineTuning
 from p2pcodistill.tasks.hugging_face import HuggingFaceModel, is_causal
 from p2pcodistill.tasks.pretrained import (
     add_adapters,

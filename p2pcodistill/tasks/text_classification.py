@@ -16,9 +16,8 @@ from torch.nn import functional
 
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import TextClassificationConfig
-from p2pcodistill.group.device import to_device
-from p2pcodistill.group.task import MAX_PREDICTIONS, Evaluation, FineTuning, Predictions
 from p2pcodistill.strategies.shared_examples import Shared
+from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, FineTuning, Predictions
 from p2pcodistill.tasks.calibration import calibration_error
 from p2pcodistill.tasks.classification_data import ClassificationData
 from p2pcodistill.tasks.examples import ExampleOrder, spread_evenly
@@ -33,6 +32,7 @@ from p2pcodistill.tasks.pretrained import (
     tokenizer_digest,
 )
 from p2pcodistill.tasks.tokenized import TokenizedTexts
+from p2pcodistill.trainer.device import to_device
 
 _EVALUATION_BATCH_SIZE = 64
 _MARKS = ("tokenizer", "classes")
@@ -52,7 +52,7 @@ class TextClassifier(nn.Module):
 
 
 class TextClassificationTask:
-    """What the reference loop trains: implements `group.task.Task`."""
+    """What the reference loop trains: implements `tasks.base.Task`."""
 
     published = "trained"
 
@@ -94,7 +94,7 @@ class TextClassificationTask:
 
     def make_model(self, config: TextClassificationConfig | None = None) -> nn.Module:
         """The pretrained model on the task's device. Its new head is initialised from torch's random state; see
-        `group.task.Task`."""
+        `tasks.base.Task`."""
         config = config or self._config
         network, new = load_network(
             config.pretrained,

@@ -18,10 +18,10 @@ from benchmarks.gpu_check.student import TINY
 from p2pcodistill.checkpoint.decoder import decode_frame
 from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.group.training import Training
 from p2pcodistill.strategies import distillation
 from p2pcodistill.teachers.bank import TeacherBank
 from p2pcodistill.teachers.losses import distillation_loss
+from p2pcodistill.trainer.loop import Training
 
 
 def read(capsys: pytest.CaptureFixture[str]) -> list[dict[str, Any]]:

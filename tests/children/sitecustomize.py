@@ -44,10 +44,10 @@ gc.set_threshold(10_000)
 
 # Training that goes on until a test ends it takes its time. Only the rank itself does: the command lines of the processes
 # above it end alike.
-if "STEP_PAUSE_S" in os.environ and sys.orig_argv[1:] == ["-m", "p2pcodistill.group.train"]:
+if "STEP_PAUSE_S" in os.environ and sys.orig_argv[1:] == ["-m", "p2pcodistill.trainer.main"]:
     import time
 
-    from p2pcodistill.group.training import Training
+    from p2pcodistill.trainer.loop import Training
 
     _advance = Training.advance
 

@@ -16,7 +16,6 @@ from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import SchemaMismatchError
-from p2pcodistill.group.training import Join
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.shaping import LinkShape
 from p2pcodistill.strategies.averaging import WeightAveraging
@@ -30,6 +29,7 @@ from p2pcodistill.telemetry.training_events import (
     WeightsKept,
 )
 from p2pcodistill.topology.build import build_topology
+from p2pcodistill.trainer.loop import Join
 
 NUM_STEPS, INTERVAL_STEPS = 400, 50
 ONLY_WEIGHTS = CodistillationConfig(

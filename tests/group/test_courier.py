@@ -15,8 +15,8 @@ from patience import GENEROUS_S
 
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.errors import MachineError, MalformedError, OversizedError
-from p2pcodistill.group import courier
-from p2pcodistill.group.courier import Courier
+from p2pcodistill.group.job import broadcast as courier
+from p2pcodistill.group.job.broadcast import Courier
 from p2pcodistill.group.receiving import NotDeliveredError
 
 FRAMES = {"key": random.Random(0).randbytes(9 << 20), "first": b"delta", "second": b"another delta"}

@@ -14,9 +14,9 @@ from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.config.tasks.models import CustomTaskConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.group.task import load_task
-from p2pcodistill.group.train import train
+from p2pcodistill.tasks.base import load_task
 from p2pcodistill.telemetry.training_events import Evaluated, TrainingEnded
+from p2pcodistill.trainer.main import train
 
 CODE = (Path(__file__).parents[2] / "examples" / "rings.py").read_text()
 TABLE = CODE.split("that has\n", 1)[1].split("\nrun ", 1)[0]
@@ -67,7 +67,7 @@ def test_the_example_trains(
         ("def load_state_dict(", "def load(", "'Rings' has no method load_state_dict"),
         (
             "class Rings:",
-            "from p2pcodistill.group.task import Task\nclass Rings(Task):\n    pass\nclass Other:",
+            "from p2pcodistill.tasks.base import Task\nclass Rings(Task):\n    pass\nclass Other:",
             "'Rings' has no method",
         ),
         (

@@ -10,7 +10,7 @@ import psutil
 import pytest
 from patience import GENEROUS_S
 
-from p2pcodistill.group.guard import KILLED_STATUS
+from p2pcodistill.group.reaper import KILLED_STATUS
 
 # A stubborn process tree: a child in its own session that ignores polite signals, whose parent exits immediately, and a
 # leader.
@@ -29,7 +29,7 @@ print("leader", os.getpid(), flush=True)
 def start(then: str) -> subprocess.Popen[str]:
     command = [sys.executable, "-c", TREE.format(then=then)]
     return subprocess.Popen(
-        [sys.executable, "-m", "p2pcodistill.group.guard", *command],
+        [sys.executable, "-m", "p2pcodistill.group.reaper", *command],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -84,7 +84,7 @@ def test_interrupts_are_left_to_the_node():
 
 NODE = """
 import subprocess, sys
-guard = subprocess.Popen([sys.executable, "-m", "p2pcodistill.group.guard", *sys.argv[1:]], stdin=subprocess.PIPE)
+guard = subprocess.Popen([sys.executable, "-m", "p2pcodistill.group.reaper", *sys.argv[1:]], stdin=subprocess.PIPE)
 print("guard", guard.pid, flush=True)
 guard.wait()
 """

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from p2pcodistill.config.site import NodeConfig, TrainingConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.group.optimizer import learning_rate, make_optimizer, set_step, weight_decay
+from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_step, weight_decay
 
 # --- schedules ---------------------------------------------------------------------------------------------------
 

@@ -8,7 +8,7 @@ from torch.nn import functional
 
 from p2pcodistill.config.site import TrainingConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.group.smoothing import LabelSmoothing
+from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 
 CPU = torch.device("cpu")
 

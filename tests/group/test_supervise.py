@@ -16,7 +16,7 @@ import pytest
 
 from p2pcodistill.config.site import GroupConfig, GroupSpec
 from p2pcodistill.errors import CrashLoopError, GroupError, MachineError
-from p2pcodistill.group import lifeline
+from p2pcodistill.group import orphans as lifeline
 from p2pcodistill.node.workers import group_process, supervise
 from p2pcodistill.node.workers.group_process import Group, command_of, restart_delay_s, shorten_log
 from p2pcodistill.node.workers.supervise import GroupEnd, StopSwitch, Supervisor

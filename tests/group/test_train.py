@@ -23,23 +23,10 @@ from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, FramesConfig, GroupConfig, GroupSpec, TrainingConfig
 from p2pcodistill.errors import DataError, GroupError, MachineError
-from p2pcodistill.group import device as device_module
 from p2pcodistill.group import exchange as exchange_module
-from p2pcodistill.group import train as train_module
-from p2pcodistill.group import training as training_module
-from p2pcodistill.group.checkpoints import TrainingCheckpoints
-from p2pcodistill.group.device import (
-    choose_device,
-    choose_precision,
-    has_bfloat16_layers,
-    require_same_device,
-)
 from p2pcodistill.group.link import RankLink
 from p2pcodistill.group.link_messages import Left, StopRequested, VersionKnown
-from p2pcodistill.group.model_file import save_model_file
-from p2pcodistill.group.task import Evaluation
-from p2pcodistill.group.train import main, train
-from p2pcodistill.group.training import Training
+from p2pcodistill.tasks.base import Evaluation
 from p2pcodistill.tasks.language_model import LanguageModelTask
 from p2pcodistill.tasks.recurrent import LSTMModel
 from p2pcodistill.telemetry.training_events import (
@@ -55,6 +42,19 @@ from p2pcodistill.telemetry.training_events import (
     TrainingStarted,
     WorkerWarned,
 )
+from p2pcodistill.trainer import device as device_module
+from p2pcodistill.trainer import loop as training_module
+from p2pcodistill.trainer import main as train_module
+from p2pcodistill.trainer.checkpoints import TrainingCheckpoints
+from p2pcodistill.trainer.device import (
+    choose_device,
+    choose_precision,
+    has_bfloat16_layers,
+    require_same_device,
+)
+from p2pcodistill.trainer.loop import Training
+from p2pcodistill.trainer.main import main, train
+from p2pcodistill.trainer.model_file import save_model_file
 
 Launch = Callable[[GroupSpec], Path]
 

@@ -20,8 +20,8 @@ import torch.distributed as dist
 from ranks import fork_ranks, run_ranks
 
 from p2pcodistill.errors import GroupError, MachineError
-from p2pcodistill.group import checkpoints as checkpoints_module
-from p2pcodistill.group.checkpoints import TrainingCheckpoints
+from p2pcodistill.trainer import checkpoints as checkpoints_module
+from p2pcodistill.trainer.checkpoints import TrainingCheckpoints
 
 
 def shared_of(step: int) -> dict[str, Any]:

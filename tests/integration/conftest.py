@@ -21,7 +21,7 @@ import pytest
 import tomli_w
 from patience import GENEROUS_S
 
-from p2pcodistill.group.lifeline import adopt_orphans
+from p2pcodistill.group.orphans import adopt_orphans
 from p2pcodistill.identity import Identity
 from p2pcodistill.telemetry.log import EventTail
 from p2pcodistill.telemetry.records import Record

@@ -21,7 +21,6 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from p2pcodistill.config.strict import load_toml
-from p2pcodistill.group.task import Evaluation
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.runfolder import PREDICTIONS_FILE
 from p2pcodistill.simulation.arms.ensemble import MeanPrediction
@@ -40,6 +39,7 @@ from p2pcodistill.simulation.scenario_loading import load_scenario
 from p2pcodistill.simulation.virtual.job import run_job
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.simulation.virtual.step_time import StepTimes
+from p2pcodistill.tasks.base import Evaluation
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.records import from_record
 from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded, TrainingStarted

@@ -16,7 +16,6 @@ from torch import nn
 from p2pcodistill.checkpoint.manifest import MIN_CHUNK_BYTES
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig
 from p2pcodistill.errors import GroupError
-from p2pcodistill.group.training import Join
 from p2pcodistill.simulation import copies as copies_module
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.fault_config import FaultConfig
@@ -26,6 +25,7 @@ from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.topology.graph import LinkAttributes, Topology
+from p2pcodistill.trainer.loop import Join
 
 NUM_STEPS = 120
 CODISTILLATION = CodistillationConfig(burn_in_steps=20, exchange_interval_steps=20)

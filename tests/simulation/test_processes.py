@@ -34,7 +34,7 @@ REPOSITORY = Path(__file__).parents[2]
 FAKE_NODE = """
 import json, os, signal, sys, time, tomllib
 from pathlib import Path
-from p2pcodistill.group.lifeline import die_with_parent
+from p2pcodistill.group.orphans import die_with_parent
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import NodeStarted, NodeStopped, TrafficMeasured
 from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded, TrainingStarted

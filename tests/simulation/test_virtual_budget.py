@@ -11,7 +11,6 @@ import torch
 from torch import nn
 
 from p2pcodistill.config.site import CodistillationConfig
-from p2pcodistill.group.training import Join
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.shaping import LinkShape
 from p2pcodistill.simulation.virtual.surroundings import TRAFFIC_INTERVAL_S, VirtualSettings
@@ -21,6 +20,7 @@ from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.topology.build import build_topology
+from p2pcodistill.trainer.loop import Join
 from p2pcodistill.transport import rate_limit as allowance
 
 NUM_STEPS = 300

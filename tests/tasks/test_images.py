@@ -23,9 +23,9 @@ from p2pcodistill.config.site import (
 )
 from p2pcodistill.config.tasks.models import ImagesConfig
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.group.task import load_task
 from p2pcodistill.tasks import image_data
 from p2pcodistill.tasks import images as images_module
+from p2pcodistill.tasks.base import load_task
 from p2pcodistill.tasks.image_data import ImagesInMemory
 from p2pcodistill.tasks.images import ImagesTask
 

@@ -15,13 +15,13 @@ from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.group.task import Task, load_task
-from p2pcodistill.group.training import Training
 from p2pcodistill.node.model_digest import digest_model
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.strategies.shared_examples import Shared, SharedPredictions, predictions_of
+from p2pcodistill.tasks.base import Task, load_task
 from p2pcodistill.tasks.examples import split_examples
 from p2pcodistill.tasks.preflight import require_data
+from p2pcodistill.trainer.loop import Training
 
 CPU = torch.device("cpu")
 CLICKS = {"name": "clicks", "num_generated_examples": 1200, "num_buckets": 20, "embedding_size": 2}

@@ -29,11 +29,11 @@ from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE, NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import AddressError, GroupError, IdentityError, MachineError, MalformedError
-from p2pcodistill.group import job_messages
-from p2pcodistill.group.job_connection import JobConnection, attach_message
-from p2pcodistill.group.job_key import Job, JobKey
-from p2pcodistill.group.job_link import JobLink
-from p2pcodistill.group.job_messages import (
+from p2pcodistill.group.job import messages as job_messages
+from p2pcodistill.group.job.connection import JobConnection, attach_message
+from p2pcodistill.group.job.key import Job, JobKey
+from p2pcodistill.group.job.link import JobLink
+from p2pcodistill.group.job.messages import (
     PART_BYTES,
     AnyMessage,
     Attach,

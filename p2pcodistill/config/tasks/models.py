@@ -421,7 +421,7 @@ class ImagesConfig(DataSource):
 
 
 class CustomTaskConfig(DataSource):
-    """A task of your own: a class that implements `group.task.Task`."""
+    """A task of your own: a class that implements `tasks.base.Task`."""
 
     name: Literal["custom"]
     """A task of your own."""

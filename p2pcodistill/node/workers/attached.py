@@ -23,9 +23,9 @@ from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.errors import MalformedError, NoRoomError, OversizedError
 from p2pcodistill.files.atomic import write_durably
-from p2pcodistill.group import job_messages
-from p2pcodistill.group.job_key import JobKey, node_secret
-from p2pcodistill.group.job_messages import (
+from p2pcodistill.group.job import messages as job_messages
+from p2pcodistill.group.job.key import JobKey, node_secret
+from p2pcodistill.group.job.messages import (
     ALIVE_INTERVAL_S,
     FILE_NAME,
     JOB_LINK_VERSION,

@@ -151,9 +151,9 @@ def require_script(script: Path | None, spec_path: Path) -> None:
 
 def command_of(spec: GroupSpec) -> list[str]:
     """The command line of the guard, followed by that of torchrun (if needed) and of the training script."""
-    guard = [sys.executable, "-m", "p2pcodistill.group.guard", sys.executable]
+    guard = [sys.executable, "-m", "p2pcodistill.group.reaper", sys.executable]
     if spec.group.script is None:
-        training = ["-m", "p2pcodistill.group.train"]
+        training = ["-m", "p2pcodistill.trainer.main"]
     else:
         training = [str(spec.group.script), *spec.group.script_arguments]
     if spec.group.num_ranks == 1:

@@ -7,7 +7,6 @@ import secrets
 
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.group.lifeline import adopt_orphans
 from p2pcodistill.group.link import NodeLink
 from p2pcodistill.group.link_messages import (
     Joined,
@@ -16,6 +15,7 @@ from p2pcodistill.group.link_messages import (
     Stepping,
     StopRequested,
 )
+from p2pcodistill.group.orphans import adopt_orphans
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.workers.base import NodeHooks
 from p2pcodistill.node.workers.supervise import StopSwitch, Supervisor, first_of

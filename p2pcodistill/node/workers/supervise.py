@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from p2pcodistill.config.site import GroupConfig, GroupSpec
 from p2pcodistill.errors import CrashLoopError, GroupError, MachineError
-from p2pcodistill.group.lifeline import kill_descendants
+from p2pcodistill.group.orphans import kill_descendants
 from p2pcodistill.node.workers.group_process import Group, restart_delay_s, shorten_log
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import (

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pcodistill.errors import UserError
-from p2pcodistill.group.lifeline import die_with_parent
+from p2pcodistill.group.orphans import die_with_parent
 from p2pcodistill.simulation.faults import impostor_of
 from p2pcodistill.simulation.files import (
     SCENARIO_FILE,

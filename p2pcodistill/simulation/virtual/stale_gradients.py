@@ -10,8 +10,8 @@ from collections import deque
 
 from torch import Tensor
 
-from p2pcodistill.group.training import Training
 from p2pcodistill.simulation.arms.weights import gradients_of, set_gradients
+from p2pcodistill.trainer.loop import Training
 
 
 class StaleGradients:

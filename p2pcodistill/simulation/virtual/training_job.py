@@ -6,8 +6,6 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from p2pcodistill.config.site import GroupSpec
-from p2pcodistill.group.device import choose_device
-from p2pcodistill.group.training import Join, Training
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.fault_config import FaultConfig
 from p2pcodistill.simulation.faults import told
@@ -23,6 +21,8 @@ from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.topology.build import build_topology
+from p2pcodistill.trainer.device import choose_device
+from p2pcodistill.trainer.loop import Join, Training
 
 
 class ReferenceStudent:

@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.errors import MachineError, RefusedError
-from p2pcodistill.group.job_link import JobLink
+from p2pcodistill.group.job.link import JobLink
 from p2pcodistill.group.receiving import NotDeliveredError, require_frame_size
 
 ABANDON_S = 10.0

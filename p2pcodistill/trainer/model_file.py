@@ -12,7 +12,7 @@ from torch import nn
 
 from p2pcodistill.checkpoint.snapshot import Schema, take_snapshot
 from p2pcodistill.errors import GroupError
-from p2pcodistill.group.task import FineTuning
+from p2pcodistill.tasks.base import FineTuning
 
 
 def require_writable(schema: Schema) -> None:

@@ -18,9 +18,9 @@ from zmq.utils.monitor import recv_monitor_message
 
 from p2pcodistill.config.site import NODE_VARIABLE
 from p2pcodistill.errors import GroupError, IdentityError, MachineError, MalformedError
-from p2pcodistill.group import job_messages
-from p2pcodistill.group.job_key import Job
-from p2pcodistill.group.job_messages import (
+from p2pcodistill.group.job import messages as job_messages
+from p2pcodistill.group.job.key import Job
+from p2pcodistill.group.job.messages import (
     MAX_JOB_MESSAGE_BYTES,
     AnyMessage,
     Attach,

@@ -8,7 +8,7 @@ from pathlib import Path
 from safetensors.torch import save
 
 from p2pcodistill.files.atomic import write_durably
-from p2pcodistill.group.task import Predictions
+from p2pcodistill.tasks.base import Predictions
 
 
 def save_predictions(predictions: Predictions, path: Path) -> None:

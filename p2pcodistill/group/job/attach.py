@@ -20,8 +20,8 @@ from p2pcodistill.codistill.consensus import WAIT_TOLD_S
 from p2pcodistill.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, ExchangeSpec
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import AddressError, ConfigError, GroupError, IdentityError, MachineError, UserError
-from p2pcodistill.group.job_key import read_job
-from p2pcodistill.group.job_link import JobLink
+from p2pcodistill.group.job.key import read_job
+from p2pcodistill.group.job.link import JobLink
 
 MEETING_TIMEOUT = timedelta(minutes=30)
 """How long ranks wait for each other to call `join`: as long as torch does for a gloo collective."""

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import CustomTaskConfig
-from p2pcodistill.group.custom_task import find_task_class
+from p2pcodistill.tasks.custom import find_task_class
 from p2pcodistill.teachers.bank import State
 
 MAX_PREDICTIONS = 4096

@@ -1,6 +1,6 @@
 """The guard: runs one command, and makes sure that none of its processes outlives the node.
 
-    python -m p2pcodistill.group.guard COMMAND [ARGUMENT ...]
+    python -m p2pcodistill.group.reaper COMMAND [ARGUMENT ...]
 
 The node holds the other end of the guard's standard input. When that pipe closes, because the node has closed it or has died
 (even by kill -9), the guard kills the whole process tree below it and exits. When the command ends by itself, the guard
@@ -16,7 +16,7 @@ import subprocess
 import sys
 
 from p2pcodistill.errors import MachineError
-from p2pcodistill.group.lifeline import adopt_orphans, die_with_parent, kill_descendants
+from p2pcodistill.group.orphans import adopt_orphans, die_with_parent, kill_descendants
 
 KILLED_STATUS = 128 + signal.SIGKILL
 

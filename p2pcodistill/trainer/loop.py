@@ -26,18 +26,10 @@ from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.ema import MovingAverage
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.errors import GroupError
-from p2pcodistill.group.checkpoints import TrainingCheckpoint, TrainingCheckpoints
-from p2pcodistill.group.device import choose_precision, require_same_device
 from p2pcodistill.group.joining import join
-from p2pcodistill.group.meter import Meter
-from p2pcodistill.group.model_file import require_writable, save_model
-from p2pcodistill.group.optimizer import learning_rate, make_optimizer, set_step
-from p2pcodistill.group.predictions import save_predictions
-from p2pcodistill.group.randomness import random_states, restore_random_states, seed_random_states
-from p2pcodistill.group.smoothing import LabelSmoothing
-from p2pcodistill.group.task import Evaluation, FineTuning, Predictions, load_task
 from p2pcodistill.runfolder import CONFIG_FILE, PREDICTIONS_FILE
 from p2pcodistill.strategies.shared_examples import Shared
+from p2pcodistill.tasks.base import Evaluation, FineTuning, Predictions, load_task
 from p2pcodistill.teachers.bank import Forward, State, map_tensors
 from p2pcodistill.teachers.copying import in_eval_mode
 from p2pcodistill.teachers.criterion import Criterion
@@ -51,6 +43,14 @@ from p2pcodistill.telemetry.training_events import (
     TrainingEnded,
     TrainingStarted,
 )
+from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
+from p2pcodistill.trainer.device import choose_precision, require_same_device
+from p2pcodistill.trainer.label_smoothing import LabelSmoothing
+from p2pcodistill.trainer.meter import Meter
+from p2pcodistill.trainer.model_file import require_writable, save_model
+from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_step
+from p2pcodistill.trainer.predictions import save_predictions
+from p2pcodistill.trainer.rng import random_states, restore_random_states, seed_random_states
 
 MAX_SAVING_RATIO = 0.05
 """The time that training a large model may spend on writing checkpoints, divided by that for training."""

@@ -23,9 +23,9 @@ from pathlib import Path
 import zmq
 
 from p2pcodistill.errors import GroupError, MachineError, UserError
-from p2pcodistill.group.job_connection import JobConnection, attach_message
-from p2pcodistill.group.job_key import Job
-from p2pcodistill.group.job_messages import (
+from p2pcodistill.group.job.connection import JobConnection, attach_message
+from p2pcodistill.group.job.key import Job
+from p2pcodistill.group.job.messages import (
     ALIVE_INTERVAL_S,
     PART_BYTES,
     Alive,
