@@ -25,10 +25,10 @@ from benchmarks.figure import print_figure
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.config.tasks.models import TextClassificationConfig
+from p2pcodistill.data.docstrings import read_docstrings
+from p2pcodistill.data.labelled_texts import LabelledTexts, read_labelled_texts
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.strategies.shared_examples import Shared, SharedPredictions
-from p2pcodistill.tasks.docstrings import read_docstrings
-from p2pcodistill.tasks.labelled_texts import LabelledTexts, read_labelled_texts
 from p2pcodistill.tasks.pretrained import load_network, load_tokenizer
 from p2pcodistill.tasks.tokenized import TokenizedTexts
 

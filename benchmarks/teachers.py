@@ -23,9 +23,9 @@ from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.strategies.shared_examples import Shared, SharedPredictions
-from p2pcodistill.tasks.language_model import make_language_model
+from p2pcodistill.tasks.language_model.task import make_language_model
+from p2pcodistill.tasks.language_model.vocabulary import load_vocabulary
 from p2pcodistill.tasks.pretrained import add_adapters, load_network
-from p2pcodistill.tasks.vocabulary import load_vocabulary
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import FramePublished
 

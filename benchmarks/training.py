@@ -30,7 +30,7 @@ from p2pcodistill.simulation.data import split_scenario_text
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.scenario_loading import load_scenario
 from p2pcodistill.tasks.base import Task
-from p2pcodistill.tasks.language_model import LanguageModelTask
+from p2pcodistill.tasks.language_model.task import LanguageModelTask
 from p2pcodistill.teachers.bank import map_tensors
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import FramePublished

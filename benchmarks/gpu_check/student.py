@@ -25,7 +25,7 @@ from p2pcodistill.group.link_messages import EventHappened, FrameReady, FrameTak
 from p2pcodistill.group.receiving import FrameReceiver
 from p2pcodistill.group.sending import FrameSender
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.tasks.transformer import TransformerModel
+from p2pcodistill.tasks.language_model.transformer import TransformerModel
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import TeacherRefused
 

@@ -33,8 +33,8 @@ from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.scenario_tables import VirtualConfig
 from p2pcodistill.simulation.virtual.step_time import StepTimes
-from p2pcodistill.tasks.image_models import SmallCNN
-from p2pcodistill.tasks.recurrent import LSTMModel
+from p2pcodistill.tasks.images.models import SmallCNN
+from p2pcodistill.tasks.language_model.recurrent import LSTMModel
 from p2pcodistill.teachers.bank import TeacherBank
 from p2pcodistill.teachers.copying import in_eval_mode
 from p2pcodistill.teachers.precision import Precision

@@ -357,7 +357,7 @@ def _topology(options: argparse.Namespace) -> int:
 
 
 def _train_vocabulary(options: argparse.Namespace) -> int:
-    from p2pcodistill.tasks.vocabulary_training import train_vocabulary
+    from p2pcodistill.tasks.language_model.vocabulary_training import train_vocabulary
 
     return train_vocabulary(
         options.data,

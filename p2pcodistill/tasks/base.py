@@ -22,10 +22,10 @@ from p2pcodistill.teachers.bank import State
 MAX_PREDICTIONS = 4096
 """The largest number of held-out examples for which a task returns predictions, to compare models."""
 _TASKS = {
-    "language-model": ("p2pcodistill.tasks.language_model", "LanguageModelTask"),
-    "text-classification": ("p2pcodistill.tasks.text_classification", "TextClassificationTask"),
-    "images": ("p2pcodistill.tasks.images", "ImagesTask"),
-    "clicks": ("p2pcodistill.tasks.clicks", "ClicksTask"),
+    "language-model": ("p2pcodistill.tasks.language_model.task", "LanguageModelTask"),
+    "text-classification": ("p2pcodistill.tasks.text_classification.task", "TextClassificationTask"),
+    "images": ("p2pcodistill.tasks.images.task", "ImagesTask"),
+    "clicks": ("p2pcodistill.tasks.clicks.task", "ClicksTask"),
 }
 
 

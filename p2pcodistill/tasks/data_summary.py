@@ -32,15 +32,15 @@ def summarise_data(task: TaskConfig, *, batch_size: int, num_ranks: int) -> list
         # Imported here, because some need torch or numpy.
         match task:
             case LanguageModelConfig():
-                from p2pcodistill.tasks.site_text import describe_text
+                from p2pcodistill.tasks.language_model.site_text import describe_text
 
                 summary = describe_text(task, batch_size=batch_size, num_ranks=num_ranks)
             case ImagesConfig():
-                from p2pcodistill.tasks.image_data import describe_images
+                from p2pcodistill.tasks.images.data import describe_images
 
                 summary = describe_images(task, batch_size=batch_size, num_ranks=num_ranks)
             case ClicksConfig():
-                from p2pcodistill.tasks.click_files import describe_clicks
+                from p2pcodistill.tasks.clicks.files import describe_clicks
 
                 summary = describe_clicks(task)
             case _:

@@ -23,16 +23,16 @@ def make_model(task: TaskConfig) -> nn.Module | None:
     # Each task imports libraries that the others do not need.
     match task:
         case LanguageModelConfig():
-            from p2pcodistill.tasks.language_model import make_language_model
-            from p2pcodistill.tasks.vocabulary import load_vocabulary
+            from p2pcodistill.tasks.language_model.task import make_language_model
+            from p2pcodistill.tasks.language_model.vocabulary import load_vocabulary
 
             return make_language_model(task, load_vocabulary(task.vocabulary))
         case ClicksConfig():
-            from p2pcodistill.tasks.clicks import ClickNetwork
+            from p2pcodistill.tasks.clicks.task import ClickNetwork
 
             return ClickNetwork(task)
         case ImagesConfig():
-            from p2pcodistill.tasks.image_models import make_image_model
+            from p2pcodistill.tasks.images.models import make_image_model
 
             num_classes = len(task.classes) or _USUAL_CLASSES
             edge_pixels = task.image_pixels or _USUAL_PIXELS

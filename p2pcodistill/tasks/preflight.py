@@ -13,11 +13,11 @@ from p2pcodistill.config.tasks.models import (
     TextClassificationConfig,
     is_hub_source,
 )
+from p2pcodistill.data.entries import have_overlap
+from p2pcodistill.data.folders import linked_folders
+from p2pcodistill.data.labelled_texts import read_labelled_texts, read_texts
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.entries import have_overlap
-from p2pcodistill.tasks.folders import linked_folders
-from p2pcodistill.tasks.labelled_texts import read_labelled_texts, read_texts
-from p2pcodistill.tasks.site_text import require_text_files
+from p2pcodistill.tasks.language_model.site_text import require_text_files
 
 
 def require_data(
@@ -43,7 +43,7 @@ def require_data(
                 read_labelled_texts(task.shared.data, task, task.shared.num_labelled)
     if isinstance(task, ClicksConfig):
         # Imported here, because it needs numpy, which a node otherwise does not load.
-        from p2pcodistill.tasks.click_files import require_click_files
+        from p2pcodistill.tasks.clicks.files import require_click_files
 
         for paths, num_needed in ((task.data, batch_size * num_ranks), (task.held_out, 1)):
             if paths:

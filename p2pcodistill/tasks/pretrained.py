@@ -17,9 +17,9 @@ from typing import Any, TypeVar
 import torch
 from torch import nn
 
+from p2pcodistill.data.hub import first_line, is_outage
 from p2pcodistill.errors import ConfigError, MachineError
-from p2pcodistill.tasks.hub import first_line, is_outage
-from p2pcodistill.tasks.hugging_face import refuse_foreign_code
+from p2pcodistill.tasks.language_model.hugging_face import refuse_foreign_code
 from p2pcodistill.tasks.model_card import model_card
 
 _Loaded = TypeVar("_Loaded")

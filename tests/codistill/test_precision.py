@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.config.tasks.models import LanguageModelConfig
-from p2pcodistill.tasks.recurrent import LSTMModel
+from p2pcodistill.tasks.language_model.recurrent import LSTMModel
 from p2pcodistill.teachers.copying import in_training_mode
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.teachers.precision import PackedTensor, Precision, pack_weights

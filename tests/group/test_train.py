@@ -27,8 +27,8 @@ from p2pcodistill.group import exchange as exchange_module
 from p2pcodistill.group.link import RankLink
 from p2pcodistill.group.link_messages import Left, StopRequested, VersionKnown
 from p2pcodistill.tasks.base import Evaluation
-from p2pcodistill.tasks.language_model import LanguageModelTask
-from p2pcodistill.tasks.recurrent import LSTMModel
+from p2pcodistill.tasks.language_model.recurrent import LSTMModel
+from p2pcodistill.tasks.language_model.task import LanguageModelTask
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
     SnapshotSkipped,

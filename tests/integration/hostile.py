@@ -20,7 +20,7 @@ from p2pcodistill.gossip.codec import decode_message, encode_message, lane_of
 from p2pcodistill.gossip.messages import HELLO_VERSION, Announce, CatchUp, Chunk, Hello, Message, Want
 from p2pcodistill.gossip.protocol import members_digest
 from p2pcodistill.identity import Identity
-from p2pcodistill.tasks.recurrent import LSTMModel
+from p2pcodistill.tasks.language_model.recurrent import LSTMModel
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.transport.base import Opened, Received
 from p2pcodistill.transport.zeromq import PeerEndpoint, ZeroMQTransport

@@ -14,9 +14,9 @@ from p2pcodistill.simulation.data import ScenarioText, prepare_data, task_of_sit
 from p2pcodistill.simulation.outcome import loss_unit_of
 from p2pcodistill.simulation.scenario import ScenarioConfig
 from p2pcodistill.simulation.scenario_loading import load_scenario
-from p2pcodistill.tasks.site_text import load_site_text
-from p2pcodistill.tasks.vocabulary import load_vocabulary
-from p2pcodistill.tasks.vocabulary_training import train_word_pieces
+from p2pcodistill.tasks.language_model.site_text import load_site_text
+from p2pcodistill.tasks.language_model.vocabulary import load_vocabulary
+from p2pcodistill.tasks.language_model.vocabulary_training import train_word_pieces
 
 
 @pytest.fixture

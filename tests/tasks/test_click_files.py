@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.click_files import (
+from p2pcodistill.tasks.clicks.files import (
     MAX_LINE_CHARACTERS,
     NUM_DENSE,
     Clicks,
@@ -24,7 +24,7 @@ from p2pcodistill.tasks.click_files import (
     read_clicks,
     require_click_files,
 )
-from p2pcodistill.tasks.click_rows import NAMES, NUM_CATEGORIES, NUM_INTEGERS
+from p2pcodistill.tasks.clicks.rows import NAMES, NUM_CATEGORIES, NUM_INTEGERS
 
 NUM_BUCKETS = 100
 

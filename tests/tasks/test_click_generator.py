@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from p2pcodistill.tasks.calibration import calibration_error
-from p2pcodistill.tasks.click_files import NUM_CATEGORIES, NUM_DENSE, NUM_INTEGERS, Clicks
-from p2pcodistill.tasks.click_generator import CLICK_RATE, generate_clicks
+from p2pcodistill.tasks.clicks.files import NUM_CATEGORIES, NUM_DENSE, NUM_INTEGERS, Clicks
+from p2pcodistill.tasks.clicks.generator import CLICK_RATE, generate_clicks
 
 NUM_BUCKETS = 500
 
@@ -84,7 +84,7 @@ def test_the_seed_is_all_that_decides() -> None:
 
 def test_another_process_generates_the_same() -> None:
     program = (
-        "import zlib; from p2pcodistill.tasks.click_generator import generate_clicks as generate\n"
+        "import zlib; from p2pcodistill.tasks.clicks.generator import generate_clicks as generate\n"
         "clicks = generate(200, seed=1, num_buckets=50); print(zlib.crc32(clicks.buckets_NK.tobytes()))"
     )
     printed = subprocess.run(

@@ -21,10 +21,10 @@ from p2pcodistill.config.site import (
 )
 from p2pcodistill.config.tasks.models import ClicksConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks import clicks as clicks_module
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, load_task
-from p2pcodistill.tasks.click_files import NUM_CATEGORIES, NUM_DENSE, NUM_INTEGERS, Clicks
-from p2pcodistill.tasks.clicks import ClickNetwork, ClicksTask, SmeLU, load_site_clicks
+from p2pcodistill.tasks.clicks import task as clicks_module
+from p2pcodistill.tasks.clicks.files import NUM_CATEGORIES, NUM_DENSE, NUM_INTEGERS, Clicks
+from p2pcodistill.tasks.clicks.task import ClickNetwork, ClicksTask, SmeLU, load_site_clicks
 from p2pcodistill.tasks.preflight import require_data
 
 CPU = torch.device("cpu")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from p2pcodistill.data.docstrings import read_docstrings
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.docstrings import read_docstrings
 
 
 def test_each_docstring_has_the_index_of_its_package() -> None:

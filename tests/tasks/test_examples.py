@@ -8,8 +8,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pcodistill.data.examples import ExampleOrder, ExampleSplit, split_examples
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.examples import ExampleOrder, ExampleSplit, split_examples
 
 
 def split(

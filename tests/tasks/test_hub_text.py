@@ -16,10 +16,11 @@ import torch
 
 from p2pcodistill.config.site import TrainingConfig
 from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.data.hub import HubSource, rows_of
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks import hub_text as hub_text_module
-from p2pcodistill.tasks.hub import HubSource, rows_of
-from p2pcodistill.tasks.hub_text import (
+from p2pcodistill.tasks.language_model import hub_text as hub_text_module
+from p2pcodistill.tasks.language_model.data import LanguageData
+from p2pcodistill.tasks.language_model.hub_text import (
     ShuffledDocuments,
     count_documents,
     hub_documents,
@@ -27,9 +28,8 @@ from p2pcodistill.tasks.hub_text import (
     split_stream,
     take_held_out,
 )
-from p2pcodistill.tasks.language_data import LanguageData
-from p2pcodistill.tasks.site_text import load_site_text
-from p2pcodistill.tasks.vocabulary import ByteVocabulary
+from p2pcodistill.tasks.language_model.site_text import load_site_text
+from p2pcodistill.tasks.language_model.vocabulary import ByteVocabulary
 
 NUM_DOCUMENTS = 400
 

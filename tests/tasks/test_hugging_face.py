@@ -13,7 +13,7 @@ import torch
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.tasks.hugging_face import make_hugging_face_model
+from p2pcodistill.tasks.language_model.hugging_face import make_hugging_face_model
 
 OPTIONS = {
     "gpt2": {"n_layer": 1, "n_embd": 16, "n_head": 2, "n_positions": 16},

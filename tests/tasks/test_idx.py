@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.idx import labels_beside, read_idx, read_idx_pair
+from p2pcodistill.tasks.images.idx import labels_beside, read_idx, read_idx_pair
 
 IMAGES = np.arange(3 * 4 * 5, dtype=np.uint8).reshape(3, 4, 5)
 LABELS = np.array([7, 0, 2], np.uint8)

@@ -11,14 +11,14 @@ from patience import GENEROUS_S
 from torch import Tensor
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.image_batches import (
+from p2pcodistill.tasks.images.batches import (
     NUM_BATCHES_AHEAD,
     BatchesAhead,
     ImageBatches,
     crop_at_random,
     flip_at_random,
 )
-from p2pcodistill.tasks.image_data import Images, ImagesInMemory, LabelledImages
+from p2pcodistill.tasks.images.data import Images, ImagesInMemory, LabelledImages
 
 IMAGES = torch.randint(256, (21, 3, 5, 4), generator=torch.Generator().manual_seed(0)).to(torch.uint8)
 

@@ -17,9 +17,9 @@ from PIL import Image
 
 from p2pcodistill.config.tasks.models import ImagesConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks import image_data
-from p2pcodistill.tasks.image_data import ImagesInMemory, ImagesInPlace, LabelledImages, load_site_images
-from p2pcodistill.tasks.pictures import PictureFormat, folder_source
+from p2pcodistill.tasks.images import data as image_data
+from p2pcodistill.tasks.images.data import ImagesInMemory, ImagesInPlace, LabelledImages, load_site_images
+from p2pcodistill.tasks.images.pictures import PictureFormat, folder_source
 
 
 def write_idx(

@@ -23,11 +23,11 @@ from p2pcodistill.config.site import (
 )
 from p2pcodistill.config.tasks.models import ImagesConfig
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.tasks import image_data
-from p2pcodistill.tasks import images as images_module
 from p2pcodistill.tasks.base import load_task
-from p2pcodistill.tasks.image_data import ImagesInMemory
-from p2pcodistill.tasks.images import ImagesTask
+from p2pcodistill.tasks.images import data as image_data
+from p2pcodistill.tasks.images import task as images_module
+from p2pcodistill.tasks.images.data import ImagesInMemory
+from p2pcodistill.tasks.images.task import ImagesTask
 
 CPU = torch.device("cpu")
 NUM_IMAGES = 60

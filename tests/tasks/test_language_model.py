@@ -22,11 +22,11 @@ from p2pcodistill.config.site import (
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError, SchemaMismatchError
-from p2pcodistill.tasks import language_model as language_model_module
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, load_task
-from p2pcodistill.tasks.language_model import LanguageModelTask
-from p2pcodistill.tasks.recurrent import LSTMModel
-from p2pcodistill.tasks.vocabulary_training import train_word_pieces
+from p2pcodistill.tasks.language_model import task as language_model_module
+from p2pcodistill.tasks.language_model.recurrent import LSTMModel
+from p2pcodistill.tasks.language_model.task import LanguageModelTask
+from p2pcodistill.tasks.language_model.vocabulary_training import train_word_pieces
 
 CPU = torch.device("cpu")
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from PIL import ExifTags, Image, ImageOps
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.pictures import (
+from p2pcodistill.tasks.images.pictures import (
     PictureFormat,
     decode_picture,
     digits,

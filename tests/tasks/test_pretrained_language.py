@@ -12,10 +12,10 @@ import torch
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.tasks import pretrained_language
-from p2pcodistill.tasks.language_model import LanguageModelTask
-from p2pcodistill.tasks.pretrained_language import load_language_model, load_pretrained_vocabulary
-from p2pcodistill.tasks.site_text import load_site_text, require_text_files
+from p2pcodistill.tasks.language_model import pretrained as pretrained_language
+from p2pcodistill.tasks.language_model.pretrained import load_language_model, load_pretrained_vocabulary
+from p2pcodistill.tasks.language_model.site_text import load_site_text, require_text_files
+from p2pcodistill.tasks.language_model.task import LanguageModelTask
 from p2pcodistill.trainer.model_file import save_model
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from p2pcodistill.config.tasks.models import LanguageModelConfig
-from p2pcodistill.tasks.recurrent import LayerNormLSTMModel, LSTMModel
+from p2pcodistill.tasks.language_model.recurrent import LayerNormLSTMModel, LSTMModel
 
 SMALL = LanguageModelConfig(embedding_size=4, hidden_size=8)
 MODELS = pytest.mark.parametrize("make", [LSTMModel, LayerNormLSTMModel])

@@ -9,7 +9,7 @@ import pytest
 
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.tasks.site_text import (
+from p2pcodistill.tasks.language_model.site_text import (
     comes_from_hub,
     load_site_text,
     load_unlabelled,
@@ -17,7 +17,7 @@ from p2pcodistill.tasks.site_text import (
     require_held_out,
     require_text_files,
 )
-from p2pcodistill.tasks.text import join_documents
+from p2pcodistill.tasks.language_model.text import join_documents
 
 
 def lines(name: str, num_lines: int) -> bytes:

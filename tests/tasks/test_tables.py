@@ -10,8 +10,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from p2pcodistill.data.tables import read_table, table_files
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.tables import read_table, table_files
 
 COLUMNS = {"task.text_column": "text", "task.label_column": "label"}
 ROWS = [

@@ -16,8 +16,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks import text as text_module
-from p2pcodistill.tasks.text import find_text, split_text, standard_library_files, text_files
+from p2pcodistill.tasks.language_model import text as text_module
+from p2pcodistill.tasks.language_model.text import find_text, split_text, standard_library_files, text_files
 
 
 def lines(name: str, num_lines: int) -> bytes:

@@ -14,12 +14,12 @@ from torch import Tensor, nn
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import parse_model
+from p2pcodistill.data.labelled_texts import read_labelled_texts
 from p2pcodistill.errors import ConfigError, DataError, SchemaMismatchError
-from p2pcodistill.tasks.classification_data import split_texts
-from p2pcodistill.tasks.labelled_texts import read_labelled_texts
 from p2pcodistill.tasks.preflight import require_data
 from p2pcodistill.tasks.pretrained import load_network
-from p2pcodistill.tasks.text_classification import TextClassificationTask
+from p2pcodistill.tasks.text_classification.data import split_texts
+from p2pcodistill.tasks.text_classification.task import TextClassificationTask
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.trainer.loop import Training
 from p2pcodistill.trainer.model_file import save_model

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.token_streams import DocumentStreams, TokenStreams
-from p2pcodistill.tasks.vocabulary import ByteVocabulary
+from p2pcodistill.tasks.language_model.token_streams import DocumentStreams, TokenStreams
+from p2pcodistill.tasks.language_model.vocabulary import ByteVocabulary
 
 # --- text in memory ----------------------------------------------------------------------------------------------
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from patience import GENEROUS_S
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.vocabulary import (
+from p2pcodistill.tasks.language_model.vocabulary import (
     MIN_SIZE,
     ByteVocabulary,
     SpecialToken,
@@ -25,7 +25,7 @@ from p2pcodistill.tasks.vocabulary import (
     split_paragraphs,
     split_sentences,
 )
-from p2pcodistill.tasks.vocabulary_training import train_vocabulary, train_word_pieces
+from p2pcodistill.tasks.language_model.vocabulary_training import train_vocabulary, train_word_pieces
 
 DOCUMENTS = [
     b"The cat sat on the mat. The cat sat! Did the cat sit?\n\nThe mat lay on the floor.\n",
@@ -138,7 +138,7 @@ def test_training_gives_the_size_that_was_asked_for(pieces: WordPieces) -> None:
 
 def test_the_same_text_gives_the_same_file_in_every_process(path: Path, tmp_path: Path) -> None:
     code = (
-        "import sys; from pathlib import Path; from p2pcodistill.tasks.vocabulary_training import train_word_pieces; "
+        "import sys; from pathlib import Path; from p2pcodistill.tasks.language_model.vocabulary_training import train_word_pieces; "
         f"Path(sys.argv[1]).write_bytes(train_word_pieces({DOCUMENTS!r}, {SIZE}))"
     )
     again = tmp_path / "again.json"

@@ -28,7 +28,7 @@ MalformedRows: TypeAlias = Literal["error", "skip", "pad"]
 
 
 HUB_PREFIX = "hf:"
-"""Marks an entry of `data` as a data set of the Hugging Face hub instead of a path; see `tasks/hub.py`."""
+"""Marks an entry of `data` as a data set of the Hugging Face hub instead of a path; see `data/hub.py`."""
 
 
 def is_hub_source(entry: Path) -> bool:

@@ -16,11 +16,10 @@ from torch.nn import functional
 
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import TextClassificationConfig
+from p2pcodistill.data.examples import ExampleOrder, spread_evenly
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, FineTuning, Predictions
 from p2pcodistill.tasks.calibration import calibration_error
-from p2pcodistill.tasks.classification_data import ClassificationData
-from p2pcodistill.tasks.examples import ExampleOrder, spread_evenly
 from p2pcodistill.tasks.pretrained import (
     add_adapters,
     describe_base,
@@ -31,6 +30,7 @@ from p2pcodistill.tasks.pretrained import (
     save_network,
     tokenizer_digest,
 )
+from p2pcodistill.tasks.text_classification.data import ClassificationData
 from p2pcodistill.tasks.tokenized import TokenizedTexts
 from p2pcodistill.trainer.device import to_device
 

@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.data.hub import HubSource, load_hub_dataset, rows_of
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.hub import HubSource, load_hub_dataset, rows_of
-from p2pcodistill.tasks.text import Documents, TextSplit
+from p2pcodistill.tasks.language_model.text import Documents, TextSplit
 
 _HELD_OUT_SHARE = 64
 """One document in this many is held out, unless held-out text is given."""

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
+from p2pcodistill.data.columns import Columns, Row, find_columns
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.columns import Columns, Row, find_columns
 
 _DELIMITERS = (",", ";", "\t", "|")
 _NO_DELIMITER = "\x1f"

@@ -8,9 +8,9 @@ from typing import TextIO
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.files.atomic import write_durably
-from p2pcodistill.tasks.site_text import split_corpus
-from p2pcodistill.tasks.text import split_documents
-from p2pcodistill.tasks.vocabulary import (
+from p2pcodistill.tasks.language_model.site_text import split_corpus
+from p2pcodistill.tasks.language_model.text import split_documents
+from p2pcodistill.tasks.language_model.vocabulary import (
     MIN_SIZE,
     SpecialToken,
     decodable_runs,

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TypeAlias
 
 from p2pcodistill.config.tasks.models import is_hub_source
-from p2pcodistill.tasks.folders import linked_folders
-from p2pcodistill.tasks.hub import HubSource
+from p2pcodistill.data.folders import linked_folders
+from p2pcodistill.data.hub import HubSource
 
 _Identity: TypeAlias = Path | HubSource
 

@@ -6,7 +6,7 @@ and end of a sentence, start and end of a paragraph, end of a document, and out 
 decoding leaves them out. Only bytes that are not valid UTF-8 are out of vocabulary.
 
 A vocabulary's file is a `tokenizer.json` as the library writes it, with the pieces alone. All sites of a run need the same
-one: the model carries its digest (`tasks.language_model`), so that sites with different ones refuse each other's
+one: the model carries its digest (`tasks.language_model.task`), so that sites with different ones refuse each other's
 checkpoints.
 """
 

@@ -8,8 +8,8 @@ import warnings
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from p2pcodistill.data.folders import files_in
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.folders import files_in
 
 _MIN_CHARACTERS = 20
 """Shorter ones hardly tell anything."""

@@ -24,9 +24,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pcodistill.config.tasks.models import ClicksConfig, MalformedRows
+from p2pcodistill.data.folders import files_in, portable_name
+from p2pcodistill.data.unpacking import opened
 from p2pcodistill.errors import DataError
 from p2pcodistill.files.encoding import declared_encoding, packed_as
-from p2pcodistill.tasks.click_rows import (
+from p2pcodistill.tasks.clicks.rows import (
     MISSING,
     NUM_CATEGORIES,
     NUM_COLUMNS,
@@ -35,8 +37,6 @@ from p2pcodistill.tasks.click_rows import (
     fault_of,
     parse_row,
 )
-from p2pcodistill.tasks.folders import files_in, portable_name
-from p2pcodistill.tasks.unpacking import opened
 
 NUM_DENSE = 2 * NUM_INTEGERS
 MAX_LINE_CHARACTERS = 1 << 16

@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pcodistill.config.tasks.models import LanguageModelConfig, is_hub_source
+from p2pcodistill.data.folders import files_in
+from p2pcodistill.data.left_out import warn_of_left_out
+from p2pcodistill.data.plain_text import holds_rows, text_size, why_not_text
+from p2pcodistill.data.tables import read_table, table_files
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.tasks.folders import files_in
-from p2pcodistill.tasks.hub_text import document_of, hub_documents, split_stream
-from p2pcodistill.tasks.left_out import warn_of_left_out
-from p2pcodistill.tasks.plain_text import holds_rows, text_size, why_not_text
-from p2pcodistill.tasks.tables import read_table, table_files
-from p2pcodistill.tasks.text import (
+from p2pcodistill.tasks.language_model.hub_text import document_of, hub_documents, split_stream
+from p2pcodistill.tasks.language_model.text import (
     Documents,
     ShardBy,
     TextSplit,
@@ -25,7 +25,7 @@ from p2pcodistill.tasks.text import (
     standard_library_files,
     text_files,
 )
-from p2pcodistill.tasks.vocabulary import read_vocabulary_file
+from p2pcodistill.tasks.language_model.vocabulary import read_vocabulary_file
 
 _logger = logging.getLogger("p2pcodistill")
 _HELD_OUT_SHARE_OF_TABLES = 8

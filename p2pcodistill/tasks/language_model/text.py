@@ -5,7 +5,7 @@ well and does not depend on the machine. Files are not divided between parts, so
 or seen by two sites. Only if there are too few files, or a few hold most of the text, are they split into byte ranges that
 end at line ends. What is held out does not depend on the shards.
 
-Files that are no plain text (see `plain_text`) are left out of folders. A file is one document, unless it holds several,
+Files that are no plain text (see `data.plain_text`) are left out of folders. A file is one document, unless it holds several,
 separated by `DOCUMENT_END`.
 """
 
@@ -21,10 +21,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, TypeAlias
 
+from p2pcodistill.data.folders import files_in, portable_parts
+from p2pcodistill.data.left_out import describe_left_out, warn_of_left_out
+from p2pcodistill.data.plain_text import NOT_UTF8, read_text, require_text, text_size, why_not_text
 from p2pcodistill.errors import DataError, NotTextError
-from p2pcodistill.tasks.folders import files_in, portable_parts
-from p2pcodistill.tasks.left_out import describe_left_out, warn_of_left_out
-from p2pcodistill.tasks.plain_text import NOT_UTF8, read_text, require_text, text_size, why_not_text
 
 # Generated character tables, and fixers that share their boilerplate.
 _NEAR_COPIES = frozenset({"encodings", "lib2to3"})

@@ -11,11 +11,11 @@ import re
 import sysconfig
 from pathlib import Path
 
+from p2pcodistill.data.folders import unreadable
+from p2pcodistill.data.tables import is_table
+from p2pcodistill.data.unpacking import opened
 from p2pcodistill.errors import DataError, NotTextError
 from p2pcodistill.files.encoding import MAX_MARK_BYTES, declared_encoding, packed_as, to_utf8
-from p2pcodistill.tasks.folders import unreadable
-from p2pcodistill.tasks.tables import is_table
-from p2pcodistill.tasks.unpacking import opened
 
 _SAMPLE_BYTES = 8192
 _PIECE_BYTES = 1 << 20

@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.config.tasks.models import is_hub_source
+from p2pcodistill.data.columns import Columns, Row, as_text, find_columns, shorten
+from p2pcodistill.data.delimited import delimited_rows
+from p2pcodistill.data.folders import files_in
+from p2pcodistill.data.hub import HubSource, load_hub_dataset, rows_of
+from p2pcodistill.data.unpacking import opened
 from p2pcodistill.errors import DataError
 from p2pcodistill.files.encoding import decode
-from p2pcodistill.tasks.columns import Columns, Row, as_text, find_columns, shorten
-from p2pcodistill.tasks.delimited import delimited_rows
-from p2pcodistill.tasks.folders import files_in
-from p2pcodistill.tasks.hub import HubSource, load_hub_dataset, rows_of
-from p2pcodistill.tasks.unpacking import opened
 
 _DELIMITED = (".csv", ".tsv", ".tab", ".txt")
 _JSON = (".jsonl", ".ndjson", ".json")

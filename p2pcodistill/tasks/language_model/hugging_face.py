@@ -17,9 +17,9 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.data.hub import first_line
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.files.encoding import decode
-from p2pcodistill.tasks.hub import first_line
 
 _MAX_CONFIG_BYTES = 1 << 20
 # These choose a backend. The library also accepts the name of a hub repository, whose code it would download and run.

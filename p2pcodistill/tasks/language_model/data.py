@@ -7,13 +7,13 @@ from typing import Any
 
 from p2pcodistill.config.site import TrainingConfig
 from p2pcodistill.config.tasks.models import LanguageModelConfig
-from p2pcodistill.tasks.hub_text import (
+from p2pcodistill.tasks.language_model.hub_text import (
     ShuffledDocuments,
     count_documents,
     shard_documents,
     take_held_out,
 )
-from p2pcodistill.tasks.site_text import (
+from p2pcodistill.tasks.language_model.site_text import (
     comes_from_hub,
     load_held_out,
     load_site_text,
@@ -21,9 +21,9 @@ from p2pcodistill.tasks.site_text import (
     require_enough_text,
     require_held_out,
 )
-from p2pcodistill.tasks.text import Documents
-from p2pcodistill.tasks.token_streams import DocumentStreams, Streams, TokenStreams, as_tensor
-from p2pcodistill.tasks.vocabulary import Vocabulary
+from p2pcodistill.tasks.language_model.text import Documents
+from p2pcodistill.tasks.language_model.token_streams import DocumentStreams, Streams, TokenStreams, as_tensor
+from p2pcodistill.tasks.language_model.vocabulary import Vocabulary
 
 
 class LanguageData:

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeAlias
 
+from p2pcodistill.data.folders import unreadable
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.folders import unreadable
 
 _GZIP_MAGIC = b"\x1f\x8b"
 

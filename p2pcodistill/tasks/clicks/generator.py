@@ -15,12 +15,12 @@ from typing import TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pcodistill.tasks.click_files import (
+from p2pcodistill.tasks.clicks.files import (
     Clicks,
     bucket_of,
     transform_integers,
 )
-from p2pcodistill.tasks.click_rows import NUM_CATEGORIES, NUM_INTEGERS
+from p2pcodistill.tasks.clicks.rows import NUM_CATEGORIES, NUM_INTEGERS
 
 CLICK_RATE = 0.256
 """Share of examples that are clicked, as in Criteo's data."""

@@ -12,9 +12,9 @@ import torch
 from numpy.typing import NDArray
 
 from p2pcodistill.config.tasks.models import TextClassificationConfig
+from p2pcodistill.data.examples import split_examples
+from p2pcodistill.data.labelled_texts import LabelledTexts, read_labelled_texts, read_texts
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.examples import split_examples
-from p2pcodistill.tasks.labelled_texts import LabelledTexts, read_labelled_texts, read_texts
 from p2pcodistill.tasks.tokenized import TokenizedTexts
 from p2pcodistill.teachers.criterion import IGNORED_CLASS
 

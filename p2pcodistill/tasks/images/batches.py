@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from p2pcodistill.tasks.examples import ExampleOrder
-from p2pcodistill.tasks.image_data import LabelledImages
+from p2pcodistill.data.examples import ExampleOrder
+from p2pcodistill.tasks.images.data import LabelledImages
 
 NUM_BATCHES_AHEAD = 2
 _Made: TypeAlias = tuple[tuple[Tensor, Tensor], dict[str, Any]]

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.vocabulary import Vocabulary
+from p2pcodistill.tasks.language_model.vocabulary import Vocabulary
 
 _DTYPES = {"B": torch.uint8, "i": torch.int32}
 

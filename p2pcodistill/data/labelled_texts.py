@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pcodistill.config.tasks.models import TextClassificationConfig, simplified
+from p2pcodistill.data.columns import shorten
+from p2pcodistill.data.docstrings import read_docstrings
+from p2pcodistill.data.tables import read_table, table_files
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.columns import shorten
-from p2pcodistill.tasks.docstrings import read_docstrings
-from p2pcodistill.tasks.tables import read_table, table_files
 
 
 @dataclass(frozen=True, slots=True)

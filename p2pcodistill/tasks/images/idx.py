@@ -13,8 +13,8 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from p2pcodistill.data.unpacking import Content, opened
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.unpacking import Content, opened
 
 MAX_IDX_BYTES = 4 << 30
 """Files that claim to hold more are refused."""

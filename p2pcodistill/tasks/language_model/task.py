@@ -20,17 +20,17 @@ from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
-from p2pcodistill.tasks.hugging_face import make_hugging_face_model
-from p2pcodistill.tasks.language_data import LanguageData
-from p2pcodistill.tasks.pretrained_language import (
+from p2pcodistill.tasks.language_model.data import LanguageData
+from p2pcodistill.tasks.language_model.hugging_face import make_hugging_face_model
+from p2pcodistill.tasks.language_model.pretrained import (
     PretrainedVocabulary,
     fine_tuning_of,
     load_language_model,
     load_pretrained_vocabulary,
 )
-from p2pcodistill.tasks.recurrent import LayerNormLSTMModel, LSTMModel
-from p2pcodistill.tasks.transformer import TransformerModel
-from p2pcodistill.tasks.vocabulary import Vocabulary, keep_vocabulary, load_vocabulary
+from p2pcodistill.tasks.language_model.recurrent import LayerNormLSTMModel, LSTMModel
+from p2pcodistill.tasks.language_model.transformer import TransformerModel
+from p2pcodistill.tasks.language_model.vocabulary import Vocabulary, keep_vocabulary, load_vocabulary
 from p2pcodistill.teachers.criterion import cross_entropy
 from p2pcodistill.trainer.device import to_device
 

@@ -22,25 +22,25 @@ from torch.nn import functional
 
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import ClicksConfig
+from p2pcodistill.data.examples import ExampleOrder, split_examples, spread_evenly
 from p2pcodistill.errors import DataError
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
-from p2pcodistill.tasks.click_files import (
+from p2pcodistill.tasks.clicks.files import (
     NUM_DENSE,
     Clicks,
     click_files,
     count_rows,
     read_clicks,
 )
-from p2pcodistill.tasks.click_generator import generate_clicks
-from p2pcodistill.tasks.click_rows import NUM_CATEGORIES
-from p2pcodistill.tasks.examples import ExampleOrder, split_examples, spread_evenly
+from p2pcodistill.tasks.clicks.generator import generate_clicks
+from p2pcodistill.tasks.clicks.rows import NUM_CATEGORIES
 from p2pcodistill.trainer.device import to_device
 
 _EVALUATION_BATCH_SIZE = 4096
 
 Inputs: TypeAlias = tuple[Tensor, Tensor]
-"""(dense_BD, buckets_BK), as in `click_files.Clicks`."""
+"""(dense_BD, buckets_BK), as in `files.Clicks`."""
 
 
 class SmeLU(nn.Module):

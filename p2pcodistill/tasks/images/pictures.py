@@ -19,10 +19,10 @@ import torch
 from PIL import Image, ImageOps
 from torch import Tensor
 
+from p2pcodistill.data.folders import files_in, portable_name, portable_parts, unreadable
+from p2pcodistill.data.left_out import warn_of_left_out
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.folders import files_in, portable_name, portable_parts, unreadable
-from p2pcodistill.tasks.idx import MIN_IDX_EDGE_PIXELS, Bytes, read_idx_pair
-from p2pcodistill.tasks.left_out import warn_of_left_out
+from p2pcodistill.tasks.images.idx import MIN_IDX_EDGE_PIXELS, Bytes, read_idx_pair
 
 MAX_PICTURE_PIXELS = 1 << 26
 """Before resizing; larger pictures are refused before they are decoded."""

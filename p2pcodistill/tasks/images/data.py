@@ -18,12 +18,12 @@ from PIL import Image
 from torch import Tensor
 
 from p2pcodistill.config.tasks.models import ImagesConfig, is_hub_source
+from p2pcodistill.data.entries import distinct_entries
+from p2pcodistill.data.examples import ExampleOrder, split_examples, spread_evenly
+from p2pcodistill.data.folders import portable_name
+from p2pcodistill.data.hub import HubSource, load_hub_dataset
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.entries import distinct_entries
-from p2pcodistill.tasks.examples import ExampleOrder, split_examples, spread_evenly
-from p2pcodistill.tasks.folders import portable_name
-from p2pcodistill.tasks.hub import HubSource, load_hub_dataset
-from p2pcodistill.tasks.pictures import (
+from p2pcodistill.tasks.images.pictures import (
     MAX_EDGE_PIXELS,
     MAX_PICTURE_FILE_BYTES,
     MIN_EDGE_PIXELS,

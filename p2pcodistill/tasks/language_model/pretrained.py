@@ -12,7 +12,7 @@ from torch import nn
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.tasks.base import FineTuning
-from p2pcodistill.tasks.hugging_face import HuggingFaceModel, is_causal
+from p2pcodistill.tasks.language_model.hugging_face import HuggingFaceModel, is_causal
 from p2pcodistill.tasks.pretrained import (
     add_adapters,
     describe_base,
@@ -30,7 +30,7 @@ _MAX_CHARS = 1 << 16
 
 
 class PretrainedVocabulary:
-    """The tokens of a pretrained model; a `tasks.vocabulary.Vocabulary`. Its end-of-text token follows each document."""
+    """The tokens of a pretrained model; a `tasks.language_model.vocabulary.Vocabulary`. Its end-of-text token follows each document."""
 
     def __init__(self, tokenizer: Any) -> None:
         self.tokenizer = tokenizer
@@ -38,7 +38,7 @@ class PretrainedVocabulary:
         self.digest: str | None = tokenizer_digest(tokenizer)
 
     def encode_documents(self, documents: Iterable[bytes]) -> array[int]:
-        """See `tasks.vocabulary.Vocabulary`."""
+        """See `tasks.language_model.vocabulary.Vocabulary`."""
         end = self.tokenizer.eos_token_id
         tokens = array("i")
         for document in documents:
