@@ -18,9 +18,9 @@ from torch import Tensor, nn
 
 from benchmarks.figure import print_figure
 from benchmarks.large_model import LargeModel, change_weights, num_parameters
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.encoder import FrameEncoder
-from p2pcodistill.checkpoint.reference import Reference
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.config.site import FramesConfig
 

@@ -15,9 +15,9 @@ from pathlib import Path
 import torch
 
 from benchmarks.large_model import LargeModel
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.encoder import FrameEncoder
-from p2pcodistill.checkpoint.reference import Reference
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.config.site import FramesConfig
 

@@ -32,11 +32,11 @@ import torch
 from benchmarks import straightforward
 from benchmarks.figure import print_figure
 from benchmarks.training import Run, train_checkpoints
-from p2pcodistill.checkpoint.coding import BLOCK_BYTES, MAX_RAW_BYTES
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.entropy import BLOCK_BYTES, MAX_RAW_BYTES
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, digest_chunks
-from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.config.site import FramesConfig
 

@@ -18,8 +18,8 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.letters import LettersTask
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.offer import Offer
-from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.exchange import Exchange

@@ -36,10 +36,10 @@ import plain_decoder
 import torch
 from pcodec import ChunkConfig, DeltaSpec, ModeSpec, PagingSpec, standalone
 
-from p2pcodistill.checkpoint.coding import compress_raw, compress_symbols
-from p2pcodistill.checkpoint.decoder import decode_frame, read_codes
+from p2pcodistill.checkpoint.codec.decoder import decode_frame, read_codes
+from p2pcodistill.checkpoint.codec.entropy import compress_raw, compress_symbols
+from p2pcodistill.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.checkpoint.manifest import Manifest, Version
-from p2pcodistill.checkpoint.reference import Reference, raw_bytes
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.gossip.codec import decode_message, encode_message
 from p2pcodistill.gossip.messages import (

@@ -13,7 +13,7 @@ from safetensors import safe_open
 from safetensors.torch import load_file, load_model
 from torch import nn
 
-from p2pcodistill.checkpoint.encoder import EncodedFrame, FrameEncoder
+from p2pcodistill.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.checkpoint.manifest import (
     DEFAULT_CHUNK_BYTES,
     Manifest,
@@ -22,7 +22,7 @@ from p2pcodistill.checkpoint.manifest import (
     sign_manifest,
 )
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
-from p2pcodistill.checkpoint.store import FrameStore
+from p2pcodistill.checkpoint.store.store import FrameStore
 from p2pcodistill.cli.commands import main
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.identity import Identity

@@ -32,7 +32,7 @@ from transformers import (
     TrainingArguments,
 )
 
-from p2pcodistill.checkpoint.start import Start
+from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.config.site import CodistillationConfig

@@ -20,11 +20,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding, Scale, Student, find_waits
 from benchmarks.virtual_steps import make_models, make_spec
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.reference import Reference, raw_bytes
+from p2pcodistill.checkpoint.codec.scan import scan_tensor
 from p2pcodistill.checkpoint.manifest import Version
-from p2pcodistill.checkpoint.reference import Reference, raw_bytes
-from p2pcodistill.checkpoint.scan import scan_tensor
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.config.site import FramesConfig, GroupConfig, TrainingConfig
 from p2pcodistill.config.tasks.models import LanguageModelConfig

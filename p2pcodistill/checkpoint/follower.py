@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from typing import BinaryIO
 
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.encoder import EncodedFrame, encode_reference_keyframe
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.encoder import EncodedFrame, encode_reference_keyframe
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.offer import ChainFile
-from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Schema
 from p2pcodistill.errors import MalformedError
 

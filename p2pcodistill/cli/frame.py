@@ -21,14 +21,14 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from p2pcodistill.checkpoint.chain import shortest_chain
-from p2pcodistill.checkpoint.decoder import decode_frame, read_codes
-from p2pcodistill.checkpoint.entries import TensorEntry
-from p2pcodistill.checkpoint.frame_files import read_manifest
-from p2pcodistill.checkpoint.frames import FORMAT_VERSION, FrameHeader, read_header
+from p2pcodistill.checkpoint.codec.decoder import decode_frame, read_codes
+from p2pcodistill.checkpoint.codec.entries import TensorEntry
+from p2pcodistill.checkpoint.codec.frames import FORMAT_VERSION, FrameHeader, read_header
+from p2pcodistill.checkpoint.codec.quantize import ALPHABETS, BLOCK_ELEMENTS, Alphabet
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.manifest import Manifest, Version, digest_chunks
-from p2pcodistill.checkpoint.quantize import ALPHABETS, BLOCK_ELEMENTS, Alphabet
-from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import dtype_name
+from p2pcodistill.checkpoint.store.frame_files import read_manifest
 from p2pcodistill.errors import RefusedError, UserError
 
 _SPARE_BYTES = 1 << 30

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass
 
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.checkpoint.offer import Offer
-from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.codistill.consensus import Vote
 from p2pcodistill.codistill.exchange import Exchange
 

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.checkpoint.ages import AgeClock
-from p2pcodistill.checkpoint.start import Start
+from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.codistill.publishing import Publisher

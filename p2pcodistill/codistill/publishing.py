@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pcodistill.checkpoint.start import Start
+from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.codistill.ema import MovingAverage
 from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.config.site import CodistillationConfig

@@ -23,9 +23,9 @@ from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.checkpoint.offer import Offer
-from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.codistill.exchange import NO_VERSION, Inbox
 from p2pcodistill.config.site import ExchangeSpec, GroupSpec

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Protocol, TypeVar
 
-from p2pcodistill.checkpoint.reference import keep_denormals
+from p2pcodistill.checkpoint.codec.reference import keep_denormals
 
 _logger = logging.getLogger("p2pcodistill")
 

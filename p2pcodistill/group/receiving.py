@@ -19,10 +19,10 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Protocol
 
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.follower import ChainFollower
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Schema
 from p2pcodistill.errors import MalformedError, OversizedError, RefusedError, SchemaMismatchError
 from p2pcodistill.group.link_messages import ChainBroken, ReferenceReady

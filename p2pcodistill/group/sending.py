@@ -18,8 +18,8 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from p2pcodistill.checkpoint.encoder import EncodedFrame, FrameEncoder
-from p2pcodistill.checkpoint.rate import LinkBudget
+from p2pcodistill.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
+from p2pcodistill.checkpoint.codec.rate import LinkBudget
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import NonFiniteError

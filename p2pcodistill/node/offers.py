@@ -6,9 +6,9 @@ from collections.abc import Callable, Collection, Iterable
 
 from p2pcodistill.checkpoint.ages import AgeClock
 from p2pcodistill.checkpoint.manifest import Version
-from p2pcodistill.checkpoint.medium import Frame
 from p2pcodistill.checkpoint.offer import Offer
-from p2pcodistill.checkpoint.store import AnyStore
+from p2pcodistill.checkpoint.store.backend import Frame
+from p2pcodistill.checkpoint.store.store import AnyStore
 from p2pcodistill.group.link_messages import ChainBroken, VersionKnown
 
 _NUM_OFFERS_KEPT = 2

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
-from p2pcodistill.checkpoint.store import DEFAULT_MAX_STORE_BYTES, FrameStore
+from p2pcodistill.checkpoint.store.store import DEFAULT_MAX_STORE_BYTES, FrameStore
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.errors import MachineError, RunFolderError, UnansweredError, UserError
 from p2pcodistill.files import limits as open_files

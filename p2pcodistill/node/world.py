@@ -14,7 +14,7 @@ from p2pcodistill.checkpoint.manifest import (
     sign_manifest,
     verify_manifest,
 )
-from p2pcodistill.checkpoint.store import AnyStore
+from p2pcodistill.checkpoint.store.store import AnyStore
 from p2pcodistill.gossip.messages import MODEL_DIGEST_BYTES
 from p2pcodistill.gossip.protocol import DEFAULT_WINDOW_BYTES
 from p2pcodistill.group.link_messages import NodeOrder

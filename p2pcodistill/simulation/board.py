@@ -7,9 +7,9 @@ from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from dataclasses import replace
 
-from p2pcodistill.checkpoint.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.offer import Offer
-from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.codistill.exchange import Exchange, Inbox
 from p2pcodistill.config.site import FramesConfig

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import cast, get_args
 
-from p2pcodistill.checkpoint.store import FrameStore
+from p2pcodistill.checkpoint.store.store import FrameStore
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.errors import ConfigError, UserError
@@ -125,9 +125,9 @@ def ruin(store: FrameStore, site: str, step: int) -> tuple[bytes, str, bytes]:
     """
     import torch  # late: only this deed needs it
 
-    from p2pcodistill.checkpoint.decoder import decode_frame
-    from p2pcodistill.checkpoint.encoder import encode_reference_keyframe
-    from p2pcodistill.checkpoint.reference import Reference, checksum_tensors
+    from p2pcodistill.checkpoint.codec.decoder import decode_frame
+    from p2pcodistill.checkpoint.codec.encoder import encode_reference_keyframe
+    from p2pcodistill.checkpoint.codec.reference import Reference, checksum_tensors
 
     held: Reference | None = None
     for stored in store.chain(site):

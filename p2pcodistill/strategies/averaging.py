@@ -18,9 +18,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.checkpoint.shards import own_part
-from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.teachers.copying import in_training_mode
 from p2pcodistill.teachers.part import ModelPart
 

@@ -18,7 +18,7 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.checkpoint.reference import raw_bytes
+from p2pcodistill.checkpoint.codec.reference import raw_bytes
 from p2pcodistill.checkpoint.snapshot import PREDICTIONS, unwrap
 from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.errors import ConfigError

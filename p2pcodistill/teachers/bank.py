@@ -17,8 +17,8 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.manifest import Version
-from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.shards import own_part, whole
 from p2pcodistill.checkpoint.snapshot import START, Schema
 from p2pcodistill.errors import MalformedError

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.checkpoint.rate import NUM_SAMPLES, sample_places
+from p2pcodistill.checkpoint.codec.rate import NUM_SAMPLES, sample_places
 from p2pcodistill.errors import ConfigError
 
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.utils.parametrize import ParametrizationList
 
-from p2pcodistill.checkpoint.scan import checksum_tensor
+from p2pcodistill.checkpoint.codec.scan import checksum_tensor
 from p2pcodistill.checkpoint.shards import cut_like, own_part, whole
 from p2pcodistill.checkpoint.snapshot import (
     FROZEN,

@@ -15,8 +15,8 @@ from torch.distributed.device_mesh import DeviceMesh
 from benchmarks.gpu_check import __main__ as gpu_check
 from benchmarks.gpu_check import speed, values
 from benchmarks.gpu_check.student import TINY
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.reference import Reference
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.strategies import distillation
 from p2pcodistill.teachers.bank import TeacherBank

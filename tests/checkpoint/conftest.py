@@ -11,7 +11,7 @@ from checkpoint.stored_frames import (
     KEYS,
 )
 
-from p2pcodistill.checkpoint.store import FrameStore
+from p2pcodistill.checkpoint.store.store import FrameStore
 
 
 @pytest.fixture

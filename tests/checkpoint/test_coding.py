@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pcodec import ChunkConfig, DeltaSpec, standalone
 
-from p2pcodistill.checkpoint.coding import (
+from p2pcodistill.checkpoint.codec.entropy import (
     BLOCK_BYTES,
     MAX_OVERHEAD_BYTES,
     MAX_RAW_BYTES,

@@ -15,11 +15,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from p2pcodistill.checkpoint.coding import MAX_RAW_BYTES, compress_raw, compress_symbols
-from p2pcodistill.checkpoint.decoder import decode_frame, read_codes
-from p2pcodistill.checkpoint.encoder import FrameEncoder, encode_reference_keyframe
-from p2pcodistill.checkpoint.quantize import ALPHABETS, BLOCK_ELEMENTS
-from p2pcodistill.checkpoint.reference import Reference, raw_bytes
+from p2pcodistill.checkpoint.codec.decoder import decode_frame, read_codes
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder, encode_reference_keyframe
+from p2pcodistill.checkpoint.codec.entropy import MAX_RAW_BYTES, compress_raw, compress_symbols
+from p2pcodistill.checkpoint.codec.quantize import ALPHABETS, BLOCK_ELEMENTS
+from p2pcodistill.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import (

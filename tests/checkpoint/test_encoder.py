@@ -8,14 +8,14 @@ import pytest
 import torch
 from torch import nn
 
-from p2pcodistill.checkpoint import encoder as encoder_module
-from p2pcodistill.checkpoint import pieces
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.encoder import FrameEncoder, encode_reference_keyframe
-from p2pcodistill.checkpoint.frames import read_header
-from p2pcodistill.checkpoint.quantize import Quantizer
+from p2pcodistill.checkpoint.codec import encoder as encoder_module
+from p2pcodistill.checkpoint.codec import pieces
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder, encode_reference_keyframe
+from p2pcodistill.checkpoint.codec.frames import read_header
+from p2pcodistill.checkpoint.codec.quantize import Quantizer
+from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
-from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import ChecksumError, NonFiniteError
 

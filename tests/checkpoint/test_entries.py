@@ -12,13 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from p2pcodistill.checkpoint.coding import MAX_RAW_BYTES
-from p2pcodistill.checkpoint.decoder import decode_frame, read_codes
-from p2pcodistill.checkpoint.encoder import FrameEncoder
-from p2pcodistill.checkpoint.entries import EXACT, LOSSLESS, SAME, Bundle, TensorEntry, join_entries
-from p2pcodistill.checkpoint.frames import read_header
-from p2pcodistill.checkpoint.quantize import ALPHABETS, SEGMENT_ELEMENTS
-from p2pcodistill.checkpoint.reference import raw_bytes
+from p2pcodistill.checkpoint.codec.decoder import decode_frame, read_codes
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.entries import EXACT, LOSSLESS, SAME, Bundle, TensorEntry, join_entries
+from p2pcodistill.checkpoint.codec.entropy import MAX_RAW_BYTES
+from p2pcodistill.checkpoint.codec.frames import read_header
+from p2pcodistill.checkpoint.codec.quantize import ALPHABETS, SEGMENT_ELEMENTS
+from p2pcodistill.checkpoint.codec.reference import raw_bytes
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import MalformedError

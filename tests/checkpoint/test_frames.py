@@ -18,10 +18,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.encoder import FrameEncoder
-from p2pcodistill.checkpoint.entries import EXACT, LOSSLESS, SAME
-from p2pcodistill.checkpoint.frames import (
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.entries import EXACT, LOSSLESS, SAME
+from p2pcodistill.checkpoint.codec.frames import (
     DELTA,
     KEYFRAME,
     MAX_FOOTER_BYTES,
@@ -29,8 +29,8 @@ from p2pcodistill.checkpoint.frames import (
     read_header,
     read_pieces,
 )
-from p2pcodistill.checkpoint.quantize import SEGMENT_ELEMENTS
-from p2pcodistill.checkpoint.reference import Reference
+from p2pcodistill.checkpoint.codec.quantize import SEGMENT_ELEMENTS
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import MalformedError, OversizedError, RefusedError

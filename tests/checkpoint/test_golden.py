@@ -13,10 +13,10 @@ import torch
 from safetensors import safe_open
 from torch import Tensor
 
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.frames import read_header
-from p2pcodistill.checkpoint.quantize import ALPHABETS
-from p2pcodistill.checkpoint.reference import Reference, raw_bytes
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.frames import read_header
+from p2pcodistill.checkpoint.codec.quantize import ALPHABETS
+from p2pcodistill.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.checkpoint.snapshot import dtype_name
 
 GOLDEN = Path(__file__).parent / "golden"

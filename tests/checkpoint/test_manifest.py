@@ -326,7 +326,7 @@ def test_a_damaged_manifest_never_verifies(data: st.DataObject) -> None:
 
 def test_the_byte_plane_s_checkpoint_modules_load_neither_torch_nor_numpy() -> None:
     code = (
-        "import sys, p2pcodistill.checkpoint.chain, p2pcodistill.checkpoint.store\n"
+        "import sys, p2pcodistill.checkpoint.chain, p2pcodistill.checkpoint.store.store\n"
         "print(sorted({'torch', 'numpy', 'blosc2'} & set(sys.modules)))"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

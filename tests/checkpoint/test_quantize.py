@@ -5,7 +5,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pcodistill.checkpoint.quantize import (
+from p2pcodistill.checkpoint.codec.quantize import (
     ALPHABETS,
     BLOCK_ELEMENTS,
     CHUNK_ELEMENTS,

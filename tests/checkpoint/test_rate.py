@@ -5,9 +5,9 @@ import io
 import pytest
 import torch
 
-from p2pcodistill.checkpoint.encoder import FrameEncoder
-from p2pcodistill.checkpoint.quantize import ALPHABETS, Quantizer
-from p2pcodistill.checkpoint.rate import MAX_LEFT_SHARE, LinkBudget, RateControl, sample_difference
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.quantize import ALPHABETS, Quantizer
+from p2pcodistill.checkpoint.codec.rate import MAX_LEFT_SHARE, LinkBudget, RateControl, sample_difference
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.config.site import FramesConfig
 

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from p2pcodistill.checkpoint import scan
-from p2pcodistill.checkpoint.reference import Reference, checksum_tensors, num_fp16_bytes, raw_bytes
+from p2pcodistill.checkpoint.codec import scan
+from p2pcodistill.checkpoint.codec.reference import Reference, checksum_tensors, num_fp16_bytes, raw_bytes
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 
 MIX = 0x9E3779B97F4A7C15

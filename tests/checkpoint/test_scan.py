@@ -8,9 +8,9 @@ import struct
 import pytest
 import torch
 
-from p2pcodistill.checkpoint import scan as module
-from p2pcodistill.checkpoint.reference import raw_bytes
-from p2pcodistill.checkpoint.scan import checksum_tensor, empty_tensor, find_largest, scan_tensor
+from p2pcodistill.checkpoint.codec import scan as module
+from p2pcodistill.checkpoint.codec.reference import raw_bytes
+from p2pcodistill.checkpoint.codec.scan import checksum_tensor, empty_tensor, find_largest, scan_tensor
 from tests.plain_decoder import checksum_of
 
 FLOATS = [torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.float8_e4m3fn, torch.float8_e5m2]

@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch import nn
 
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.config.site import FramesConfig
 
 

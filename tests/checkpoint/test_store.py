@@ -35,7 +35,7 @@ from p2pcodistill.checkpoint.manifest import (
     MIN_CHUNK_BYTES,
     Version,
 )
-from p2pcodistill.checkpoint.store import FrameStore
+from p2pcodistill.checkpoint.store.store import FrameStore
 from p2pcodistill.errors import ChecksumError, OversizedError
 from p2pcodistill.identity import Identity
 
@@ -449,7 +449,7 @@ def test_what_a_keyframe_supersedes_stays_when_the_disk_does_not_take_it(
     with closing(FrameStore(folder, site="berlin", keys=KEYS, max_bytes=FRAME_BYTES)) as store:
         older = adopt(store, 50, tmp_path / "outbox")
         with monkeypatch.context() as patch:
-            patch.setattr("p2pcodistill.checkpoint.frame_files.move", fail)
+            patch.setattr("p2pcodistill.checkpoint.store.frame_files.move", fail)
             with pytest.raises(OSError, match="No space left"):
                 adopt(store, 100, tmp_path / "outbox")
         assert store.frames("berlin") == (older,) and read_frame(store, older) is not None

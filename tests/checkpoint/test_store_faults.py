@@ -41,7 +41,7 @@ from p2pcodistill.checkpoint.manifest import (
     digest_chunk,
     digest_chunks,
 )
-from p2pcodistill.checkpoint.store import FrameStore
+from p2pcodistill.checkpoint.store.store import FrameStore
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.files import limits as open_files
 
@@ -510,7 +510,7 @@ def test_a_frame_hashed_by_this_process_is_not_hashed_again_on_reading_unless_it
         num_hashed += 1
         return digest_chunk(data)
 
-    monkeypatch.setattr("p2pcodistill.checkpoint.frame_files.digest_chunk", count)
+    monkeypatch.setattr("p2pcodistill.checkpoint.store.frame_files.digest_chunk", count)
     before = read_frame(store, fetched)
     assert before is not None and num_hashed == 0
     os.utime(fetched.path)  # somebody touched it
@@ -530,7 +530,7 @@ def test_a_frame_from_an_earlier_process_is_hashed_on_opening_only_if_it_was_tou
         hashed.append(path)
         return digest_chunks(path, chunk_bytes)
 
-    monkeypatch.setattr("p2pcodistill.checkpoint.frame_files.digest_chunks", count)
+    monkeypatch.setattr("p2pcodistill.checkpoint.store.frame_files.digest_chunks", count)
     with closing(FrameStore(folder, site="berlin", keys=KEYS)) as reopened:
         assert reopened.frames("tokyo") == tuple(frames)
         assert hashed == [frames[1].path]

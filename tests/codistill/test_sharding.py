@@ -23,11 +23,11 @@ from ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.encoder import FrameEncoder
-from p2pcodistill.checkpoint.reference import Reference
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.reference import Reference
+from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.checkpoint.shards import own_part, whole
-from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import ConfigError

@@ -19,8 +19,8 @@ from ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.offer import Offer
-from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.config.site import CodistillationConfig

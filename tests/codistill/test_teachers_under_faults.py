@@ -21,9 +21,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.exchange import NO_VERSION, Inbox
 from p2pcodistill.config.site import CodistillationConfig

@@ -9,10 +9,10 @@ import torch
 from codistill.scripted import ScriptedExchange, reference_of
 from torch import Tensor, nn
 
+from p2pcodistill.checkpoint.codec.reference import Reference
+from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.checkpoint.manifest import Version
-from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import START, Snapshot
-from p2pcodistill.checkpoint.start import Start
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import SchemaMismatchError

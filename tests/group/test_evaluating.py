@@ -13,8 +13,8 @@ from patience import GENEROUS_S
 from torch import Tensor, nn
 
 import p2pcodistill
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, FramesConfig, GroupSpec

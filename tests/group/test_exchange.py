@@ -16,7 +16,7 @@ from patience import GENEROUS_S
 from torch import nn
 
 import p2pcodistill
-from p2pcodistill.checkpoint.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot

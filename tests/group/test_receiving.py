@@ -13,10 +13,10 @@ from patience import GENEROUS_S
 from torch import Tensor, nn
 
 from p2pcodistill.checkpoint import follower
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.checkpoint.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Schema, schema_of, take_snapshot
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import (

@@ -13,9 +13,9 @@ import torch
 from patience import GENEROUS_S
 from torch import nn
 
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.encoder import EncodedFrame, FrameEncoder
-from p2pcodistill.checkpoint.reference import Reference
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.group import sending

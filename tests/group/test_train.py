@@ -17,8 +17,8 @@ from ranks import run_ranks
 from safetensors.torch import load_file, load_model
 from torch import Tensor, nn
 
-from p2pcodistill.checkpoint.decoder import decode_frame
-from p2pcodistill.checkpoint.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, FramesConfig, GroupConfig, GroupSpec, TrainingConfig

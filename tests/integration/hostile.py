@@ -10,8 +10,8 @@ from unittest import mock
 
 import torch
 
-from p2pcodistill.checkpoint import encoder
-from p2pcodistill.checkpoint.encoder import FrameEncoder
+from p2pcodistill.checkpoint.codec import encoder
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest, Version, digest_chunks
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.config.site import FramesConfig

@@ -7,7 +7,7 @@ import os
 import tomllib
 from pathlib import Path
 
-from p2pcodistill.checkpoint.store import FrameStore
+from p2pcodistill.checkpoint.store.store import FrameStore
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.identity import Identity

@@ -276,7 +276,7 @@ async def test_a_disk_that_fails_a_running_node_ends_it_with_one_line_and_is_wor
     script = sites.folder / "idle.py"
     script.write_text("import signal; signal.pause()\n")
     (site,) = sites.make("berlin", peers=[], group={"script": str(script)})
-    fault = "import sys; from p2pcodistill.checkpoint.store import FrameStore\n"
+    fault = "import sys; from p2pcodistill.checkpoint.store.store import FrameStore\n"
     fault += "def prune(*_, **__): raise PermissionError(13, 'the disk is offended')\n"
     fault += "FrameStore.prune = prune; from p2pcodistill.cli import main; sys.exit(main(sys.argv[1:]))"
     await site.start(command=(sys.executable, "-c", fault, "node", str(site.file)))

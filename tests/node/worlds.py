@@ -2,7 +2,7 @@
 
 from collections import Counter, defaultdict, deque
 
-from p2pcodistill.checkpoint.store import FrameStore
+from p2pcodistill.checkpoint.store.store import FrameStore
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.process import on_thread
 from p2pcodistill.node.world import Role, World

@@ -18,7 +18,7 @@ from p2pcodistill.checkpoint.manifest import (
     digest_chunks,
     sign_manifest,
 )
-from p2pcodistill.checkpoint.store import FrameStore
+from p2pcodistill.checkpoint.store.store import FrameStore
 from p2pcodistill.simulation.virtual.disk import empty_store
 from p2pcodistill.simulation.virtual.run import seeded_identity
 

@@ -10,10 +10,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from p2pcodistill.checkpoint.manifest import SignedManifest
-from p2pcodistill.checkpoint.medium import Frame
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.checkpoint.site_record import SiteRecord
-from p2pcodistill.checkpoint.store import Store
+from p2pcodistill.checkpoint.store.backend import Frame
+from p2pcodistill.checkpoint.store.site_record import SiteRecord
+from p2pcodistill.checkpoint.store.store import Store
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,11 +17,11 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from p2pcodistill.checkpoint.encoder import FrameEncoder, encode_reference_keyframe
-from p2pcodistill.checkpoint.entries import SAME
-from p2pcodistill.checkpoint.frames import FORMAT_VERSION, FrameWriter
-from p2pcodistill.checkpoint.rate import RateControl
-from p2pcodistill.checkpoint.reference import Reference, raw_bytes
+from p2pcodistill.checkpoint.codec.encoder import FrameEncoder, encode_reference_keyframe
+from p2pcodistill.checkpoint.codec.entries import SAME
+from p2pcodistill.checkpoint.codec.frames import FORMAT_VERSION, FrameWriter
+from p2pcodistill.checkpoint.codec.rate import RateControl
+from p2pcodistill.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.checkpoint.snapshot import Snapshot, dtype_name
 from p2pcodistill.config.site import FramesConfig
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from p2pcodistill.checkpoint.quantize import ALPHABETS, DEAD_ZONE, Alphabet
+from p2pcodistill.checkpoint.codec.quantize import ALPHABETS, DEAD_ZONE, Alphabet
 from p2pcodistill.config.site import FramesConfig
 
 MAX_LEFT_SHARE = 0.88

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from p2pcodistill.checkpoint.scan import MIX, checksum_tensor
+from p2pcodistill.checkpoint.codec.scan import MIX, checksum_tensor
 from p2pcodistill.checkpoint.snapshot import Schema, dtype_name, num_fp16_bytes
 
 

@@ -8,14 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pcodistill.checkpoint.coding import (
-    MAX_RAW_BYTES,
-    count_others,
-    decompress_raw,
-    decompress_symbols,
-    join_zeros,
-)
-from p2pcodistill.checkpoint.entries import (
+from p2pcodistill.checkpoint.codec.entries import (
     CODE_PIECES,
     EXACT,
     INT8,
@@ -24,8 +17,15 @@ from p2pcodistill.checkpoint.entries import (
     Bundle,
     TensorEntry,
 )
-from p2pcodistill.checkpoint.frames import FrameHeader, read_header, read_pieces
-from p2pcodistill.checkpoint.quantize import (
+from p2pcodistill.checkpoint.codec.entropy import (
+    MAX_RAW_BYTES,
+    count_others,
+    decompress_raw,
+    decompress_symbols,
+    join_zeros,
+)
+from p2pcodistill.checkpoint.codec.frames import FrameHeader, read_header, read_pieces
+from p2pcodistill.checkpoint.codec.quantize import (
     ALPHABETS,
     SEGMENT_ELEMENTS,
     Alphabet,
@@ -34,8 +34,8 @@ from p2pcodistill.checkpoint.quantize import (
     decode_lossless,
     num_blocks,
 )
-from p2pcodistill.checkpoint.reference import Reference, checksum_tensors, combine_checksums, raw_bytes
-from p2pcodistill.checkpoint.scan import check_finite, empty_tensor, largest_magnitude, scan_tensor
+from p2pcodistill.checkpoint.codec.reference import Reference, checksum_tensors, combine_checksums, raw_bytes
+from p2pcodistill.checkpoint.codec.scan import check_finite, empty_tensor, largest_magnitude, scan_tensor
 from p2pcodistill.checkpoint.snapshot import Schema
 from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError
 

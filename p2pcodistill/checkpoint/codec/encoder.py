@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
-from p2pcodistill.checkpoint.entries import (
+from p2pcodistill.checkpoint.codec.entries import (
     CODABLE_DTYPES,
     EXACT,
     INT8,
@@ -28,10 +28,16 @@ from p2pcodistill.checkpoint.entries import (
     is_small,
     join_entries,
 )
-from p2pcodistill.checkpoint.frames import FrameWriter
-from p2pcodistill.checkpoint.pieces import CodeWriter, join_flat, write_exact, write_int8, write_lossless
-from p2pcodistill.checkpoint.quantize import BLOCK_ELEMENTS
-from p2pcodistill.checkpoint.rate import (
+from p2pcodistill.checkpoint.codec.frames import FrameWriter
+from p2pcodistill.checkpoint.codec.pieces import (
+    CodeWriter,
+    join_flat,
+    write_exact,
+    write_int8,
+    write_lossless,
+)
+from p2pcodistill.checkpoint.codec.quantize import BLOCK_ELEMENTS
+from p2pcodistill.checkpoint.codec.rate import (
     MIN_SAMPLES,
     NUM_SAMPLES,
     Plan,
@@ -40,8 +46,8 @@ from p2pcodistill.checkpoint.rate import (
     sample_difference,
     sample_places,
 )
-from p2pcodistill.checkpoint.reference import Reference, checksum_tensors, combine_checksums, raw_bytes
-from p2pcodistill.checkpoint.scan import (
+from p2pcodistill.checkpoint.codec.reference import Reference, checksum_tensors, combine_checksums, raw_bytes
+from p2pcodistill.checkpoint.codec.scan import (
     checksum_tensor,
     empty_tensor,
     find_largest,

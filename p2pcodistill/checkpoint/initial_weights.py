@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pcodistill.checkpoint.rate import MIN_SAMPLES, sample_places
+from p2pcodistill.checkpoint.codec.rate import MIN_SAMPLES, sample_places
 from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.checkpoint.snapshot import MAX_TOLD_SAMPLES, START, Snapshot
 

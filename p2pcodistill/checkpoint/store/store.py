@@ -25,10 +25,10 @@ from pathlib import Path
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES, reachable, shortest_chain
-from p2pcodistill.checkpoint.frame_files import FrameFiles, StoredFrame
 from p2pcodistill.checkpoint.manifest import MAX_FRAME_BYTES, SignedManifest, Version
-from p2pcodistill.checkpoint.medium import Frame, Medium, Partial, Source
-from p2pcodistill.checkpoint.site_record import SiteRecord
+from p2pcodistill.checkpoint.store.backend import Frame, Medium, Partial, Source
+from p2pcodistill.checkpoint.store.frame_files import FrameFiles, StoredFrame
+from p2pcodistill.checkpoint.store.site_record import SiteRecord
 from p2pcodistill.errors import ChecksumError, OversizedError
 from p2pcodistill.identity import PublicIdentity
 

@@ -15,8 +15,7 @@ from typing import BinaryIO
 import msgpack
 import torch
 
-from p2pcodistill.checkpoint.coding import MAX_OVERHEAD_BYTES, MAX_RAW_BYTES, MAX_SYMBOLS
-from p2pcodistill.checkpoint.entries import (
+from p2pcodistill.checkpoint.codec.entries import (
     CODABLE_DTYPES,
     DELTA_ENCODINGS,
     EXACT,
@@ -26,6 +25,7 @@ from p2pcodistill.checkpoint.entries import (
     TensorEntry,
     join_entries,
 )
+from p2pcodistill.checkpoint.codec.entropy import MAX_OVERHEAD_BYTES, MAX_RAW_BYTES, MAX_SYMBOLS
 from p2pcodistill.checkpoint.snapshot import Schema, dtype_name
 from p2pcodistill.errors import MalformedError, OversizedError
 

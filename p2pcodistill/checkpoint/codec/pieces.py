@@ -9,9 +9,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pcodistill.checkpoint.coding import MAX_RAW_BYTES, compress_raw, compress_symbols, split_zeros
-from p2pcodistill.checkpoint.frames import FrameWriter
-from p2pcodistill.checkpoint.quantize import (
+from p2pcodistill.checkpoint.codec.entropy import MAX_RAW_BYTES, compress_raw, compress_symbols, split_zeros
+from p2pcodistill.checkpoint.codec.frames import FrameWriter
+from p2pcodistill.checkpoint.codec.quantize import (
     SEGMENT_ELEMENTS,
     Alphabet,
     Quantizer,
@@ -19,7 +19,7 @@ from p2pcodistill.checkpoint.quantize import (
     encode_int8,
     encode_lossless,
 )
-from p2pcodistill.checkpoint.reference import raw_bytes
+from p2pcodistill.checkpoint.codec.reference import raw_bytes
 
 
 def write_exact(writer: FrameWriter, wire: Tensor) -> None:

@@ -29,9 +29,9 @@ from p2pcodistill.checkpoint.manifest import (
     digest_chunks,
     verify_manifest,
 )
-from p2pcodistill.checkpoint.medium import Frame
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.checkpoint.partial import PartialFrame
+from p2pcodistill.checkpoint.store.backend import Frame
+from p2pcodistill.checkpoint.store.partial import PartialFrame
 from p2pcodistill.errors import (
     MalformedError,
     OversizedError,

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 
 import torch
 
-from p2pcodistill.checkpoint.coding import MAX_RAW_BYTES
-from p2pcodistill.checkpoint.quantize import ALPHABETS, BLOCK_ELEMENTS, SEGMENT_ELEMENTS, num_blocks
+from p2pcodistill.checkpoint.codec.entropy import MAX_RAW_BYTES
+from p2pcodistill.checkpoint.codec.quantize import ALPHABETS, BLOCK_ELEMENTS, SEGMENT_ELEMENTS, num_blocks
 
 EXACT = "exact"
 """All bytes of the tensor in its wire dtype."""
