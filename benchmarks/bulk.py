@@ -20,7 +20,7 @@ from typing import Any
 import tomli_w
 
 from benchmarks.site_pair import SITES, running_nodes, write_node_files
-from p2pcodistill.simulation.shaping import LinkShape, ShapedLink
+from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
 
 TIMEOUT_S = 300.0
 _POLL_S = 0.005

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from benchmarks.bulk import linked_nodes, publish, wait_for
 from benchmarks.figure import print_figure
-from p2pcodistill.simulation.shaping import LinkShape
+from p2pcodistill.simulation.processes.shaping import LinkShape
 
 CAP_MBIT = 40.0
 DURATION_S = 30.0

@@ -30,8 +30,8 @@ from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.faults import afflicted
 from p2pcodistill.simulation.files import SCENARIO_FILE, node_files, simulator_events, write_scenario
 from p2pcodistill.simulation.jobs import make_jobs
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.job import run_job
 
 SIMULATIONS = Path(__file__).parents[1] / "simulations"

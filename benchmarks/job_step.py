@@ -21,7 +21,7 @@ import tomli_w
 from benchmarks.figure import print_figure
 from benchmarks.site_pair import SITES, write_node_files
 from p2pcodistill.errors import NamespaceError
-from p2pcodistill.simulation.namespaces import SiteNetwork, require_namespaces
+from p2pcodistill.simulation.processes.namespaces import SiteNetwork, require_namespaces
 
 FIGURE = "step of a job on two machines / launched on one, without an exchange"
 MAX_RATIO = 1.1

@@ -16,7 +16,7 @@ from benchmarks.bulk import events_of, linked_nodes, publish, wait_for
 from benchmarks.figure import print_figure
 from benchmarks.site_pair import SITES, start_node
 from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES
-from p2pcodistill.simulation.shaping import LinkShape
+from p2pcodistill.simulation.processes.shaping import LinkShape
 
 NUM_BYTES = 64 << 20
 SHAPE = LinkShape(bandwidth_mbit=100.0, latency_ms=20.0)

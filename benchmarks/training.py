@@ -27,8 +27,8 @@ from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupSp
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.data import split_scenario_text
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.tasks.base import Task
 from p2pcodistill.tasks.language_model.task import LanguageModelTask
 from p2pcodistill.teachers.bank import map_tensors

@@ -12,10 +12,10 @@ import sys
 import time
 
 from benchmarks.figure import print_figure
-from p2pcodistill.simulation.links import neighbour_pairs
-from p2pcodistill.simulation.shaping import LinkShape
-from p2pcodistill.simulation.virtual.synthetic import SyntheticModel, SyntheticSchedule
-from p2pcodistill.simulation.virtual.synthetic_run import SyntheticRun
+from p2pcodistill.simulation.processes.links import neighbour_pairs
+from p2pcodistill.simulation.processes.shaping import LinkShape
+from p2pcodistill.simulation.synthetic.run import SyntheticRun
+from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
 from p2pcodistill.topology.build import build_topology, default_members
 
 MODEL = SyntheticModel.of(1_000_000)

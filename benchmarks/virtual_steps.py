@@ -38,7 +38,7 @@ from p2pcodistill.config.site import (
 from p2pcodistill.config.tasks.models import ClicksConfig
 from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.simulation.scenario_tables import VirtualConfig
+from p2pcodistill.simulation.scenario.tables import VirtualConfig
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.tasks.base import load_task
 from p2pcodistill.teachers.losses import distillation_loss

@@ -14,7 +14,7 @@ from pathlib import Path
 from benchmarks.bulk import events_of, linked_nodes, publish, wait_for
 from benchmarks.figure import print_figure
 from benchmarks.site_pair import SITES
-from p2pcodistill.simulation.shaping import LinkShape
+from p2pcodistill.simulation.processes.shaping import LinkShape
 
 SHAPE = LinkShape(bandwidth_mbit=20.0, latency_ms=100.0, reset_interval_s=30.0)
 MIN_S = 90.0

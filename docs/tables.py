@@ -23,16 +23,14 @@ from p2pcodistill.cli import commands as cli
 from p2pcodistill.config import site as config
 from p2pcodistill.config.strict import StrictModel
 from p2pcodistill.config.tasks import models as task_configs
-from p2pcodistill.simulation import (
-    arm_config,
-    fault_config,
-    link_config,
-    scenario,
-    scenario_tables,
-    search_config,
-    synthetic_config,
-)
 from p2pcodistill.simulation.report import claim_config
+from p2pcodistill.simulation.scenario import arms as arm_config
+from p2pcodistill.simulation.scenario import faults as fault_config
+from p2pcodistill.simulation.scenario import links as link_config
+from p2pcodistill.simulation.scenario import model as scenario
+from p2pcodistill.simulation.scenario import search as search_config
+from p2pcodistill.simulation.scenario import synthetic as synthetic_config
+from p2pcodistill.simulation.scenario import tables as scenario_tables
 
 FOLDER = Path(__file__).parent
 TABLES: dict[str, dict[str, type[StrictModel]]] = {

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from p2pcodistill.simulation.run_record import is_run_of
-from p2pcodistill.simulation.scenario_file import scenario_digest
+from p2pcodistill.simulation.scenario.file import scenario_digest
 
 FOLDER = Path(__file__).parent
 RUNS = Path("runs", "reproduced")

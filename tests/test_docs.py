@@ -19,7 +19,7 @@ from docs import tables
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.config import site as config
 from p2pcodistill.config.strict import parse_model
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.scenario.loading import load_scenario
 
 ROOT = Path(__file__).parent.parent
 DOCS = sorted((ROOT / "docs").glob("*.md"))

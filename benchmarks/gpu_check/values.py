@@ -31,7 +31,7 @@ from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.simulation.scenario_tables import VirtualConfig
+from p2pcodistill.simulation.scenario.tables import VirtualConfig
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.tasks.images.models import SmallCNN
 from p2pcodistill.tasks.language_model.recurrent import LSTMModel

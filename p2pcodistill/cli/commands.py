@@ -311,7 +311,7 @@ def _node(options: argparse.Namespace) -> int:
 
         from p2pcodistill.node import Node
         from p2pcodistill.node.plan import identity_file_of, run_folder_of
-        from p2pcodistill.report.live import make_view
+        from p2pcodistill.report.terminal.live import make_view
         from p2pcodistill.runfolder import blame_machine_if_trained
         from p2pcodistill.tasks.preflight import require_data
         from p2pcodistill.telemetry.state.ending import tell_endings
@@ -461,7 +461,7 @@ def _require_file_first(file: Path | None, *lists: Sequence[str | Path] | None) 
 
 
 def _simulate(options: argparse.Namespace) -> int:
-    from p2pcodistill.simulation.processes import resume, simulate
+    from p2pcodistill.simulation.processes.run import resume, simulate
 
     _require_file_first(options.file, options.data)
     if options.resume is not None:

@@ -311,7 +311,7 @@ def _positive(text: str) -> int:
 
 
 def _status(options: argparse.Namespace) -> int:
-    from p2pcodistill.report.status import show_status
+    from p2pcodistill.report.terminal.status import show_status
 
     return show_status(options.run, as_json=options.json, stream=sys.stdout)
 
@@ -325,7 +325,7 @@ def _report(options: argparse.Namespace) -> int:
 def _find_graph_file(given: str) -> str:
     """`given`; but if there is no such file, and one of that name comes with the package, that one."""
     path = Path(given)
-    installed = Path(__file__).with_name("topologies") / path.name
+    installed = Path(__file__).parents[1] / "topologies" / path.name
     is_by_name = path.parent in (Path(), Path("topologies"))
     return str(installed) if is_by_name and not path.exists() and installed.is_file() else given
 

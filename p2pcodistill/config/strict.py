@@ -1,7 +1,7 @@
 """Strict, frozen models of files that users write, with a clear one-line error for every mistake in them.
 
 Errors about unknown keys name the nearest valid one. The models themselves are in `config`, `task_configs` and
-`simulation/scenario.py`.
+`simulation/scenario/model.py`.
 """
 
 from __future__ import annotations

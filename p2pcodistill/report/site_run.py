@@ -91,7 +91,7 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
 
 def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     """Write the summary and report of a site's run into `out`, and print its table."""
-    from p2pcodistill.report.html import write_report  # late: drawing takes a second to import
+    from p2pcodistill.report.html.document import write_report  # late: drawing takes a second to import
 
     summary = summarise(run.name, run.results, run.num_steps, loss_unit=run.loss_unit, is_compared=False)
     write_summary(summary, out)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from rich.filesize import decimal
 
 from p2pcodistill.report.arms import KINDS, Kind
-from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.notes import of_seed, seeds_without_gap, step_in_words
 from p2pcodistill.report.summary import Summary
+from p2pcodistill.report.terminal.columns import Column, FittedTable
 
 
 def headline(summary: Summary) -> str:

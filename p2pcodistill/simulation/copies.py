@@ -38,8 +38,8 @@ from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig
 from p2pcodistill.errors import GroupError
 from p2pcodistill.group.link_messages import NodeOrder, StopRequested
-from p2pcodistill.simulation.fault_config import FaultConfig
 from p2pcodistill.simulation.faults import absentees, impostor_of
+from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.clock import VirtualClock
 from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.simulation.virtual.run import Shapes, VirtualRun
@@ -77,7 +77,7 @@ class Copies:
 
     A step takes `step_time_s`: one value for all sites, one for each, or a function that is called with the site before each
     step. Each running teacher makes a step longer by a fraction `teacher_time_ratio`. `shapes` has the links that are not
-    perfect (see `simulation.links`), by default those of the topology's file. `on_event` gets all events of the sites, as
+    perfect (see `simulation.processes.links`), by default those of the topology's file. `on_event` gets all events of the sites, as
     (virtual seconds, site, event). `forget` has to delete what a site's student has saved; it is called when a new machine
     takes the site's place.
 

@@ -15,10 +15,10 @@ from pathlib import Path
 from p2pcodistill.config.tasks.models import LanguageModelConfig, TaskConfig
 from p2pcodistill.data.entries import distinct_entries
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.simulation.arm_config import ArmConfig
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.search_config import trial_arms
+from p2pcodistill.simulation.scenario.arms import ArmConfig
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scenario.search import trial_arms
 from p2pcodistill.tasks.language_model.site_text import (
     comes_from_hub,
     load_unlabelled,
@@ -83,7 +83,7 @@ def evaluation_files(folder: Path) -> list[Path]:
 
 
 def prepare_data(scenario: ScenarioConfig) -> ScenarioText | None:
-    """Check the data of `scenario`, and split text, deterministically. None: there is no text, and other data stays where it
+    """Check the data of `simulation.scenario.model`, and split text, deterministically. None: there is no text, and other data stays where it
     is. Raises DataError if some is missing or too small."""
     if scenario.synthetic is not None:
         return None
@@ -127,7 +127,7 @@ def task_of_site(scenario: ScenarioConfig, shards: Sequence[str], folder: Path, 
 
 
 def split_scenario_text(scenario: ScenarioConfig, task: LanguageModelConfig) -> ScenarioText:
-    """Split the text of `scenario`, deterministically: the common text once, or else each site's own.
+    """Split the text of `simulation.scenario.model`, deterministically: the common text once, or else each site's own.
 
     Raises DataError if text is missing or too short to train on, and ConfigError if unlabelled text is missing.
     """

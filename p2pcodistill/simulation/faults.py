@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from p2pcodistill.simulation.fault_config import FaultConfig
+from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.telemetry.simulation_events import FaultInjected
 
 _OF_ANY_SITE = frozenset({"restart", "replace", "heal", "join"})

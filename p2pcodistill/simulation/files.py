@@ -38,9 +38,9 @@ from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.identity import Identity
 from p2pcodistill.simulation.data import ScenarioText, task_of_site
 from p2pcodistill.simulation.jobs import Job, SiteRun, seeded_training
-from p2pcodistill.simulation.scenario import DATA_KEYS_OF_TEXT, DECIDED_BY_SIMULATION, ScenarioConfig
-from p2pcodistill.simulation.scenario_tables import SiteConfig
-from p2pcodistill.simulation.synthetic_config import TRAINING_TABLES
+from p2pcodistill.simulation.scenario.model import DATA_KEYS_OF_TEXT, DECIDED_BY_SIMULATION, ScenarioConfig
+from p2pcodistill.simulation.scenario.synthetic import TRAINING_TABLES
+from p2pcodistill.simulation.scenario.tables import SiteConfig
 from p2pcodistill.topology.build import files_of, map_files
 
 LATEST_LINK = "latest"

@@ -39,7 +39,7 @@ from p2pcodistill.gossip.messages import (
     Want,
 )
 from p2pcodistill.identity import Identity
-from p2pcodistill.simulation.fault_config import Misdeed
+from p2pcodistill.simulation.scenario.faults import Misdeed
 
 TICK_S = 0.5
 """How often `tick` has to be called."""

@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from p2pcodistill.config.site import TrainingConfig
-from p2pcodistill.simulation.arm_config import ArmConfig
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
-from p2pcodistill.simulation.scenario import ScenarioConfig
+from p2pcodistill.simulation.scenario.arms import ArmConfig
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.topology.build import build_topology
 
 MAX_PLANNED_THREADS = 4
@@ -68,7 +68,7 @@ class Job:
 
 
 def make_jobs(scenario: ScenarioConfig) -> list[Job]:
-    """All jobs of `scenario`, ordered by seed and arm.
+    """All jobs of `simulation.scenario.model`, ordered by seed and arm.
 
     A lone site has the same name (hence the same initialisation and order of examples) and the same data as in a codistilled
     arm.

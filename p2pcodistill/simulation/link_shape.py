@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from p2pcodistill.simulation.link_config import LinkConfig
+    from p2pcodistill.simulation.scenario.links import LinkConfig
 
 PACKET_BYTES = 1460
 """The unit of loss, and the largest segment on a link with limited bandwidth."""

@@ -12,31 +12,31 @@ from rich.console import RenderableType
 from p2pcodistill.errors import GroupError, RunFolderError
 from p2pcodistill.files.atomic import write_whole
 from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms
-from p2pcodistill.report.columns import FittedTable
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.recorded import loss_unit_of_task
 from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, tell, write_summary
 from p2pcodistill.report.summary import Summary, summarise
 from p2pcodistill.report.table import table
-from p2pcodistill.simulation.arm_config import ArmConfig
-from p2pcodistill.simulation.clocks import put_right
+from p2pcodistill.report.terminal.columns import FittedTable
 from p2pcodistill.simulation.files import SCENARIO_FILE, NodeFiles, node_files, simulator_events
 from p2pcodistill.simulation.finished import total_duration_s
-from p2pcodistill.simulation.job_run import expected_to_finish, failure
 from p2pcodistill.simulation.jobs import Job, make_jobs
+from p2pcodistill.simulation.processes.clocks import put_right
+from p2pcodistill.simulation.processes.job_run import expected_to_finish, failure
 from p2pcodistill.simulation.report.arm_figures import arm_figures
 from p2pcodistill.simulation.report.comparison import Comparison, arms_table, claims_table, compare, markdown
 from p2pcodistill.simulation.report.synthetic import SyntheticResult, summarise_synthetic, synthetic_table
 from p2pcodistill.simulation.run_record import describe_changes, read_run_record
-from p2pcodistill.simulation.scenario import ScenarioConfig
+from p2pcodistill.simulation.scenario.arms import ArmConfig
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE as SYNTHETIC_RESULT_FILE
 from p2pcodistill.simulation.search import describe_choice
-from p2pcodistill.simulation.synthetic_config import RESULT_FILE as SYNTHETIC_RESULT_FILE
 from p2pcodistill.telemetry.log import EventTail
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.topology.build import build_topology
 
 if TYPE_CHECKING:
-    from p2pcodistill.report.edges import EdgeResults
+    from p2pcodistill.report.html.edges import EdgeResults
 
 
 def report(
@@ -69,7 +69,7 @@ def _report_training(
     baseline: str | None,
     is_partial: bool,
 ) -> None:
-    from p2pcodistill.report.html import (
+    from p2pcodistill.report.html.document import (
         write_report,  # late: matplotlib takes a second, and nodes should not wait for it
     )
 
@@ -270,7 +270,7 @@ def loss_unit_of(scenario: ScenarioConfig) -> str:
 
 def _read_edges(scenario: ScenarioConfig, folder: Path, arms: Sequence[ArmResult]) -> EdgeResults | None:
     """What the sites of the first codistilled arm in `arms` exchanged; None if there is no such arm."""
-    from p2pcodistill.report.edges import EdgeResults
+    from p2pcodistill.report.html.edges import EdgeResults
 
     first = next(((arm.name, arm.seed) for arm in arms if arm.kind == "codistilled"), None)
     job = next((job for job in make_jobs(scenario) if (job.arm.name, job.seed) == first), None)

@@ -20,8 +20,8 @@ from p2pcodistill.simulation.files import SCENARIO_FILE, node_files
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.outcome import evaluated, loss_unit_of, read_results, unfinished
 from p2pcodistill.simulation.run_record import read_run_record
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.search import SEARCH_FOLDER
 
 _NO_SETTINGS = {

@@ -16,9 +16,9 @@ from typing import Any
 
 from p2pcodistill.errors import GroupError
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_tables import ReportConfig
-from p2pcodistill.simulation.search_config import SearchConfig, Settings, trial_arms, with_settings
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scenario.search import SearchConfig, Settings, trial_arms, with_settings
+from p2pcodistill.simulation.scenario.tables import ReportConfig
 
 SEARCH_FOLDER = "search"
 SEARCH_FILE = "search.json"

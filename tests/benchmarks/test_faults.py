@@ -25,7 +25,7 @@ from benchmarks.faults import (
     small,
 )
 from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.scenario.loading import load_scenario
 
 ALL = ("berlin", "tokyo", "lima", "accra")
 

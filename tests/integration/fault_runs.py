@@ -19,9 +19,9 @@ from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.faults import absentees
 from p2pcodistill.simulation.files import SCENARIO_FILE, write_scenario
 from p2pcodistill.simulation.jobs import make_jobs
-from p2pcodistill.simulation.processes import simulate
-from p2pcodistill.simulation.scenario_file import load_scenario_table
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.processes.run import simulate
+from p2pcodistill.simulation.scenario.file import load_scenario_table
+from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.virtual.job import run_job
 
 SIMULATIONS = Path(__file__).parents[2] / "simulations"

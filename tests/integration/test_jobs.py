@@ -20,7 +20,7 @@ from patience import GENEROUS_S
 
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.errors import NamespaceError
-from p2pcodistill.simulation.namespaces import SiteNetwork, require_namespaces
+from p2pcodistill.simulation.processes.namespaces import SiteNetwork, require_namespaces
 
 SCRIPT = Path(__file__).with_name("job_training.py")
 

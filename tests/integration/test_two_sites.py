@@ -10,7 +10,7 @@ from integration.conftest import ENDLESS
 from integration.endurance import stop
 from patience import GENEROUS_S
 
-from p2pcodistill.simulation.shaping import LinkShape, ShapedLink
+from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
 
 
 async def test_two_sites_codistil_unlike_language_models_and_leave_together(sites):

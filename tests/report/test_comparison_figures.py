@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from p2pcodistill.report.figures import SITE_COLOURS, to_svg
+from p2pcodistill.report.html.figures import SITE_COLOURS, to_svg
 from p2pcodistill.report.reaching import Point
 from p2pcodistill.simulation.report.arm_figures import ArmFigures
 from p2pcodistill.simulation.report.comparison_figures import bars, looks_of_arms, loss_curves

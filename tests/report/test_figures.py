@@ -13,13 +13,13 @@ from matplotlib.figure import Figure
 from matplotlib.image import imread
 from matplotlib.text import Annotation, Text
 
-from p2pcodistill.report.ages import staleness_and_lag
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.figures import save_png, site_colours, to_svg
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.learning_curves import learning_curves
+from p2pcodistill.report.html.ages import staleness_and_lag
+from p2pcodistill.report.html.figures import save_png, site_colours, to_svg
+from p2pcodistill.report.html.learning_curves import learning_curves
+from p2pcodistill.report.html.traffic import traffic
 from p2pcodistill.report.summary import summarise
-from p2pcodistill.report.traffic import traffic
 
 SITES = ("berlin", "tokyo", "paris", "oslo")
 
@@ -163,7 +163,7 @@ def test_png_has_two_pixels_a_point(make_arms, tmp_path):
 
 
 def test_no_window_system_is_touched():
-    code = "import sys, p2pcodistill.report.html; sys.exit(bool({'matplotlib.pyplot', 'torch'} & set(sys.modules)))"
+    code = "import sys, p2pcodistill.report.html.document; sys.exit(bool({'matplotlib.pyplot', 'torch'} & set(sys.modules)))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 

@@ -6,7 +6,7 @@ from html.parser import HTMLParser
 
 import pytest
 
-from p2pcodistill.report.html import write_report
+from p2pcodistill.report.html.document import write_report
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.table import headline
 from p2pcodistill.simulation.report.arm_figures import arm_figures

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pcodistill.report.labels import spread_apart
+from p2pcodistill.report.html.labels import spread_apart
 
 POSITIONS = st.lists(st.floats(0, 1, allow_nan=False), min_size=1, max_size=12).map(sorted)
 

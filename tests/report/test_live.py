@@ -13,9 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from rich.console import Console
 
-from p2pcodistill.report.live import LiveView, make_view
-from p2pcodistill.report.plain import PlainView
-from p2pcodistill.report.screen import screen
+from p2pcodistill.report.terminal.live import LiveView, make_view
+from p2pcodistill.report.terminal.plain import PlainView
+from p2pcodistill.report.terminal.screen import screen
 from p2pcodistill.telemetry.node_events import (
     ConfigReloaded,
     GroupExited,
@@ -388,7 +388,7 @@ def test_make_view_chooses_by_the_stream(monkeypatch):
 
 def test_the_live_view_costs_a_node_nothing_heavy():
     heavy = "{'matplotlib', 'jinja2', 'torch', 'numpy'}"
-    code = f"import sys, p2pcodistill.report.live; sys.exit(bool({heavy} & set(sys.modules)))"
+    code = f"import sys, p2pcodistill.report.terminal.live; sys.exit(bool({heavy} & set(sys.modules)))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 

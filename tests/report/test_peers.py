@@ -7,12 +7,12 @@ import io
 import pytest
 
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.html import write_report
+from p2pcodistill.report.html.document import write_report
 from p2pcodistill.report.link_words import link_rows, link_sentence, mbit
-from p2pcodistill.report.plain import PlainView
-from p2pcodistill.report.progress import describe
-from p2pcodistill.report.screen import MAX_LINK_LINES, screen
 from p2pcodistill.report.summary import summarise
+from p2pcodistill.report.terminal.plain import PlainView
+from p2pcodistill.report.terminal.progress import describe
+from p2pcodistill.report.terminal.screen import MAX_LINK_LINES, screen
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     FrameRelayed,

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.figures import to_svg
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.html import write_report
-from p2pcodistill.report.states import COLOURS, state_of, state_rows, states_picture
+from p2pcodistill.report.html.document import write_report
+from p2pcodistill.report.html.figures import to_svg
+from p2pcodistill.report.html.states import COLOURS, state_of, state_rows, states_picture
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.topology.build import build_topology
 
@@ -75,7 +75,7 @@ def test_a_row_for_each_site_tells_its_stalest_teacher_and_its_faults(arm: ArmRe
 
 
 def test_of_many_sites_those_that_did_not_simply_finish_are_listed(monkeypatch, arm: ArmResult) -> None:
-    monkeypatch.setattr("p2pcodistill.report.states.MAX_ROWS", 3)
+    monkeypatch.setattr("p2pcodistill.report.html.states.MAX_ROWS", 3)
     assert [row[0] for row in state_rows(arm.sites)] == ["lagos", "lima", "tokyo"]
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from p2pcodistill.errors import RunFolderError
-from p2pcodistill.report.status import show_status
+from p2pcodistill.report.terminal.status import show_status
 from p2pcodistill.runfolder import lock_folder
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.log import EventLog

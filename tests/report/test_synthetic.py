@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from p2pcodistill.report.edges import EdgeResult
-from p2pcodistill.report.figures import to_svg
-from p2pcodistill.report.states import MAX_DRAWN_SITES
+from p2pcodistill.report.html.edges import EdgeResult
+from p2pcodistill.report.html.figures import to_svg
+from p2pcodistill.report.html.states import MAX_DRAWN_SITES
 from p2pcodistill.simulation.report.synthetic import (
     SyntheticResult,
     SyntheticSite,

@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 
 from p2pcodistill.simulation.files import SCENARIO_FILE
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.virtual import job, pool
 
 _RENDER = Figure.savefig

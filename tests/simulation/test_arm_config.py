@@ -10,12 +10,12 @@ import tomli_w
 
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, TopologyError
-from p2pcodistill.simulation.arm_config import ArmConfig
 from p2pcodistill.simulation.arms.kinds import KINDS, POOLED_SITE
 from p2pcodistill.simulation.files import scenario_toml
 from p2pcodistill.simulation.jobs import make_jobs, seeded_training
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.scenario.arms import ArmConfig
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 
 
 def table(*arms: dict[str, Any], **changes: Any) -> dict[str, Any]:

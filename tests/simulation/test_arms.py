@@ -35,7 +35,7 @@ from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import node_files, write_scenario
 from p2pcodistill.simulation.jobs import Job, make_jobs
 from p2pcodistill.simulation.outcome import read_results, report
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.virtual.job import run_job
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.simulation.virtual.step_time import StepTimes

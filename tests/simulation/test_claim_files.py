@@ -11,8 +11,8 @@ from types import ModuleType
 import pytest
 
 from p2pcodistill.simulation.run_record import write_run_record
-from p2pcodistill.simulation.scenario_file import load_scenario_table, scenario_digest
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.scenario.file import load_scenario_table, scenario_digest
+from p2pcodistill.simulation.scenario.loading import load_scenario
 
 ROOT = Path(__file__).parents[2]
 SIMULATIONS = ROOT / "simulations"

@@ -11,9 +11,9 @@ import pytest
 import tomli_w
 
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.processes import simulate
+from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.report.arm_figures import read_predictions
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.scenario.loading import load_scenario
 
 SCENARIO = {
     "name": "claims",

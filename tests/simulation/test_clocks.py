@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import p2pcodistill
-from p2pcodistill.simulation.clocks import WrongClock, put_right
+from p2pcodistill.simulation.processes.clocks import WrongClock, put_right
 from p2pcodistill.telemetry.records import Record, to_record
 from p2pcodistill.telemetry.simulation_events import FaultInjected
 from p2pcodistill.telemetry.training_events import StepMeasured

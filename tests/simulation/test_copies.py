@@ -18,8 +18,8 @@ from p2pcodistill.config.site import CodistillationConfig, FramesConfig
 from p2pcodistill.errors import GroupError
 from p2pcodistill.simulation import copies as copies_module
 from p2pcodistill.simulation.copies import Copies
-from p2pcodistill.simulation.fault_config import FaultConfig
-from p2pcodistill.simulation.shaping import LinkShape
+from p2pcodistill.simulation.processes.shaping import LinkShape
+from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.records import to_record

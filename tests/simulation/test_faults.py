@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from p2pcodistill.config.strict import parse_model
-from p2pcodistill.simulation.fault_config import FaultConfig
 from p2pcodistill.simulation.faults import (
     FaultSchedule,
     Partitions,
@@ -16,6 +15,7 @@ from p2pcodistill.simulation.faults import (
     joiners,
     told,
 )
+from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.telemetry.simulation_events import FaultInjected
 
 

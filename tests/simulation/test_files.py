@@ -27,8 +27,8 @@ from p2pcodistill.simulation.files import (
     write_scenario,
 )
 from p2pcodistill.simulation.jobs import make_jobs
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.tasks.language_model.site_text import load_site_text
 from p2pcodistill.topology.build import build_topology
 

@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill.config.strict import parse_model
-from p2pcodistill.simulation.arm_config import ArmConfig
 from p2pcodistill.simulation.jobs import (
     MAX_PLANNED_THREADS,
     Job,
@@ -19,7 +18,8 @@ from p2pcodistill.simulation.jobs import (
     plan,
     startable,
 )
-from p2pcodistill.simulation.scenario import ScenarioConfig
+from p2pcodistill.simulation.scenario.arms import ArmConfig
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.job import take_gpu
 
 

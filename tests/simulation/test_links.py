@@ -10,10 +10,16 @@ import pytest
 import tomli_w
 from patience import GENEROUS_S
 
-from p2pcodistill.simulation.links import JobLinks, connected_pairs, link_shapes, neighbour_pairs, upload_caps
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_loading import load_scenario
-from p2pcodistill.simulation.shaping import LinkShape
+from p2pcodistill.simulation.processes.links import (
+    JobLinks,
+    connected_pairs,
+    link_shapes,
+    neighbour_pairs,
+    upload_caps,
+)
+from p2pcodistill.simulation.processes.shaping import LinkShape
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.topology.graph import Topology
 

@@ -8,7 +8,7 @@ import tomli_w
 
 from p2pcodistill.config.strict import load_toml
 from p2pcodistill.simulation.files import NodeFiles
-from p2pcodistill.simulation.machines import add_impostor, replace_machine
+from p2pcodistill.simulation.processes.machines import add_impostor, replace_machine
 
 
 def make_place(folder: Path) -> NodeFiles:

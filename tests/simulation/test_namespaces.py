@@ -21,9 +21,14 @@ import tomli_w
 from patience import GENEROUS_S
 
 from p2pcodistill.errors import ConfigError, GroupError, NamespaceError
-from p2pcodistill.simulation import namespaces
-from p2pcodistill.simulation.namespaces import PORT, SiteNetwork, remove_leftovers, require_namespaces
-from p2pcodistill.simulation.processes import simulate
+from p2pcodistill.simulation.processes import namespaces
+from p2pcodistill.simulation.processes.namespaces import (
+    PORT,
+    SiteNetwork,
+    remove_leftovers,
+    require_namespaces,
+)
+from p2pcodistill.simulation.processes.run import simulate
 
 
 def can_make_namespaces() -> bool:
@@ -141,7 +146,7 @@ def test_a_command_runs_in_the_namespace_of_its_site_as_the_process_that_was_sta
 @needs_namespaces
 def test_what_a_killed_simulation_left_behind_is_removed_and_nothing_else(network: SiteNetwork) -> None:
     program = (
-        "import os, signal; from p2pcodistill.simulation.namespaces import SiteNetwork\n"
+        "import os, signal; from p2pcodistill.simulation.processes.namespaces import SiteNetwork\n"
         "network = SiteNetwork(['a', 'b']); network.open({('a', 'b'): (1.0, 1.0)})\n"
         "print(*[network.command_prefix(site)[-1] for site in 'ab'], flush=True)\n"
         "os.kill(os.getpid(), signal.SIGKILL)"

@@ -20,10 +20,12 @@ from patience import GENEROUS_S
 
 from p2pcodistill.errors import ConfigError, DataError, GroupError
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.simulation import job_run, processes, run_record
-from p2pcodistill.simulation.links import JobLinks
-from p2pcodistill.simulation.processes import resume, simulate
-from p2pcodistill.simulation.site_process import SiteProcess
+from p2pcodistill.simulation import run_record
+from p2pcodistill.simulation.processes import job_run
+from p2pcodistill.simulation.processes import run as processes
+from p2pcodistill.simulation.processes.links import JobLinks
+from p2pcodistill.simulation.processes.run import resume, simulate
+from p2pcodistill.simulation.processes.site_process import SiteProcess
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.training_events import TrainingEnded
 
@@ -277,7 +279,7 @@ def test_a_burn_in_that_lasts_for_the_whole_training_is_told(simulation: Simulat
 
 
 def test_simulating_does_not_import_torch() -> None:
-    program = "import sys, p2pcodistill.simulation.processes; sys.exit('torch' in sys.modules)"
+    program = "import sys, p2pcodistill.simulation.processes.run; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], cwd=REPOSITORY, check=False).returncode == 0
 
 
@@ -596,7 +598,7 @@ def test_nodes_die_with_a_simulation_that_is_killed(simulation: Simulation) -> N
     )
     simulation.path.write_text(tomli_w.dumps(simulation.content))
     program = (
-        "import sys; from pathlib import Path; from p2pcodistill.simulation.processes import simulate\n"
+        "import sys; from pathlib import Path; from p2pcodistill.simulation.processes.run import simulate\n"
         "path, runs, *node_command = sys.argv[1:]\n"
         "simulate(Path(path), run_root=Path(runs), stream=sys.stdout, node_command=node_command)\n"
     )

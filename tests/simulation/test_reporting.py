@@ -22,10 +22,10 @@ from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.simulation import run_record
-from p2pcodistill.simulation.processes import simulate
+from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.recorded import load_recorded_scenario
 from p2pcodistill.simulation.reporting import report_runs
-from p2pcodistill.simulation.scenario_file import scenario_digest
+from p2pcodistill.simulation.scenario.file import scenario_digest
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import TrafficMeasured
 

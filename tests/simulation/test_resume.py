@@ -19,18 +19,19 @@ import tomli_w
 
 from p2pcodistill.cli.commands import main
 from p2pcodistill.errors import GroupError, RunFolderError
-from p2pcodistill.report.live import make_view
-from p2pcodistill.report.run_progress import RunProgress
+from p2pcodistill.report.terminal.live import make_view
+from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.runfolder import lock_folder
-from p2pcodistill.simulation import processes, watch
 from p2pcodistill.simulation.files import SCENARIO_FILE, find_run_folder, node_files
 from p2pcodistill.simulation.finished import JOBS_FILE, FinishedJobs
 from p2pcodistill.simulation.jobs import Job, make_jobs
-from p2pcodistill.simulation.processes import resume, simulate
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.processes import run as processes
+from p2pcodistill.simulation.processes import watch
+from p2pcodistill.simulation.processes.run import resume, simulate
+from p2pcodistill.simulation.processes.watch import JobWatch, stage_of
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual import pool
-from p2pcodistill.simulation.watch import JobWatch, stage_of
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted

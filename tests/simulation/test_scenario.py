@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, TopologyError, UserError
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_loading import find_scenario, load_scenario
+from p2pcodistill.simulation.scenario.loading import find_scenario, load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 
 
 def table(**changes: Any) -> dict[str, Any]:

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.scenario_file import load_scenario_table, scenario_digest
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.scenario.file import load_scenario_table, scenario_digest
+from p2pcodistill.simulation.scenario.loading import load_scenario
 
 BASE = """
 name = "small"

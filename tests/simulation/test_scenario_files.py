@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.simulation.processes import simulate
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.processes.run import simulate
+from p2pcodistill.simulation.scenario.loading import load_scenario
 
 FILES = sorted((Path(__file__).parents[2] / "simulations").glob("*.toml"))
 CUT_SHORT = ("table1_churn", "fig3_images", "regularisation", "minor_changes")

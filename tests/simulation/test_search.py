@@ -17,9 +17,9 @@ from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation.files import scenario_toml
-from p2pcodistill.simulation.processes import simulate
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.processes.run import simulate
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.search import choose, describe_choice, search_scenario
 
 RATES = [1e-6, 1e-2, 10.0]

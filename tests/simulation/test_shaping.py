@@ -15,8 +15,8 @@ import pytest
 from patience import GENEROUS_S
 
 from p2pcodistill.config.strict import parse_model
-from p2pcodistill.simulation.link_config import LinkConfig
-from p2pcodistill.simulation.shaping import Direction, LinkShape, ShapedLink
+from p2pcodistill.simulation.processes.shaping import Direction, LinkShape, ShapedLink
+from p2pcodistill.simulation.scenario.links import LinkConfig
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 Dial = Callable[[], Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]

@@ -13,7 +13,7 @@ import pytest
 from patience import GENEROUS_S
 
 from p2pcodistill.simulation.files import NodeFiles
-from p2pcodistill.simulation.site_process import SiteProcess
+from p2pcodistill.simulation.processes.site_process import SiteProcess
 
 # The node waits for a guard, which waits for a busy worker. Each ends with its parent.
 NODE = """

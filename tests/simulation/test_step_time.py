@@ -7,7 +7,7 @@ import statistics
 
 import pytest
 
-from p2pcodistill.simulation.scenario_tables import VirtualConfig
+from p2pcodistill.simulation.scenario.tables import VirtualConfig
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 
 NUM_DRAWS = 4000

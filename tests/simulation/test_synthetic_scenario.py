@@ -15,13 +15,13 @@ import tomli_w
 
 from p2pcodistill.errors import ConfigError, GroupError, TopologyError
 from p2pcodistill.simulation.files import scenario_toml
-from p2pcodistill.simulation.links import link_shapes
-from p2pcodistill.simulation.processes import simulate
+from p2pcodistill.simulation.processes.links import link_shapes
+from p2pcodistill.simulation.processes.run import simulate
+from p2pcodistill.simulation.processes.shaping import LinkShape
 from p2pcodistill.simulation.report.synthetic import SyntheticResult
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_loading import load_scenario
-from p2pcodistill.simulation.shaping import LinkShape
-from p2pcodistill.simulation.synthetic_config import SyntheticConfig
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scenario.synthetic import SyntheticConfig
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.topology.statistics import distances_from
 

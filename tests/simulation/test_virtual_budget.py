@@ -12,10 +12,10 @@ from torch import nn
 
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.simulation.copies import Copies
-from p2pcodistill.simulation.shaping import LinkShape
+from p2pcodistill.simulation.processes.shaping import LinkShape
+from p2pcodistill.simulation.synthetic.run import SyntheticRun
+from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
 from p2pcodistill.simulation.virtual.surroundings import TRAFFIC_INTERVAL_S, VirtualSettings
-from p2pcodistill.simulation.virtual.synthetic import SyntheticModel, SyntheticSchedule
-from p2pcodistill.simulation.virtual.synthetic_run import SyntheticRun
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.records import to_record

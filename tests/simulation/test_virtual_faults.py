@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from p2pcodistill.config.strict import parse_model
-from p2pcodistill.simulation.fault_config import FaultConfig
-from p2pcodistill.simulation.virtual.synthetic import SyntheticModel, SyntheticSchedule
-from p2pcodistill.simulation.virtual.synthetic_run import SyntheticRun
+from p2pcodistill.simulation.scenario.faults import FaultConfig
+from p2pcodistill.simulation.synthetic.run import SyntheticRun
+from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.topology.build import build_topology

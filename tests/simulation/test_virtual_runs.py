@@ -16,12 +16,12 @@ from typing import Any
 import pytest
 
 from p2pcodistill.errors import GroupError
-from p2pcodistill.simulation.fault_config import FaultConfig
-from p2pcodistill.simulation.links import neighbour_pairs
-from p2pcodistill.simulation.shaping import LinkShape
+from p2pcodistill.simulation.processes.links import neighbour_pairs
+from p2pcodistill.simulation.processes.shaping import LinkShape
+from p2pcodistill.simulation.scenario.faults import FaultConfig
+from p2pcodistill.simulation.synthetic.run import SyntheticRun
+from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
-from p2pcodistill.simulation.virtual.synthetic import SyntheticModel, SyntheticSchedule
-from p2pcodistill.simulation.virtual.synthetic_run import SyntheticRun
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.topology.build import build_topology, default_members

@@ -18,12 +18,12 @@ import tomli_w
 import torch
 
 from p2pcodistill.errors import GroupError
-from p2pcodistill.simulation import processes
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import SCENARIO_FILE, write_scenario
 from p2pcodistill.simulation.jobs import make_jobs
-from p2pcodistill.simulation.processes import simulate
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.processes import run as processes
+from p2pcodistill.simulation.processes.run import simulate
+from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.virtual import pool
 from p2pcodistill.simulation.virtual.job import run_job
 

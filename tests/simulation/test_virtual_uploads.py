@@ -14,12 +14,12 @@ from p2pcodistill.node.link_meter import LEAST_CHUNK_BYTES
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import loopback, write_node_files, write_scenario
 from p2pcodistill.simulation.jobs import make_jobs
-from p2pcodistill.simulation.links import PERFECT, neighbour_pairs, upload_caps
-from p2pcodistill.simulation.scenario_loading import load_scenario
-from p2pcodistill.simulation.shaping import LinkShape
+from p2pcodistill.simulation.processes.links import PERFECT, neighbour_pairs, upload_caps
+from p2pcodistill.simulation.processes.shaping import LinkShape
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.synthetic.run import SyntheticRun
+from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
-from p2pcodistill.simulation.virtual.synthetic import SyntheticModel, SyntheticSchedule
-from p2pcodistill.simulation.virtual.synthetic_run import SyntheticRun
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import FrameFetched
 from p2pcodistill.topology.build import build_topology, default_members

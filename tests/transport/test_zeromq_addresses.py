@@ -38,7 +38,7 @@ from transport.zeromq_sites import (
 
 from p2pcodistill.errors import AddressError
 from p2pcodistill.identity import Identity
-from p2pcodistill.simulation.shaping import LinkShape, ShapedLink
+from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
 from p2pcodistill.transport import dialling, lanes, sockets, wire, zeromq
 from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import (

@@ -16,8 +16,8 @@ from torch import Tensor
 
 from p2pcodistill.checkpoint.codec.entropy import compress_symbols
 from p2pcodistill.checkpoint.codec.quantize import ALPHABETS, SEGMENT_ELEMENTS, Quantizer
-from p2pcodistill.simulation.arm_config import Precision
 from p2pcodistill.simulation.arms.weights import num_bytes, put, rounded
+from p2pcodistill.simulation.scenario.arms import Precision
 
 _ALPHABET = ALPHABETS["4-bit"]
 _STEP = 0.5

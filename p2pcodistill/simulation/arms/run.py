@@ -23,8 +23,8 @@ from p2pcodistill.simulation.data import task_of_site
 from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.jobs import Job, seeded_training
 from p2pcodistill.simulation.link_shape import LinkShape
-from p2pcodistill.simulation.links import connected_pairs, shapes_by_ends
-from p2pcodistill.simulation.scenario import ScenarioConfig
+from p2pcodistill.simulation.processes.links import connected_pairs, shapes_by_ends
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.step_time import StepTimes

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.simulation.arm_config import Precision
 from p2pcodistill.simulation.arms.learner import Learner
+from p2pcodistill.simulation.scenario.arms import Precision
 
 
 def weights_of(model: nn.Module) -> list[Tensor]:

@@ -11,9 +11,9 @@ from rich import box
 from rich.table import Table
 from rich.text import Text
 
-from p2pcodistill.report.columns import Column, FittedTable, markdown_table
 from p2pcodistill.report.reaching import Point
 from p2pcodistill.report.table import ABSENT, byte_count, number, percent
+from p2pcodistill.report.terminal.columns import Column, FittedTable, markdown_table
 from p2pcodistill.simulation.report.arm_figures import ArmFigures, over_common_sites
 from p2pcodistill.simulation.report.claim_config import ClaimConfig, MeasureName
 from p2pcodistill.simulation.report.claims import Settled, settle, strongest

@@ -15,9 +15,9 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import EngFormatter, MaxNLocator, NullFormatter
 
-from p2pcodistill.report.figures import INK, PANEL_SHARE, SITE_COLOURS, new_figure, style
-from p2pcodistill.report.labels import LineEnd, label_ends
-from p2pcodistill.report.learning_curves import EARLY_SHARE
+from p2pcodistill.report.html.figures import INK, PANEL_SHARE, SITE_COLOURS, new_figure, style
+from p2pcodistill.report.html.labels import LineEnd, label_ends
+from p2pcodistill.report.html.learning_curves import EARLY_SHARE
 from p2pcodistill.report.reaching import Point
 from p2pcodistill.simulation.report.arm_figures import ArmFigures
 from p2pcodistill.simulation.report.comparison import with_spread

@@ -9,7 +9,7 @@ from typing import Any
 from markupsafe import Markup
 from matplotlib.figure import Figure
 
-from p2pcodistill.report.figures import save_png, to_svg
+from p2pcodistill.report.html.figures import save_png, to_svg
 from p2pcodistill.simulation.report.claim_config import MeasureName
 from p2pcodistill.simulation.report.comparison import (
     UNFINISHED,

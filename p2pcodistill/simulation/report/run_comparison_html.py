@@ -7,7 +7,7 @@ from typing import Any
 
 from matplotlib.figure import Figure
 
-from p2pcodistill.report.page import render
+from p2pcodistill.report.html.page import render
 from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, write_summary
 from p2pcodistill.simulation.report.comparison_figures import CURVE_AXES, looks_of_runs, tell_lines
 from p2pcodistill.simulation.report.comparison_html import comparison_section, draw_comparison, save_pictures

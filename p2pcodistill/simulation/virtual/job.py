@@ -22,11 +22,11 @@ from p2pcodistill.simulation.files import (
     write_node_files,
 )
 from p2pcodistill.simulation.jobs import Job, make_jobs
-from p2pcodistill.simulation.machines import add_impostor
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_loading import load_scenario
+from p2pcodistill.simulation.processes.machines import add_impostor
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.synthetic.job import run_synthetic_job
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
-from p2pcodistill.simulation.virtual.synthetic_job import run_synthetic_job
 
 _FIRST_PORT = 5600
 """Nobody listens there, but node files need an address."""

@@ -16,8 +16,8 @@ from p2pcodistill.errors import GroupError
 from p2pcodistill.node.workers.group_process import BRIEF_SPINNING, log_tail
 from p2pcodistill.simulation.files import node_files, remove_job, simulator_events
 from p2pcodistill.simulation.jobs import Job, make_jobs, startable
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.watch import JobWatch
+from p2pcodistill.simulation.processes.watch import JobWatch
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.telemetry.log import EventTail
 from p2pcodistill.telemetry.simulation_events import FaultInjected
 

@@ -16,11 +16,11 @@ from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
 from p2pcodistill.gossip.protocol import members_digest
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.node.world import Role
-from p2pcodistill.simulation.fault_config import CUTS, FaultConfig
 from p2pcodistill.simulation.faults import FaultSchedule, Partitions, joiners
 from p2pcodistill.simulation.hostile import HostileSite
 from p2pcodistill.simulation.link_shape import LinkShape
-from p2pcodistill.simulation.links import PERFECT, neighbour_pairs, shapes_in_file
+from p2pcodistill.simulation.processes.links import PERFECT, neighbour_pairs, shapes_in_file
+from p2pcodistill.simulation.scenario.faults import CUTS, FaultConfig
 from p2pcodistill.simulation.virtual.clock import VirtualClock
 from p2pcodistill.simulation.virtual.hostile import HostileEndpoint
 from p2pcodistill.simulation.virtual.node import VirtualNode

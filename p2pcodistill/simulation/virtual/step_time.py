@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import random
 
-from p2pcodistill.simulation.scenario_tables import VirtualConfig
+from p2pcodistill.simulation.scenario.tables import VirtualConfig
 
 
 class StepTimes:

@@ -7,13 +7,13 @@ from pathlib import Path
 
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.simulation.copies import Copies
-from p2pcodistill.simulation.fault_config import FaultConfig
 from p2pcodistill.simulation.faults import told
 from p2pcodistill.simulation.files import NodeFiles, simulator_events
 from p2pcodistill.simulation.jobs import Job
-from p2pcodistill.simulation.links import connected_pairs, link_shapes, upload_caps
-from p2pcodistill.simulation.machines import replace_machine
-from p2pcodistill.simulation.scenario import ScenarioConfig
+from p2pcodistill.simulation.processes.links import connected_pairs, link_shapes, upload_caps
+from p2pcodistill.simulation.processes.machines import replace_machine
+from p2pcodistill.simulation.scenario.faults import FaultConfig
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.stale_gradients import StaleGradients

@@ -16,15 +16,15 @@ from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupCo
 from p2pcodistill.config.strict import NonNegativeInt, StrictModel, parse_model
 from p2pcodistill.config.tasks.models import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.arm_config import ArmConfig, Label
 from p2pcodistill.simulation.arms.kinds import KINDS, OF_GROUPS, POOLED_SITE
-from p2pcodistill.simulation.fault_config import FaultConfig, check_faults
-from p2pcodistill.simulation.link_config import LinkConfig, check_links
 from p2pcodistill.simulation.report.claim_config import ClaimConfig, check_claims
-from p2pcodistill.simulation.scenario_file import lay_over
-from p2pcodistill.simulation.scenario_tables import DataConfig, ReportConfig, SiteConfig, VirtualConfig
-from p2pcodistill.simulation.search_config import SearchConfig, trial_arms
-from p2pcodistill.simulation.synthetic_config import MAX_SITES, SyntheticConfig
+from p2pcodistill.simulation.scenario.arms import ArmConfig, Label
+from p2pcodistill.simulation.scenario.faults import FaultConfig, check_faults
+from p2pcodistill.simulation.scenario.file import lay_over
+from p2pcodistill.simulation.scenario.links import LinkConfig, check_links
+from p2pcodistill.simulation.scenario.search import SearchConfig, trial_arms
+from p2pcodistill.simulation.scenario.synthetic import MAX_SITES, SyntheticConfig
+from p2pcodistill.simulation.scenario.tables import DataConfig, ReportConfig, SiteConfig, VirtualConfig
 from p2pcodistill.topology.build import map_files
 
 # Names that have another meaning in the run folder.

@@ -11,15 +11,15 @@ from datetime import datetime
 from types import TracebackType
 from typing import Self, TextIO
 
-from p2pcodistill.report.progress import (
+from p2pcodistill.report.terminal.averaging import final_mean_in_words, wait_in_words
+from p2pcodistill.report.terminal.progress import (
     describe,
     duration,
     refusals_in_words,
     reload_in_words,
     stall_in_words,
 )
-from p2pcodistill.report.run_progress import RunProgress
-from p2pcodistill.report.terminal.averaging import final_mean_in_words, wait_in_words
+from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     ConfigReloaded,

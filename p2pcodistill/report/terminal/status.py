@@ -15,15 +15,15 @@ from typing import Any, TextIO
 
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.report.link_words import link_sentence
-from p2pcodistill.report.progress import (
+from p2pcodistill.report.table import byte_count, number
+from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words, wait_in_words
+from p2pcodistill.report.terminal.progress import (
     describe,
     duration,
     refusals_in_words,
     reload_in_words,
     stall_in_words,
 )
-from p2pcodistill.report.table import byte_count, number
-from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words, wait_in_words
 from p2pcodistill.runfolder import EVENTS_FILE, is_locked
 from p2pcodistill.telemetry.state.ending import ending_of
 from p2pcodistill.telemetry.state.saving import read_state

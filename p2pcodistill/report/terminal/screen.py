@@ -9,7 +9,9 @@ from typing import TypeAlias
 from rich.text import Text
 
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
-from p2pcodistill.report.progress import (
+from p2pcodistill.report.table import ABSENT, byte_count, number, times
+from p2pcodistill.report.terminal.averaging import wait_in_words
+from p2pcodistill.report.terminal.progress import (
     connected_in_words,
     describe_synthetic,
     duration,
@@ -18,9 +20,7 @@ from p2pcodistill.report.progress import (
     stall_in_words,
     synthetic_steps_behind,
 )
-from p2pcodistill.report.run_progress import RunProgress
-from p2pcodistill.report.table import ABSENT, byte_count, number, times
-from p2pcodistill.report.terminal.averaging import wait_in_words
+from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.telemetry.state.site import ENDED, SiteState, State, printable
 
 Groups: TypeAlias = dict[str, dict[str, SiteState]]

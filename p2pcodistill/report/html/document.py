@@ -12,15 +12,16 @@ from typing import Any
 from markupsafe import Markup
 from matplotlib.figure import Figure
 
-from p2pcodistill.report import figures
-from p2pcodistill.report.ages import MAX_PANELS, staleness_and_lag
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.edges import EdgeResults, edge_rows
-from p2pcodistill.report.learning_curves import learning_curves, training_curve
+from p2pcodistill.report.html import figures
+from p2pcodistill.report.html.ages import MAX_PANELS, staleness_and_lag
+from p2pcodistill.report.html.edges import EdgeResults, edge_rows
+from p2pcodistill.report.html.learning_curves import learning_curves, training_curve
+from p2pcodistill.report.html.page import render
+from p2pcodistill.report.html.states import state_rows, states_picture
+from p2pcodistill.report.html.steps_behind_figures import steps_behind_picture
+from p2pcodistill.report.html.traffic import traffic
 from p2pcodistill.report.link_words import link_rows
-from p2pcodistill.report.page import render
-from p2pcodistill.report.states import state_rows, states_picture
-from p2pcodistill.report.steps_behind_figures import steps_behind_picture
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.table import (
     ABSENT,
@@ -32,7 +33,6 @@ from p2pcodistill.report.table import (
     percent,
     times,
 )
-from p2pcodistill.report.traffic import traffic
 from p2pcodistill.topology.graph import Topology
 
 

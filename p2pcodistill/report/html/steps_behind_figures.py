@@ -10,8 +10,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator, PercentFormatter
 
-from p2pcodistill.report import figures
-from p2pcodistill.report.edges import EdgeResults, sample_steps_behind, start_of
+from p2pcodistill.report.html import figures
+from p2pcodistill.report.html.edges import EdgeResults, sample_steps_behind, start_of
 
 MAX_LINES = 16
 """Up to this many edges are drawn one by one; of more, the mean and the maximum."""

@@ -11,7 +11,8 @@ from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.figures import (
+from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.html.figures import (
     FAINT_INK,
     SITE_COLOURS,
     codistilled_arms,
@@ -19,7 +20,6 @@ from p2pcodistill.report.figures import (
     site_colours,
     style,
 )
-from p2pcodistill.report.history import SiteHistory
 
 MAX_PANELS = 8
 _MAX_POINTS = 1000

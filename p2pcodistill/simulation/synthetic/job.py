@@ -9,20 +9,20 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from p2pcodistill.report.edges import EdgeResult, sample_steps_behind
-from p2pcodistill.simulation.fault_config import FaultConfig
+from p2pcodistill.report.html.edges import EdgeResult, sample_steps_behind
 from p2pcodistill.simulation.faults import told
 from p2pcodistill.simulation.files import node_files, simulator_events
 from p2pcodistill.simulation.jobs import Job
-from p2pcodistill.simulation.links import connected_pairs, link_shapes, upload_caps
+from p2pcodistill.simulation.processes.links import connected_pairs, link_shapes, upload_caps
 from p2pcodistill.simulation.report.synthetic import Curve, SyntheticResult, SyntheticSite
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.synthetic_config import RESULT_FILE, SyntheticConfig
+from p2pcodistill.simulation.scenario.faults import FaultConfig
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE, SyntheticConfig
+from p2pcodistill.simulation.synthetic.run import SyntheticRun
+from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.simulation.virtual.spread import SpreadTracker
 from p2pcodistill.simulation.virtual.surroundings import TRAFFIC_INTERVAL_S, VirtualSettings
-from p2pcodistill.simulation.virtual.synthetic import SyntheticModel, SyntheticSchedule
-from p2pcodistill.simulation.virtual.synthetic_run import SyntheticRun
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.simulation_events import SyntheticMeasured
 from p2pcodistill.telemetry.training_events import TrainingEnded

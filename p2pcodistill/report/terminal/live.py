@@ -14,9 +14,9 @@ from typing import Protocol, Self, TextIO
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.live import Live
 
-from p2pcodistill.report.plain import PlainView, time_stamp
-from p2pcodistill.report.run_progress import RunProgress
-from p2pcodistill.report.screen import Groups, screen
+from p2pcodistill.report.terminal.plain import PlainView, time_stamp
+from p2pcodistill.report.terminal.run_progress import RunProgress
+from p2pcodistill.report.terminal.screen import Groups, screen
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.state.site import SiteState
 

@@ -14,7 +14,8 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from p2pcodistill.report.arms import POOLED_SITE, ArmResult, Kind
-from p2pcodistill.report.figures import (
+from p2pcodistill.report.history import Curve, SiteHistory
+from p2pcodistill.report.html.figures import (
     FAINT_INK,
     PANEL_SHARE,
     POOLED_COLOUR,
@@ -23,8 +24,7 @@ from p2pcodistill.report.figures import (
     site_colours,
     style,
 )
-from p2pcodistill.report.history import Curve, SiteHistory
-from p2pcodistill.report.labels import LineEnd, label_ends
+from p2pcodistill.report.html.labels import LineEnd, label_ends
 from p2pcodistill.report.summary import Summary
 
 LINE_STYLES: dict[Kind, Any] = {"codistilled": "-", "alone": (0, (4, 2)), "pooled": (0, (1, 1.2))}

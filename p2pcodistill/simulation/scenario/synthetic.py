@@ -7,7 +7,7 @@ from typing import Any
 
 from p2pcodistill.config.strict import NonNegativeInt, PositiveFloat, PositiveInt, StrictModel
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.fault_config import FaultConfig
+from p2pcodistill.simulation.scenario.faults import FaultConfig
 
 MAX_SITES = 1000
 SYNTHETIC_ARM = "synthetic"

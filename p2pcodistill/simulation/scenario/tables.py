@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from p2pcodistill.config.strict import NonNegativeFloat, PositiveFloat, PositiveInt, SiteName, StrictModel
-from p2pcodistill.simulation.arm_config import Sharing
+from p2pcodistill.simulation.scenario.arms import Sharing
 
 
 class SiteConfig(StrictModel):

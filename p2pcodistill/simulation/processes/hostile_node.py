@@ -1,4 +1,4 @@
-"""A hostile node in its own process: `python -m p2pcodistill.simulation.hostile_node DEED --die-with-parent PID FILE`.
+"""A hostile node in its own process: `python -m p2pcodistill.simulation.processes.hostile_node DEED --die-with-parent PID FILE`.
 
 It replaces the node of the configuration FILE, which must have ended, and uses its key, address and store. DEED is a value
 of `does` in a scenario, or `ruin`, which publishes well-formed checkpoints with random weights.
@@ -21,8 +21,8 @@ from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
 from p2pcodistill.gossip.protocol import members_digest
 from p2pcodistill.group.orphans import die_with_parent
 from p2pcodistill.node.plan import SitePlan
-from p2pcodistill.simulation.fault_config import Misdeed
 from p2pcodistill.simulation.hostile import TICK_S, Deed, HostileSite, Spoken
+from p2pcodistill.simulation.scenario.faults import Misdeed
 from p2pcodistill.transport.base import Closed, Opened, Received
 from p2pcodistill.transport.zeromq import ZeroMQTransport
 

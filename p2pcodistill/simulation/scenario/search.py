@@ -10,7 +10,7 @@ from pydantic import Field
 
 from p2pcodistill.config.strict import NonNegativeInt, StrictModel, parse_model
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.arm_config import ArmConfig, Label
+from p2pcodistill.simulation.scenario.arms import ArmConfig, Label
 
 MAX_TRIALS = 1000
 _SECTIONS = ("training", "task", "codistillation")

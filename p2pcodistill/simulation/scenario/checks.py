@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.data.entries import have_overlap
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.link_config import LinkConfig
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_tables import SiteConfig
+from p2pcodistill.simulation.scenario.links import LinkConfig
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scenario.tables import SiteConfig
 from p2pcodistill.tasks.preflight import require_apart, require_unlabelled_apart
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.topology.graph import Topology

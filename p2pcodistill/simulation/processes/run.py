@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import TextIO
 
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.report.live import make_view
-from p2pcodistill.report.run_progress import JobProgress, RunProgress
+from p2pcodistill.report.terminal.live import make_view
+from p2pcodistill.report.terminal.run_progress import JobProgress, RunProgress
 from p2pcodistill.runfolder import lock_folder
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import (
@@ -33,17 +33,17 @@ from p2pcodistill.simulation.files import (
     write_scenario,
 )
 from p2pcodistill.simulation.finished import FinishedJobs
-from p2pcodistill.simulation.job_run import JobRun
 from p2pcodistill.simulation.jobs import Job, make_jobs, plan, startable
-from p2pcodistill.simulation.namespaces import remove_leftovers, require_namespaces
 from p2pcodistill.simulation.outcome import read_results, report
+from p2pcodistill.simulation.processes.job_run import JobRun
+from p2pcodistill.simulation.processes.namespaces import remove_leftovers, require_namespaces
+from p2pcodistill.simulation.processes.watch import JobWatch, stage_of
 from p2pcodistill.simulation.run_record import note_start, read_setup, write_run_record
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_file import scenario_digest
-from p2pcodistill.simulation.scenario_loading import find_scenario, load_scenario
+from p2pcodistill.simulation.scenario.file import scenario_digest
+from p2pcodistill.simulation.scenario.loading import find_scenario, load_scenario
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.search import SEARCH_FOLDER, choose, describe_choice, search_scenario
 from p2pcodistill.simulation.virtual.pool import VirtualJobs
-from p2pcodistill.simulation.watch import JobWatch, stage_of
 from p2pcodistill.tasks.preflight import refuse_own_files
 
 NODE_COMMAND = (sys.executable, "-m", "p2pcodistill", "node")

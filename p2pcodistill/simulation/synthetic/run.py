@@ -11,13 +11,13 @@ from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES
 from p2pcodistill.gossip.protocol import DEFAULT_WINDOW_BYTES
 from p2pcodistill.node.link_meter import choose_chunk_bytes
 from p2pcodistill.report.steps_behind import StepsBehindTracker
-from p2pcodistill.simulation.fault_config import FaultConfig
 from p2pcodistill.simulation.faults import absentees
-from p2pcodistill.simulation.links import shapes_in_file
+from p2pcodistill.simulation.processes.links import shapes_in_file
+from p2pcodistill.simulation.scenario.faults import FaultConfig
+from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticRanks, SyntheticSchedule
 from p2pcodistill.simulation.virtual.run import Shapes, VirtualRun
 from p2pcodistill.simulation.virtual.spread import SpreadTracker
 from p2pcodistill.simulation.virtual.surroundings import OnEvent, VirtualSettings
-from p2pcodistill.simulation.virtual.synthetic import SyntheticModel, SyntheticRanks, SyntheticSchedule
 from p2pcodistill.telemetry import node_events, simulation_events, training_events
 from p2pcodistill.telemetry.event import Event as TelemetryEvent
 from p2pcodistill.topology.graph import Topology

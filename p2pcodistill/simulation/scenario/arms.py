@@ -10,8 +10,8 @@ from pydantic import BeforeValidator, Field, model_validator
 from p2pcodistill.config.strict import NonNegativeInt, PositiveFloat, PositiveInt, StrictModel
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.arms.kinds import KINDS, ArmKind
-from p2pcodistill.simulation.fault_config import FaultConfig
-from p2pcodistill.simulation.link_config import LinkConfig
+from p2pcodistill.simulation.scenario.faults import FaultConfig
+from p2pcodistill.simulation.scenario.links import LinkConfig
 
 Sharing = Literal["disjoint", "same", "first"]
 """What sites train on: their own data; all data, each in its own order; or the first site's data."""

@@ -17,17 +17,17 @@ from typing import TypeAlias
 
 from p2pcodistill.errors import GroupError, UserError
 from p2pcodistill.node.workers.group_process import log_tail
-from p2pcodistill.simulation.clocks import WrongClock
-from p2pcodistill.simulation.fault_config import NEEDS_RUNNING, FaultConfig
 from p2pcodistill.simulation.faults import FaultSchedule, absentees, joiners, told
 from p2pcodistill.simulation.files import NodeFiles, free_ports, loopback, simulator_events, write_node_files
 from p2pcodistill.simulation.hostile import Deed
 from p2pcodistill.simulation.jobs import Job
-from p2pcodistill.simulation.links import JobLinks
-from p2pcodistill.simulation.machines import add_impostor, replace_machine
-from p2pcodistill.simulation.namespaces import SiteNetwork
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.site_process import SiteProcess, describe_exit
+from p2pcodistill.simulation.processes.clocks import WrongClock
+from p2pcodistill.simulation.processes.links import JobLinks
+from p2pcodistill.simulation.processes.machines import add_impostor, replace_machine
+from p2pcodistill.simulation.processes.namespaces import SiteNetwork
+from p2pcodistill.simulation.processes.site_process import SiteProcess, describe_exit
+from p2pcodistill.simulation.scenario.faults import NEEDS_RUNNING, FaultConfig
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.log import EventLog, EventTail
 from p2pcodistill.telemetry.node_events import NodeStopped
@@ -38,7 +38,7 @@ from p2pcodistill.topology.build import build_topology
 POLL_INTERVAL_S = 0.25
 FAULT_POLL_INTERVAL_S = 0.05
 """How often events are read while faults are pending."""
-HOSTILE_COMMAND = (sys.executable, "-m", "p2pcodistill.simulation.hostile_node")
+HOSTILE_COMMAND = (sys.executable, "-m", "p2pcodistill.simulation.processes.hostile_node")
 LINGER_S = 5.0
 """How long sites get to exit by themselves once all have finished."""
 

@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, MaxNLocator
 
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.figures import (
+from p2pcodistill.report.html.figures import (
     INK,
     POOLED_COLOUR,
     SITE_COLOURS,

@@ -9,14 +9,14 @@ from typing import Any
 from p2pcodistill.config.strict import override, parse_model
 from p2pcodistill.config.tasks.models import entry_in
 from p2pcodistill.errors import ConfigError, DataError, TopologyError
-from p2pcodistill.simulation.arm_config import ArmConfig
-from p2pcodistill.simulation.scenario import ScenarioConfig
-from p2pcodistill.simulation.scenario_checks import check_edges, refuse_overlaps, refuse_waiting
-from p2pcodistill.simulation.scenario_file import load_scenario_table
-from p2pcodistill.simulation.synthetic_config import complete_table, numbered_sites
+from p2pcodistill.simulation.scenario.arms import ArmConfig
+from p2pcodistill.simulation.scenario.checks import check_edges, refuse_overlaps, refuse_waiting
+from p2pcodistill.simulation.scenario.file import load_scenario_table
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scenario.synthetic import complete_table, numbered_sites
 from p2pcodistill.topology.build import default_members
 
-INSTALLED_SCENARIOS = Path(__file__).parent.parent / "scenarios"
+INSTALLED_SCENARIOS = Path(__file__).parents[2] / "scenarios"
 
 
 def find_scenario(given: Path) -> Path:
