@@ -25,6 +25,7 @@ from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupSpec, TrainingConfig
 from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.group.device import choose_precision
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.data import split_scenario_text
 from p2pcodistill.simulation.scenario.loading import load_scenario
@@ -35,7 +36,6 @@ from p2pcodistill.teachers.bank import map_tensors
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.training_events import SnapshotSkipped, TeacherRefused
-from p2pcodistill.trainer.device import choose_precision
 from p2pcodistill.trainer.optimizer import learning_rate
 
 DEMO = Path(__file__).parent.parent / "simulations" / "pair_long.toml"

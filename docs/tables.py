@@ -70,7 +70,7 @@ WITH_TABLES = (config.NodeConfig, scenario.ScenarioConfig, search_config.SearchC
 """Models whose nested tables have headings of their own."""
 FUNCTIONS = {
     **{name: p2pcodistill._HOMES[name] for name in ("join", "Codistiller", "Shared", "evaluate_teachers")},
-    "transformers.codistil": "p2pcodistill.transformers",
+    "transformers.codistil": "p2pcodistill.transformers.trainer",
     "lightning.Codistillation": "p2pcodistill.lightning",
 }
 """What scripts call, with its module. These are parsed, not imported: that would take torch, transformers and Lightning."""

@@ -10,7 +10,10 @@ Importing the package is cheap: each name is only imported when it is first used
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING
+
+from p2pcodistill._moved import MovedModules
 
 if TYPE_CHECKING:
     from p2pcodistill.codistill.codistiller import Codistiller as Codistiller
@@ -20,6 +23,8 @@ if TYPE_CHECKING:
     from p2pcodistill.strategies.shared_examples import Shared as Shared
 
     __version__: str
+
+sys.meta_path.append(MovedModules())
 
 _HOMES = {
     "CodistillationConfig": "p2pcodistill.config.site",

@@ -24,7 +24,6 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from p2pcodistill.errors import SECRET_PREFIX, IdentityError, SignatureError
 from p2pcodistill.files.encoding import decode
-from p2pcodistill.pasted import tidy_key
 
 SIGNATURE_BYTES = 64
 KEY_BYTES = 32
@@ -33,6 +32,24 @@ _PUBLIC_PREFIX = "p2p1-"
 _CHECKSUM_BYTES = 4
 _MAX_SHOWN_CHARS = 40
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
+# Mail programs wrap and quote lines; word processors change hyphens, and add characters that nobody sees.
+_WRAPPING = re.compile("[\\s>\u00ad\u200b-\u200f\u2060\ufeff]+")
+_LINE_BREAK = re.compile(r"[ \t]*[\r\n]+[ \t>]*")
+_HYPHENS = dict.fromkeys(map(ord, "‐‑‒–—−"), "-")
+_AROUND = "<>\"'“”„‟‘’`,;. \t\u00a0\u200b\ufeff"
+_SCHEME = re.compile(r"tcp\s*:\s*//\s*", re.IGNORECASE)
+_ROOT_DOT = re.compile(r"\.(?=:\d+$)")
+
+
+def tidy_key(text: str) -> str:
+    """A pasted key without what was added around or within it. Its checksum shows whether anything is missing."""
+    return _WRAPPING.sub("", text).translate(_HYPHENS).strip(_AROUND)
+
+
+def tidy_address(text: str) -> str:
+    """A pasted address without line breaks, punctuation around it, a final slash or dot, and capitals in its `tcp://`."""
+    joined = _LINE_BREAK.sub("", text.strip()).strip(_AROUND).rstrip("/" + _AROUND)
+    return _ROOT_DOT.sub("", _SCHEME.sub("tcp://", joined, count=1))
 
 
 def check_site_name(name: str) -> str:

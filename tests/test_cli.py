@@ -351,7 +351,7 @@ def test_a_node_loads_only_what_it_needs_and_then_collects_garbage_again(folder)
 def test_a_node_and_its_workers_load_nothing_of_the_laboratory() -> None:
     program = (
         "import sys, p2pcodistill.cli, p2pcodistill.node, p2pcodistill.report.terminal.live, p2pcodistill.trainer.main\n"
-        "p2pcodistill.cli._parser(), p2pcodistill.node.Node, p2pcodistill.join\n"
+        "p2pcodistill.cli.commands._parser(), p2pcodistill.node.Node, p2pcodistill.join\n"
         "print([name for name in sys.modules if name.startswith('p2pcodistill.simulation')])"
     )
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n"

@@ -29,6 +29,7 @@ from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.config.site import FramesConfig, GroupConfig, TrainingConfig
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import RefusedError
+from p2pcodistill.group.device import choose_device, choose_precision
 from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.scenario.tables import VirtualConfig
@@ -38,7 +39,6 @@ from p2pcodistill.tasks.language_model.recurrent import LSTMModel
 from p2pcodistill.teachers.bank import TeacherBank
 from p2pcodistill.teachers.copying import in_eval_mode
 from p2pcodistill.teachers.precision import Precision
-from p2pcodistill.trainer.device import choose_device, choose_precision
 
 _MAX_ERRORS: dict[Precision, float] = {"float32": 1e-5, "float16": 2e-3, "bfloat16": 2e-2, "int8": 5e-2}
 """How far a teacher's logits may be from those of the model that was published, relative to their norm."""

@@ -25,8 +25,7 @@ from p2pcodistill.config.strict import (
 )
 from p2pcodistill.config.tasks.models import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.errors import ConfigError, IdentityError
-from p2pcodistill.identity import PublicIdentity, check_site_name
-from p2pcodistill.pasted import tidy_address
+from p2pcodistill.identity import PublicIdentity, check_site_name, tidy_address
 
 
 class CodistillationConfig(StrictModel):

@@ -9,7 +9,6 @@ launched share its folder; for those of a job, `job_link` and `courier` carry th
 from __future__ import annotations
 
 import atexit
-import importlib
 import math
 import os
 import shutil
@@ -276,10 +275,3 @@ class GroupExchange(RankExchange):
         assert self._sender is not None and isinstance(self._link, JobLink)
         self.greet(welcome)
         self._sender.begin_again(self._link.take_frames)
-
-
-def __getattr__(name: str) -> object:
-    """Scripts that import `join` from here keep working."""
-    if name == "join":
-        return importlib.import_module("p2pcodistill.group.joining").join
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

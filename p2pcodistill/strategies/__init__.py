@@ -1,0 +1,1 @@
+"""The ways in which a site learns from the others."""

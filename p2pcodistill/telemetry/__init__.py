@@ -1,0 +1,1 @@
+"""The events that nodes and ranks report, and the log that holds them."""

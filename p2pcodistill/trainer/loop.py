@@ -26,6 +26,7 @@ from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.ema import MovingAverage
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.errors import GroupError
+from p2pcodistill.group.device import choose_precision, require_same_device
 from p2pcodistill.group.joining import join
 from p2pcodistill.runfolder import CONFIG_FILE, PREDICTIONS_FILE
 from p2pcodistill.strategies.shared_examples import Shared
@@ -44,7 +45,6 @@ from p2pcodistill.telemetry.training_events import (
     TrainingStarted,
 )
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
-from p2pcodistill.trainer.device import choose_precision, require_same_device
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.meter import Meter
 from p2pcodistill.trainer.model_file import require_writable, save_model

@@ -16,11 +16,11 @@ import torch.distributed as dist
 from p2pcodistill.codistill.codistiller import COLLECTIVE_TIMEOUT
 from p2pcodistill.config.site import MAY_DIVERGE_VARIABLE, GroupSpec
 from p2pcodistill.errors import GroupError, UserError
+from p2pcodistill.group.device import choose_device
 from p2pcodistill.group.joining import read_group_spec, tell_node
 from p2pcodistill.group.orphans import die_with_parent
 from p2pcodistill.runfolder import blame_machine_if_trained
 from p2pcodistill.telemetry.training_events import WorkerWarned
-from p2pcodistill.trainer.device import choose_device
 from p2pcodistill.trainer.loop import Training
 
 

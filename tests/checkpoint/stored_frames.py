@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.checkpoint.frame_files import StoredFrame
+
 from p2pcodistill.checkpoint.manifest import (
     MIN_CHUNK_BYTES,
     Manifest,

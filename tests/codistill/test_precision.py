@@ -11,11 +11,11 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.group.device import has_bfloat16_layers
 from p2pcodistill.tasks.language_model.recurrent import LSTMModel
 from p2pcodistill.teachers.copying import in_training_mode
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.teachers.precision import PackedTensor, Precision, pack_weights
-from p2pcodistill.trainer.device import has_bfloat16_layers
 
 LOW: tuple[Precision, ...] = ("float16", "bfloat16", "int8")
 LARGEST_ERROR: dict[str, float] = {"float16": 2**-11, "bfloat16": 2**-8, "int8": 0.5 / 127}

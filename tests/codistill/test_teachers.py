@@ -22,10 +22,10 @@ from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.snapshot import take_snapshot, unwrap
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import MalformedError, SchemaMismatchError
+from p2pcodistill.group.device import has_bfloat16_layers
 from p2pcodistill.teachers.bank import TeacherBank, forward_stateless, map_tensors
 from p2pcodistill.teachers.copying import in_training_mode
 from p2pcodistill.teachers.precision import Precision
-from p2pcodistill.trainer.device import has_bfloat16_layers
 
 
 class Tied(nn.Module):

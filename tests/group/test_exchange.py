@@ -460,9 +460,3 @@ def test_the_package_hands_over_its_public_names() -> None:
         assert getattr(p2pcodistill, name)
     with pytest.raises(AttributeError, match="no attribute 'jion'"):
         p2pcodistill.jion  # noqa: B018
-
-
-def test_join_can_be_imported_from_where_it_was() -> None:
-    from p2pcodistill.group.exchange import join as as_before
-
-    assert as_before is join

@@ -23,7 +23,14 @@ from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import take_snapshot
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, FramesConfig, GroupConfig, GroupSpec, TrainingConfig
 from p2pcodistill.errors import DataError, GroupError, MachineError
+from p2pcodistill.group import device as device_module
 from p2pcodistill.group import exchange as exchange_module
+from p2pcodistill.group.device import (
+    choose_device,
+    choose_precision,
+    has_bfloat16_layers,
+    require_same_device,
+)
 from p2pcodistill.group.link import RankLink
 from p2pcodistill.group.link_messages import Left, StopRequested, VersionKnown
 from p2pcodistill.tasks.base import Evaluation
@@ -42,16 +49,9 @@ from p2pcodistill.telemetry.training_events import (
     TrainingStarted,
     WorkerWarned,
 )
-from p2pcodistill.trainer import device as device_module
 from p2pcodistill.trainer import loop as training_module
 from p2pcodistill.trainer import main as train_module
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoints
-from p2pcodistill.trainer.device import (
-    choose_device,
-    choose_precision,
-    has_bfloat16_layers,
-    require_same_device,
-)
 from p2pcodistill.trainer.loop import Training
 from p2pcodistill.trainer.main import main, train
 from p2pcodistill.trainer.model_file import save_model_file

@@ -1,0 +1,1 @@
+"""The codec: it compresses snapshots into frames, and decodes them again. `../FORMAT.md` specifies the format."""

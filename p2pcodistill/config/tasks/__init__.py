@@ -1,0 +1,1 @@
+"""The keys of the table `[task]`, with one model for each task."""

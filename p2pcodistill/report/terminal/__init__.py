@@ -1,0 +1,1 @@
+"""The live view and `status`, for terminals and log files."""

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.group.device import choose_device
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.strategies.shared_examples import Shared, predictions_of
@@ -24,7 +25,6 @@ from p2pcodistill.teachers.part import Published
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import TrafficMeasured
 from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
-from p2pcodistill.trainer.device import choose_device
 from p2pcodistill.trainer.loop import Training
 from p2pcodistill.trainer.rng import random_states, restore_random_states
 

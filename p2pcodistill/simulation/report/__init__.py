@@ -1,0 +1,1 @@
+"""Reports that compare the arms of a scenario or several runs, and the verdicts on claims."""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.group.device import choose_device
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.faults import told
 from p2pcodistill.simulation.files import NodeFiles, simulator_events
@@ -21,7 +22,6 @@ from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.topology.build import build_topology
-from p2pcodistill.trainer.device import choose_device
 from p2pcodistill.trainer.loop import Join, Training
 
 

@@ -1,0 +1,1 @@
+"""The task `clicks`: click-through prediction on data in Criteo's format."""

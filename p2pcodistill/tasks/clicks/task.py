@@ -24,6 +24,7 @@ from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import ClicksConfig
 from p2pcodistill.data.examples import ExampleOrder, split_examples, spread_evenly
 from p2pcodistill.errors import DataError
+from p2pcodistill.group.device import to_device
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.tasks.clicks.files import (
@@ -35,7 +36,6 @@ from p2pcodistill.tasks.clicks.files import (
 )
 from p2pcodistill.tasks.clicks.generator import generate_clicks
 from p2pcodistill.tasks.clicks.rows import NUM_CATEGORIES
-from p2pcodistill.trainer.device import to_device
 
 _EVALUATION_BATCH_SIZE = 4096
 

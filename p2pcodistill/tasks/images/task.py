@@ -17,12 +17,12 @@ from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import ImagesConfig
 from p2pcodistill.data.examples import spread_evenly
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.group.device import to_device
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.tasks.images.batches import BatchesAhead, ImageBatches
 from p2pcodistill.tasks.images.data import ImagesInMemory, load_site_images
 from p2pcodistill.tasks.images.models import make_image_model
-from p2pcodistill.trainer.device import to_device
 
 _EVALUATION_BATCH_SIZE = 256
 

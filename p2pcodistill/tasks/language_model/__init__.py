@@ -1,0 +1,1 @@
+"""The task `language-model`: a causal language model, new or pretrained."""

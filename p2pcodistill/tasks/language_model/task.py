@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.group.device import to_device
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.tasks.language_model.data import LanguageData
 from p2pcodistill.tasks.language_model.hugging_face import make_hugging_face_model
@@ -32,7 +33,6 @@ from p2pcodistill.tasks.language_model.recurrent import LayerNormLSTMModel, LSTM
 from p2pcodistill.tasks.language_model.transformer import TransformerModel
 from p2pcodistill.tasks.language_model.vocabulary import Vocabulary, keep_vocabulary, load_vocabulary
 from p2pcodistill.teachers.criterion import cross_entropy
-from p2pcodistill.trainer.device import to_device
 
 MAX_PREDICTION_BYTES = 64 << 20
 """Limits the probabilities that `predict` returns: with a large vocabulary, there are fewer than `MAX_PREDICTIONS` rows."""

@@ -1,0 +1,1 @@
+"""The task `text-classification`: fine-tunes a pretrained model on labelled texts."""

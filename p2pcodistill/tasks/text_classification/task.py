@@ -17,6 +17,7 @@ from torch.nn import functional
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.models import TextClassificationConfig
 from p2pcodistill.data.examples import ExampleOrder, spread_evenly
+from p2pcodistill.group.device import to_device
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, FineTuning, Predictions
 from p2pcodistill.tasks.calibration import calibration_error
@@ -32,7 +33,6 @@ from p2pcodistill.tasks.pretrained import (
 )
 from p2pcodistill.tasks.text_classification.data import ClassificationData
 from p2pcodistill.tasks.tokenized import TokenizedTexts
-from p2pcodistill.trainer.device import to_device
 
 _EVALUATION_BATCH_SIZE = 64
 _MARKS = ("tokenizer", "classes")

@@ -1,0 +1,1 @@
+"""What a site's events say of it. Begin with `site`."""
