@@ -23,7 +23,8 @@ from p2pcodistill.checkpoint.shards import is_sharded, own_part, whole
 from p2pcodistill.errors import ConfigError, SchemaMismatchError
 
 START = "p2pcodistill.start"
-"""Name of the tensor that tells what the model started from (see `checkpoint.initial_weights`). It is no part of the schema."""
+"""Name of the tensor that tells what the model started from (see `checkpoint.initial_weights`). It is no part of the
+schema."""
 MAX_TOLD_SAMPLES = 4
 """Values of each tensor that travel in it."""
 FROZEN = "p2pcodistill.frozen."

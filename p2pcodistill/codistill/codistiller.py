@@ -235,8 +235,8 @@ class Codistiller:
         With shared examples, the student and its teachers are compared on some of these instead of this batch: the student
         runs on them here.
 
-        The first call also tries out a teacher on the batch (see `strategies.dry_run`). Raises ConfigError if that fails, and
-        ValueError if the mask has the wrong shape.
+        The first call also tries out a teacher on the batch (see `strategies.dry_run`). Raises ConfigError if that
+        fails, and ValueError if the mask has the wrong shape.
         """
         if not isinstance(logits, Tensor):
             raise ConfigError(

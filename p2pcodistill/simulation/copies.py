@@ -77,7 +77,8 @@ class Copies:
 
     A step takes `step_time_s`: one value for all sites, one for each, or a function that is called with the site before each
     step. Each running teacher makes a step longer by a fraction `teacher_time_ratio`. `shapes` has the links that are not
-    perfect (see `simulation.processes.links`), by default those of the topology's file. `on_event` gets all events of the sites, as
+    perfect (see `simulation.processes.links`), by default those of the topology's file. `on_event` gets all events of
+    the sites, as
     (virtual seconds, site, event). `forget` has to delete what a site's student has saved; it is called when a new machine
     takes the site's place.
 

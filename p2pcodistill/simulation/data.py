@@ -83,8 +83,8 @@ def evaluation_files(folder: Path) -> list[Path]:
 
 
 def prepare_data(scenario: ScenarioConfig) -> ScenarioText | None:
-    """Check the data of `simulation.scenario.model`, and split text, deterministically. None: there is no text, and other data stays where it
-    is. Raises DataError if some is missing or too small."""
+    """Check the data of `simulation.scenario.model`, and split text, deterministically. None: there is no text, and
+    other data stays where it is. Raises DataError if some is missing or too small."""
     if scenario.synthetic is not None:
         return None
     if isinstance(scenario.task, LanguageModelConfig):

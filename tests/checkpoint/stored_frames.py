@@ -7,8 +7,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.checkpoint.frame_files import StoredFrame
-
 from p2pcodistill.checkpoint.manifest import (
     MIN_CHUNK_BYTES,
     Manifest,
@@ -17,7 +15,8 @@ from p2pcodistill.checkpoint.manifest import (
     digest_chunks,
     sign_manifest,
 )
-from p2pcodistill.checkpoint.store import FrameStore
+from p2pcodistill.checkpoint.store.frame_files import StoredFrame
+from p2pcodistill.checkpoint.store.store import FrameStore
 from p2pcodistill.identity import Identity
 
 BERLIN = Identity.from_secrets(b"\1" * 32, b"\1" * 32)

@@ -138,7 +138,8 @@ def test_training_gives_the_size_that_was_asked_for(pieces: WordPieces) -> None:
 
 def test_the_same_text_gives_the_same_file_in_every_process(path: Path, tmp_path: Path) -> None:
     code = (
-        "import sys; from pathlib import Path; from p2pcodistill.tasks.language_model.vocabulary_training import train_word_pieces; "
+        "import sys; "
+        "from pathlib import Path; from p2pcodistill.tasks.language_model.vocabulary_training import train_word_pieces; "
         f"Path(sys.argv[1]).write_bytes(train_word_pieces({DOCUMENTS!r}, {SIZE}))"
     )
     again = tmp_path / "again.json"

@@ -1,4 +1,5 @@
-"""A hostile node in its own process: `python -m p2pcodistill.simulation.processes.hostile_node DEED --die-with-parent PID FILE`.
+"""A hostile node in its own process: `python -m p2pcodistill.simulation.processes.hostile_node DEED --die-with-parent
+PID FILE`.
 
 It replaces the node of the configuration FILE, which must have ended, and uses its key, address and store. DEED is a value
 of `does` in a scenario, or `ruin`, which publishes well-formed checkpoints with random weights.

@@ -30,7 +30,8 @@ _MAX_CHARS = 1 << 16
 
 
 class PretrainedVocabulary:
-    """The tokens of a pretrained model; a `tasks.language_model.vocabulary.Vocabulary`. Its end-of-text token follows each document."""
+    """The tokens of a pretrained model; a `tasks.language_model.vocabulary.Vocabulary`. Its end-of-text token follows
+    each document."""
 
     def __init__(self, tokenizer: Any) -> None:
         self.tokenizer = tokenizer

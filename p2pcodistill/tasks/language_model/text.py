@@ -5,8 +5,8 @@ well and does not depend on the machine. Files are not divided between parts, so
 or seen by two sites. Only if there are too few files, or a few hold most of the text, are they split into byte ranges that
 end at line ends. What is held out does not depend on the shards.
 
-Files that are no plain text (see `data.plain_text`) are left out of folders. A file is one document, unless it holds several,
-separated by `DOCUMENT_END`.
+Files that are no plain text (see `data.plain_text`) are left out of folders. A file is one document, unless it holds
+several, separated by `DOCUMENT_END`.
 """
 
 from __future__ import annotations
