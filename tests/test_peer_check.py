@@ -18,8 +18,8 @@ from p2pcodistill.cli import check_peers as peer_check
 from p2pcodistill.cli.check_peers import PeerCheck, Stage, try_peers
 from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.gossip.codec import encode_message
+from p2pcodistill.gossip.membership import Membership
 from p2pcodistill.gossip.messages import Ballast, Lane
-from p2pcodistill.gossip.protocol import Membership
 from p2pcodistill.identity import Identity
 from p2pcodistill.node import Node
 from p2pcodistill.node.plan import SitePlan

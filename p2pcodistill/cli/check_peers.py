@@ -19,8 +19,8 @@ from p2pcodistill.checkpoint.manifest import MAX_INCARNATION
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.errors import HelloMismatchError, RefusedError, UnansweredError, UnresolvedError
 from p2pcodistill.gossip.codec import decode_message, encode_message
+from p2pcodistill.gossip.membership import Membership, common_version
 from p2pcodistill.gossip.messages import HELLO_VERSION, PROTOCOL_VERSION, Ballast, Hello, Lane, Refusal, Terms
-from p2pcodistill.gossip.protocol import Membership, common_version
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.runfolder import is_locked

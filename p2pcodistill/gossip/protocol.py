@@ -4,8 +4,9 @@ No I/O, no clock, no randomness: the same events at the same times give the same
 from links in memory or from a simulation in virtual time. Nothing that a peer sends makes it raise: what is not acceptable
 is refused, reported and forgotten.
 
-This module keeps who may speak, and hands what is said to whoever keeps the state that it concerns: `origins` what others
-have signed, `transfer` which frames are here and which chunks under way, and `sharing` who is told of them.
+This module keeps who may speak, and hands what is said to whoever keeps the state that it concerns: `announcements` and
+`finishing` what others have signed, `fetching` and `serving` which chunks are under way, and `publishing` and `relaying`
+who is told of frames.
 
 **Sessions.** A session begins when the transport opens it, and is *ready* once the peer's hello has been accepted. A hello
 counts once its second half (`Terms`) is there; releases that only speak version 6 send something else instead, or nothing.
@@ -25,14 +26,11 @@ begins and at long intervals after that, whatever the traffic, to measure the ro
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
-
-import msgpack
 
 from p2pcodistill.checkpoint.manifest import (
     MAX_CHUNK_BYTES,
@@ -56,12 +54,16 @@ from p2pcodistill.errors import (
     SignatureError,
 )
 from p2pcodistill.gossip import events, messages
+from p2pcodistill.gossip.announcements import Accepted, Announcements, Verify
 from p2pcodistill.gossip.codec import decode_message, is_about_session, send, terms_in
 from p2pcodistill.gossip.events import Action, Report
-from p2pcodistill.gossip.messages import HELLO_VERSION, Announce, Hello, Terms
-from p2pcodistill.gossip.origins import Accepted, Announcements, Finishing, Verify
-from p2pcodistill.gossip.sharing import Publishing, Sharing
-from p2pcodistill.gossip.transfer import Serving, Transfers
+from p2pcodistill.gossip.fetching import Transfers
+from p2pcodistill.gossip.finishing import Finishing
+from p2pcodistill.gossip.membership import Membership
+from p2pcodistill.gossip.messages import HELLO_VERSION, Announce, Hello
+from p2pcodistill.gossip.publishing import Publishing
+from p2pcodistill.gossip.relaying import Sharing
+from p2pcodistill.gossip.serving import Serving
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.telemetry import node_events
 from p2pcodistill.transport.bandwidth import LinkEstimate
@@ -104,72 +106,6 @@ machines share a key, the older one is told so whenever it dials, and the newer 
 an honest site runs into again and again until somebody corrects a file or installs another release: `unknown-peer`,
 `unresolved`, `revoked`, `hello-mismatch`."""
 _REASONS = frozenset(error.reason for error in RefusedError.__subclasses__())
-_OLD_TERMS = Terms(HELLO_VERSION, HELLO_VERSION)
-"""Those of a peer that states none."""
-
-
-def common_version(ours: Terms, theirs: Terms | None) -> int | None:
-    """The newest version of the protocol that both sides speak; None if there is none."""
-    theirs = theirs or _OLD_TERMS
-    newest = min(ours.newest_version, theirs.newest_version)
-    return newest if newest >= max(ours.oldest_version, theirs.oldest_version) else None
-
-
-def members_digest(members: Iterable[str]) -> bytes:
-    """SHA-256 of the members' names in order: equal exactly when two sites list the same members.
-
-    Keys are not part of it: whose keys to trust is each site's own decision, and may change during a run.
-    """
-    return hashlib.sha256(msgpack.packb(["p2pcodistill-members-2", list(members)])).digest()
-
-
-class Membership:
-    """The run that one site belongs to, as its hellos state it."""
-
-    def __init__(
-        self, *, run: str, members: Iterable[str], topology_digest: bytes, model_digest: bytes
-    ) -> None:
-        self.run = run
-        self.terms = Terms(model_digest=model_digest)
-        """What follows each hello of this site."""
-        self._members_digest = members_digest(members)
-        self._topology_digest = topology_digest
-
-    def hello(self, incarnation: int, known_incarnation: int = 0) -> Hello:
-        """The hello to send, ahead of `terms`. `known_incarnation` is the highest known of the peer."""
-        return Hello(
-            HELLO_VERSION,
-            self.run,
-            self._members_digest,
-            self._topology_digest,
-            incarnation,
-            known_incarnation,
-        )
-
-    def check(self, peer: str, hello: Hello) -> None:
-        """Raise HelloMismatchError, which names every difference and what to do about it, unless both agree."""
-        if hello.protocol_version != HELLO_VERSION or common_version(self.terms, hello.terms) is None:
-            theirs = hello.terms.newest_version if hello.terms else hello.protocol_version
-            ours = self.terms
-            raise HelloMismatchError(
-                f"{peer} speaks version {theirs} of the protocol, this site versions {ours.oldest_version} to "
-                f"{ours.newest_version}: install a newer release of p2pcodistill on the older of the two"
-            )
-        differences = []
-        if hello.run != self.run:
-            differences.append(
-                f"{peer} belongs to run {hello.run!r}, this site to run {self.run!r}: give both the same run name"
-            )
-        if hello.members_digest != self._members_digest:
-            differences.append(
-                f"{peer} lists different members: both sites must list the same names in the same order"
-            )
-        elif hello.topology_digest != self._topology_digest:  # with different members it would differ anyway
-            differences.append(
-                f"{peer} has a different topology: use the same topology, with the same weights, on both sites"
-            )
-        if differences:
-            raise HelloMismatchError("; ".join(differences))
 
 
 class _State(Enum):

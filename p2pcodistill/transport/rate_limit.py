@@ -26,7 +26,7 @@ class Allowance:
 
 MAX_FRAMES_PER_S = 8.0
 MAX_BURST_FRAMES = 1000.0
-"""Less than what peers take for a flood (see `gossip.origins`), yet enough to publish a small model at every step."""
+"""Less than what peers take for a flood (see `gossip.announcements`), yet enough to publish a small model at every step."""
 
 
 def publishing_allowance() -> Allowance:

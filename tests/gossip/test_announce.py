@@ -17,8 +17,8 @@ from p2pcodistill.errors import (
     SignatureError,
     UnknownPeerError,
 )
+from p2pcodistill.gossip.announcements import Accepted, Announcements
 from p2pcodistill.gossip.messages import Announce, CatchUp
-from p2pcodistill.gossip.origins import Accepted, Announcements
 
 CAP_BYTES = 8 * MIN_CHUNK_BYTES
 

@@ -20,6 +20,7 @@ from p2pcodistill.gossip.events import (
     RequestKeyframe,
     TrainingFinished,
 )
+from p2pcodistill.gossip.membership import members_digest
 from p2pcodistill.gossip.messages import (
     HELLO_VERSION,
     Announce,
@@ -31,7 +32,6 @@ from p2pcodistill.gossip.messages import (
     NoPath,
     Want,
 )
-from p2pcodistill.gossip.protocol import members_digest
 from p2pcodistill.telemetry.node_events import VersionAnnounced
 
 

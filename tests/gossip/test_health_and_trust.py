@@ -19,6 +19,7 @@ from p2pcodistill.gossip.events import (
     Ticked,
     TransportRefused,
 )
+from p2pcodistill.gossip.membership import members_digest
 from p2pcodistill.gossip.messages import (
     HELLO_VERSION,
     Announce,
@@ -43,7 +44,6 @@ from p2pcodistill.gossip.protocol import (
     MAX_REFUSALS,
     REFUSAL_MEMORY_S,
     TERMS_TIMEOUT_S,
-    members_digest,
 )
 from p2pcodistill.telemetry import node_events
 

@@ -14,7 +14,7 @@ from p2pcodistill.checkpoint.manifest import (
     MIN_CHUNK_BYTES,
     Version,
 )
-from p2pcodistill.gossip import origins
+from p2pcodistill.gossip import announcements
 from p2pcodistill.gossip.events import (
     MemberRekeyed,
     MemberRestored,
@@ -23,6 +23,7 @@ from p2pcodistill.gossip.events import (
     PeerOpened,
     Ticked,
 )
+from p2pcodistill.gossip.membership import members_digest
 from p2pcodistill.gossip.messages import (
     HELLO_VERSION,
     Announce,
@@ -37,9 +38,10 @@ from p2pcodistill.gossip.messages import (
     Unfollow,
     Want,
 )
-from p2pcodistill.gossip.protocol import MAX_BURST_SESSIONS, MAX_REFUSALS, members_digest
-from p2pcodistill.gossip.sharing import BELIEVE_AGAIN_AFTER_S, NEWS_FACTOR, PATH_PATIENCE_S, RELAY_GRACE_S
-from p2pcodistill.gossip.transfer import READER_IDLE_S
+from p2pcodistill.gossip.protocol import MAX_BURST_SESSIONS, MAX_REFUSALS
+from p2pcodistill.gossip.publishing import BELIEVE_AGAIN_AFTER_S
+from p2pcodistill.gossip.relaying import NEWS_FACTOR, PATH_PATIENCE_S, RELAY_GRACE_S
+from p2pcodistill.gossip.serving import READER_IDLE_S
 from p2pcodistill.telemetry import node_events
 
 STUDENTS = ("berlin", "lima")
@@ -287,7 +289,7 @@ def test_a_made_up_origin_leaves_nothing_behind(sites: Any) -> None:
 def test_so_many_new_versions_and_no_more_are_taken_of_an_origin(
     sites: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(origins, "MAX_BURST_VERSIONS", origins.SCHEMA_COST + 9)
+    monkeypatch.setattr(announcements, "MAX_BURST_VERSIONS", announcements.SCHEMA_COST + 9)
     berlin, lima = student(sites, "berlin"), student(sites, "lima")
     for node in (berlin, lima):
         greet(node, "tokyo")

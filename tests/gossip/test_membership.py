@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from p2pcodistill.errors import HelloMismatchError
+from p2pcodistill.gossip.membership import Membership, common_version, members_digest
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello, Terms
-from p2pcodistill.gossip.protocol import Membership, common_version, members_digest
 
 MEMBERS = ("berlin", "tokyo", "lima")
 HELLO = Hello(

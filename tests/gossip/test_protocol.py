@@ -29,6 +29,7 @@ from p2pcodistill.gossip.events import (
     Ticked,
     TrainingFinished,
 )
+from p2pcodistill.gossip.membership import members_digest
 from p2pcodistill.gossip.messages import (
     HELLO_VERSION,
     Announce,
@@ -42,7 +43,6 @@ from p2pcodistill.gossip.messages import (
     Terms,
     Want,
 )
-from p2pcodistill.gossip.protocol import members_digest
 from p2pcodistill.telemetry.node_events import (
     FrameFetched,
     PeerConnected,

@@ -37,6 +37,7 @@ from p2pcodistill.gossip.events import (
     Ticked,
     TrainingFinished,
 )
+from p2pcodistill.gossip.fetch_plan import MAX_BAD_CHUNKS
 from p2pcodistill.gossip.messages import (
     Announce,
     CatchUp,
@@ -50,7 +51,6 @@ from p2pcodistill.gossip.messages import (
     Unfollow,
     Want,
 )
-from p2pcodistill.gossip.origins import MAX_BAD_CHUNKS
 from p2pcodistill.telemetry.node_events import FrameFetched, FrameRelayed, PeerQuarantined
 
 TEACHERS = {"berlin": ("tokyo", "lima"), "tokyo": ("berlin",), "lima": ("tokyo",)}

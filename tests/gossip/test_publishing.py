@@ -11,7 +11,7 @@ from p2pcodistill.errors import MalformedError
 from p2pcodistill.gossip.codec import send
 from p2pcodistill.gossip.events import Action, RaiseIncarnation, RequestKeyframe
 from p2pcodistill.gossip.messages import Announce, CatchUp, NoPath
-from p2pcodistill.gossip.sharing import MAX_ANSWERS, MAX_FRAMES_PER_REQUEST, Publishing
+from p2pcodistill.gossip.publishing import MAX_ANSWERS, MAX_FRAMES_PER_REQUEST, Publishing
 
 
 def announce(frame: Any, num_more: int | None = None, *, to: str = "lima") -> Action:

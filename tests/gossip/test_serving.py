@@ -11,7 +11,7 @@ from p2pcodistill.errors import MalformedError
 from p2pcodistill.gossip.codec import send
 from p2pcodistill.gossip.events import ServeChunk
 from p2pcodistill.gossip.messages import Gone, Want
-from p2pcodistill.gossip.transfer import READER_GRACE_S, READER_IDLE_S, Serving
+from p2pcodistill.gossip.serving import READER_GRACE_S, READER_IDLE_S, Serving
 
 WINDOW_BYTES = 4 * MIN_CHUNK_BYTES
 

@@ -22,8 +22,8 @@ from p2pcodistill.gossip.messages import (
     Unfollow,
 )
 from p2pcodistill.gossip.protocol import Gossip
-from p2pcodistill.gossip.sharing import MAX_RELAYED_ORIGINS, NEWS_FACTOR, RELAY_GRACE_S
-from p2pcodistill.gossip.transfer import READER_GRACE_S
+from p2pcodistill.gossip.relaying import MAX_RELAYED_ORIGINS, NEWS_FACTOR, RELAY_GRACE_S
+from p2pcodistill.gossip.serving import READER_GRACE_S
 from p2pcodistill.telemetry import node_events
 
 STUDENTS_OF = {"tokyo": ("berlin", "lima", "oslo")}
@@ -629,7 +629,7 @@ def test_the_manifests_of_an_origin_take_no_more_memory_than_a_path_may(
 ) -> None:
     chain = sites.chain("tokyo", 6)
     cap_bytes = sum(len(frame.signed.body) for frame in chain[-3:])
-    monkeypatch.setattr("p2pcodistill.gossip.transfer.MAX_PLAN_MANIFEST_BYTES", cap_bytes)
+    monkeypatch.setattr("p2pcodistill.gossip.serving.MAX_PLAN_MANIFEST_BYTES", cap_bytes)
     tokyo, berlin, lima = teacher(sites), student(sites, "berlin"), student(sites, "lima")
     net = sites.net(tokyo, berlin, lima, apart=[("tokyo", "lima"), ("berlin", "lima")])
     for frame in chain:

@@ -8,7 +8,6 @@ import pytest
 
 from p2pcodistill.checkpoint.manifest import MIN_CHUNK_BYTES
 from p2pcodistill.errors import UnaskedError
-from p2pcodistill.gossip import transfer
 from p2pcodistill.gossip.codec import decode_message, send
 from p2pcodistill.gossip.events import (
     AbandonFrame,
@@ -19,9 +18,9 @@ from p2pcodistill.gossip.events import (
     SendPayload,
     StoreChunk,
 )
+from p2pcodistill.gossip.fetch_plan import MAX_BAD_CHUNKS
+from p2pcodistill.gossip.fetching import Transfers
 from p2pcodistill.gossip.messages import MAX_WANT_INDICES, CatchUp, Chunk, Want
-from p2pcodistill.gossip.origins import MAX_BAD_CHUNKS
-from p2pcodistill.gossip.transfer import Transfers
 from p2pcodistill.telemetry.node_events import Refused
 
 CHUNK = MIN_CHUNK_BYTES
@@ -127,7 +126,7 @@ def test_a_chunk_for_which_credit_is_short_waits(sites: Any) -> None:
 
 
 def test_a_large_want_is_split(sites: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transfer, "FIRST_WINDOW_BYTES", 2 * MAX_WANT_INDICES * CHUNK)
+    monkeypatch.setattr("p2pcodistill.gossip.window.FIRST_WINDOW_BYTES", 2 * MAX_WANT_INDICES * CHUNK)
     fetch = Fetch(window_chunks=2 * MAX_WANT_INDICES)
     frame = sites.frame("tokyo", 1, num_chunks=MAX_WANT_INDICES + 5)
 

@@ -11,8 +11,8 @@ from patience import GENEROUS_S
 from p2pcodistill.checkpoint.manifest import Manifest, Version, digest_chunks, sign_manifest
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.codec import decode_message, encode_message, finished_text
+from p2pcodistill.gossip.membership import Membership
 from p2pcodistill.gossip.messages import Chunk, Finished, Lane
-from p2pcodistill.gossip.protocol import Membership
 from p2pcodistill.group.link_messages import (
     ChainBroken,
     FrameOffered,

@@ -25,8 +25,9 @@ from p2pcodistill.errors import (
 )
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.codec import decode_message
+from p2pcodistill.gossip.membership import members_digest
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello, Payload, Refusal
-from p2pcodistill.gossip.protocol import Gossip, members_digest
+from p2pcodistill.gossip.protocol import Gossip
 from p2pcodistill.simulation.hostile import FLOOD_PER_TICK, TICK_S, Deed, HostileSite, Spoken
 from p2pcodistill.simulation.virtual.run import seeded_identity
 from p2pcodistill.telemetry.node_events import PeerQuarantined, Refused, VersionAnnounced

@@ -100,7 +100,7 @@ class Store(Generic[F_co, Source]):
     def pin_schema(self, origin: str, schema_hash: bytes) -> None:
         """Pin a schema hash durably, in place of any other for `origin`. Raises OSError.
 
-        The caller decides when this is allowed (see `gossip.origins`).
+        The caller decides when this is allowed (see `gossip.announcements`).
         """
         with self._durable_lock:
             self._record.pin_schema(origin, schema_hash)

@@ -12,8 +12,8 @@ from dataclasses import replace
 
 from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest, sign_manifest, verify_manifest
 from p2pcodistill.errors import GroupError
+from p2pcodistill.gossip.membership import members_digest
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
-from p2pcodistill.gossip.protocol import members_digest
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.node.world import Role
 from p2pcodistill.simulation.faults import FaultSchedule, Partitions, joiners
