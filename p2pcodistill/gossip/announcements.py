@@ -31,7 +31,7 @@ from p2pcodistill.errors import (
 )
 from p2pcodistill.gossip.messages import Announce, CatchUp
 from p2pcodistill.identity import PublicIdentity
-from p2pcodistill.transport.rate_limit import Allowance
+from p2pcodistill.transport.rate_limit import TokenBucket
 
 MAX_VERSIONS_PER_S = 10.0
 MAX_BURST_VERSIONS = 10_000.0
@@ -102,7 +102,7 @@ class Announcements:
         """The first frame of each origin's newest version, of those announced since the start."""
         self._schemas = dict(pinned_schemas)
         self._paths: dict[tuple[str, str], _Path] = {}  # by peer and origin
-        self._allowances: dict[str, Allowance] = {}  # of new versions
+        self._buckets: dict[str, TokenBucket] = {}  # of new versions
         self._max_chunk_bytes = max_chunk_bytes
         self._max_frame_bytes = max_frame_bytes
 
@@ -289,9 +289,9 @@ class Announcements:
             self.newest[origin] = last
         if is_new:
             self.versions[origin], self._schemas[origin] = version, schema_hash
-            if origin not in self._allowances:
-                self._allowances[origin] = Allowance(MAX_VERSIONS_PER_S, MAX_BURST_VERSIONS)
-            if not self._allowances[origin].take(now_s, cost=SCHEMA_COST if pins_schema else 1.0):
+            if origin not in self._buckets:
+                self._buckets[origin] = TokenBucket(MAX_VERSIONS_PER_S, MAX_BURST_VERSIONS)
+            if not self._buckets[origin].take(now_s, cost=SCHEMA_COST if pins_schema else 1.0):
                 raise FloodedError(
                     f"{origin} announces more than {MAX_VERSIONS_PER_S:.0f} new versions a second"
                 )

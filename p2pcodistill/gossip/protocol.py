@@ -67,7 +67,7 @@ from p2pcodistill.gossip.serving import Serving
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.telemetry import node_events
 from p2pcodistill.transport.bandwidth import LinkEstimate
-from p2pcodistill.transport.rate_limit import Allowance
+from p2pcodistill.transport.rate_limit import TokenBucket
 
 DEFAULT_WINDOW_BYTES = 8 * MAX_CHUNK_BYTES
 """What a link of 1 Gbit/s holds at a round trip of a quarter of a second. Each window is only as large as necessary."""
@@ -136,8 +136,8 @@ class _Ready:
 class _Record:
     """What is held against a peer, from one session to the next. It is in quarantine `until_s`."""
 
-    messages: Allowance = field(default_factory=lambda: Allowance(MAX_MESSAGES_PER_S, MAX_BURST_MESSAGES))
-    sessions: Allowance = field(default_factory=lambda: Allowance(MAX_SESSIONS_PER_S, MAX_BURST_SESSIONS))
+    messages: TokenBucket = field(default_factory=lambda: TokenBucket(MAX_MESSAGES_PER_S, MAX_BURST_MESSAGES))
+    sessions: TokenBucket = field(default_factory=lambda: TokenBucket(MAX_SESSIONS_PER_S, MAX_BURST_SESSIONS))
     refused_s: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_REFUSALS))
     num_quarantines: int = 0
     until_s: float | None = None

@@ -28,7 +28,7 @@ from p2pcodistill.gossip.messages import (
     Unfollow,
 )
 from p2pcodistill.telemetry import node_events
-from p2pcodistill.transport.rate_limit import Allowance
+from p2pcodistill.transport.rate_limit import TokenBucket
 
 MAX_FOLLOWERS = 256
 """Of one origin, at the origin itself or at a relay: any further `Follow` is declined."""
@@ -78,7 +78,7 @@ class Publishing:
         self._told_incarnation = self._newest.version.incarnation if self._newest else 0
         self._statement: Finished | None = None  # once training is over
         self._known: dict[str, int] = {}  # the highest incarnation that each ready peer has seen of this site
-        self._credit: dict[str, Allowance] = {}  # of peers that claim to know a past life of this site
+        self._credit: dict[str, TokenBucket] = {}  # of peers that claim to know a past life of this site
         self._followers: dict[str, None] = {}
         self._waiting: dict[str, CatchUp] = {}
         self._num_answers: dict[str, int] = {}  # since the last frame was published
@@ -244,7 +244,7 @@ class Publishing:
         a higher one: what was published then must not be mistaken for what is published next."""
         if known_incarnation < self.incarnation or known_incarnation <= self._told_incarnation:
             return []
-        if not self._credit.setdefault(peer, Allowance(1 / BELIEVE_AGAIN_AFTER_S, 1)).take(now_s):
+        if not self._credit.setdefault(peer, TokenBucket(1 / BELIEVE_AGAIN_AFTER_S, 1)).take(now_s):
             self._known[peer] = 0  # it is told what there is, and may show proof
             return []
         return self._raise_to(known_incarnation + 1)

@@ -27,7 +27,7 @@ from p2pcodistill.transport.bandwidth import Lane, LinkEstimate
 from p2pcodistill.transport.base import Received, Rejected, Traffic, check_payload
 from p2pcodistill.transport.channels import Channel, Drop, PeerChannels, Pick, Step
 from p2pcodistill.transport.inbox import Inbox
-from p2pcodistill.transport.rate_limit import Allowance
+from p2pcodistill.transport.rate_limit import TokenBucket
 from p2pcodistill.transport.receipts import RECEIPT_INTERVAL_S, Deliveries
 from p2pcodistill.transport.refusals import RefusalLog
 from p2pcodistill.transport.sockets import Route, cut_connection, send_now
@@ -88,7 +88,7 @@ class Lanes:
         self._dialled: dict[Channel, asyncio.Event] = {}
         self._num_sent: Counter[str] = Counter()
         self._num_received: Counter[str] = Counter()
-        self._headers = {name: Allowance(MAX_HEADERS_PER_S, MAX_BURST_HEADERS) for name in peers}
+        self._headers = {name: TokenBucket(MAX_HEADERS_PER_S, MAX_BURST_HEADERS) for name in peers}
 
     def rekey(self, peer: str, public: PublicIdentity) -> None:
         """`peer`, which has no channel, has new keys from now on. Connections made with the old ones are ignored."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Allowance:
+class TokenBucket:
     """Allows something `per_s` times a second, and `burst` times at once."""
 
     __slots__ = ("_burst", "_num_left", "_per_s", "_taken_s")
@@ -29,6 +29,6 @@ MAX_BURST_FRAMES = 1000.0
 """Less than what peers take for a flood (see `gossip.announcements`), yet enough to publish a small model at every step."""
 
 
-def publishing_allowance() -> Allowance:
+def publishing_allowance() -> TokenBucket:
     """How often ranks, real or virtual, may hand a frame to their node."""
-    return Allowance(MAX_FRAMES_PER_S, MAX_BURST_FRAMES)
+    return TokenBucket(MAX_FRAMES_PER_S, MAX_BURST_FRAMES)

@@ -28,7 +28,7 @@ from p2pcodistill.transport.base import Traffic, TransportEvent, check_address, 
 from p2pcodistill.transport.dialling import Dialler, PeerEndpoint
 from p2pcodistill.transport.inbox import Inbox
 from p2pcodistill.transport.lanes import Lanes, revoked
-from p2pcodistill.transport.rate_limit import Allowance
+from p2pcodistill.transport.rate_limit import TokenBucket
 from p2pcodistill.transport.refusals import RefusalLog
 from p2pcodistill.transport.sockets import (
     Timing,
@@ -92,8 +92,8 @@ class ZeroMQTransport:
         keys = {name: peer.public for name, peer in peers.items()}
         self._lanes = Lanes(identity, keys, self._inbox, self._refusals, denied=denied, run=run)
         self._dialler = Dialler(identity, self._endpoints, self._lanes, self._timing, rng or random.Random())
-        self._admissions: defaultdict[str, Allowance] = defaultdict(
-            lambda: Allowance(MAX_CONNECTIONS_PER_S, MAX_BURST_CONNECTIONS)
+        self._admissions: defaultdict[str, TokenBucket] = defaultdict(
+            lambda: TokenBucket(MAX_CONNECTIONS_PER_S, MAX_BURST_CONNECTIONS)
         )
         self._resources = ExitStack()
         self._runner: asyncio.Task[None] | None = None

@@ -32,7 +32,7 @@ from p2pcodistill.runfolder import FULL_DISK
 from p2pcodistill.simulation.virtual.wiring import VirtualExchange
 from p2pcodistill.telemetry.records import from_record
 from p2pcodistill.telemetry.training_events import Evaluated, SnapshotSkipped
-from p2pcodistill.transport.rate_limit import Allowance
+from p2pcodistill.transport.rate_limit import TokenBucket
 
 MAX_FRAME_BYTES = 1 << 24
 
@@ -451,7 +451,7 @@ class Simulated:
 def test_simulated_ranks_hold_back_what_comes_too_often_until_more_comes_or_they_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sending, "publishing_allowance", lambda: Allowance(per_s=1, burst=1))
+    monkeypatch.setattr(sending, "publishing_allowance", lambda: TokenBucket(per_s=1, burst=1))
     site = Simulated()
     for site.now_s, snapshot in zip((0.0, 0.5, 1.0, 1.5), snapshots(1, 2, 3, 4), strict=True):
         site.exchange.publish(snapshot)

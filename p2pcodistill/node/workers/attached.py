@@ -68,7 +68,7 @@ from p2pcodistill.telemetry.node_events import (
     JobAwaited,
     Refused,
 )
-from p2pcodistill.transport.rate_limit import Allowance
+from p2pcodistill.transport.rate_limit import TokenBucket
 from p2pcodistill.transport.sockets import Route, answer_zap, bind_socket, has_arrivals, open_zap, send_now
 
 RELAUNCH_S = 120.0
@@ -117,7 +117,7 @@ class AttachedWorkers:
         self._has_finished = False
         self._waits_until_s = math.inf
         self._folders: dict[str, str] = {}  # of each teacher's frames: a job can read nothing else
-        self._refusals = Allowance(1 / 60, burst=5)  # a job that was refused may try again for days
+        self._refusals = TokenBucket(1 / 60, burst=5)  # a job that was refused may try again for days
 
     @property
     def is_heard(self) -> bool:
