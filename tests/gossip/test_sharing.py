@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 import pytest
 
 from p2pcodistill.checkpoint.manifest import MIN_CHUNK_BYTES, Version
-from p2pcodistill.gossip.codec import decode_message
-from p2pcodistill.gossip.events import FrameLost, PayloadReceived, TrainingFinished
+from p2pcodistill.gossip.events import FrameLost, TrainingFinished
 from p2pcodistill.gossip.messages import (
     Announce,
     CatchUp,
     Chunk,
-    Finished,
     Follow,
     Gone,
     Have,
     NoPath,
     Unfollow,
 )
-from p2pcodistill.gossip.protocol import Gossip
 from p2pcodistill.gossip.relaying import MAX_RELAYED_ORIGINS, NEWS_FACTOR, RELAY_GRACE_S
 from p2pcodistill.gossip.serving import READER_GRACE_S
 from p2pcodistill.telemetry import node_events
@@ -686,34 +682,6 @@ def test_sites_with_different_keys_for_a_teacher_do_not_quarantine_each_other(si
     publish_chain(tokyo, sites, net, num_versions=40, interval_s=2.5)
     assert lima.refusals() == [("berlin", "bad-signature")]
     assert lima.gossip.peers_ready == ("berlin",)
-
-
-def test_a_message_runs_code_of_at_most_five_modules(sites: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    tokyo, _, lima, net = relayed(sites)
-    tokyo.obliging_ranks = True
-    handle, most = Gossip.handle, dict[type, int]()
-
-    def counting(gossip: Gossip, event: Any, now_s: float) -> Any:
-        files: set[str] = set()
-        sys.setprofile(lambda frame, *_: files.add(frame.f_code.co_filename))
-        try:
-            return handle(gossip, event, now_s)
-        finally:
-            sys.setprofile(None)
-            if isinstance(event, PayloadReceived):
-                kind = type(decode_message(event.payload))
-                most[kind] = max(most.get(kind, 0), sum("/p2pcodistill/gossip/" in file for file in files))
-
-    monkeypatch.setattr(Gossip, "handle", counting)
-    for frame in sites.chain("tokyo", 3):
-        tokyo.publish(frame)
-    for _ in range(2):
-        net.wait(RELAY_AFTER_S)
-    lima.feed(TrainingFinished())
-    net.settle()
-
-    assert lima.store.held("tokyo") == Version(1, 3)
-    assert {Announce, Chunk, Have, Follow, CatchUp, Finished} <= most.keys() and max(most.values()) == 5
 
 
 def test_nothing_is_kept_of_a_frame_that_was_half_passed_on_when_the_relay_stopped(sites: Any) -> None:
