@@ -5,10 +5,14 @@ import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 import zmq
 from hypothesis import HealthCheck, settings
+
+if TYPE_CHECKING:
+    from codistill.scripted import ScriptedExchange
 
 os.environ["OMP_NUM_THREADS"] = "1"
 os.environ["CUDA_VISIBLE_DEVICES"] = (
@@ -62,3 +66,11 @@ def zero_copy() -> None:
         theirs.connect("inproc://zero-copy")
         ours.send(bytes(2 * zmq.COPY_THRESHOLD), copy=False)
         theirs.recv()
+
+
+@pytest.fixture
+def exchange() -> "ScriptedExchange":
+    """An exchange whose answers the test sets."""
+    from codistill.scripted import ScriptedExchange  # late: most tests need no torch
+
+    return ScriptedExchange()

@@ -12,13 +12,17 @@ from patience import GENEROUS_S
 from p2pcodistill.group.orphans import die_with_parent
 
 
-def run_ranks(script: str | Path, folder: Path, *arguments: str) -> None:
-    """Run a script that calls `fork_ranks`. Fails unless all its ranks end well."""
+def ranks_environment() -> dict[str, str]:
+    """Return an environment in which a rank imports what tests import, and meets the others on loopback."""
     tests = Path(__file__).parent
     path = os.pathsep.join([os.environ["PYTHONPATH"], str(tests), str(tests.parent)])
-    environment = os.environ | {"PYTHONPATH": path, "GLOO_SOCKET_IFNAME": "lo"}
+    return os.environ | {"PYTHONPATH": path, "GLOO_SOCKET_IFNAME": "lo"}
+
+
+def run_ranks(script: str | Path, folder: Path, *arguments: str) -> None:
+    """Run a script that calls `fork_ranks`. Fails unless all its ranks end well."""
     command = [sys.executable, script, folder, *arguments]
-    subprocess.run(command, env=environment, timeout=GENEROUS_S, check=True)
+    subprocess.run(command, env=ranks_environment(), timeout=GENEROUS_S, check=True)
 
 
 def fork_ranks(rank_main: Callable[[int, Path], None], num_ranks: int = 2) -> NoReturn:

@@ -91,7 +91,7 @@ def test_every_example_is_tested() -> None:
         "next_token",
         "restarts",
         "rings",
-    }  # in test_docs.py and group/test_custom_task.py
+    }  # in test_docs.py and trainer/test_custom_task.py
     pages = [EXAMPLES.parent / "README.md", *EXAMPLES.parent.glob("docs/*.md")]
     # test_docs.py runs what pages include.
     included = re.findall(

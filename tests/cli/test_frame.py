@@ -30,7 +30,7 @@ from p2pcodistill.identity import Identity
 BERLIN = Identity.from_secrets(b"\1" * 32, b"\1" * 32)
 TOKYO = Identity.from_secrets(b"\2" * 32, b"\2" * 32)
 KEYS = {"berlin": BERLIN.public, "tokyo": TOKYO.public}
-GOLDEN = Path(__file__).parent / "checkpoint" / "golden"
+GOLDEN = Path(__file__).parents[1] / "checkpoint" / "golden"
 STEPS = (0, 50, 100)
 
 

@@ -16,7 +16,7 @@ from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.teachers.bank import Forward, TeacherBank
-from tests.codistill.test_teachers_under_faults import EACH_STEP, Teachers
+from tests.teachers.test_teachers_under_faults import EACH_STEP, Teachers
 
 INPUTS = torch.randn(6, 3)
 

@@ -24,7 +24,7 @@ from p2pcodistill.teachers.gate import (
 )
 from p2pcodistill.teachers.gate_stats import NUM_COLUMNS, read_counts
 from p2pcodistill.teachers.losses import distillation_loss
-from tests.codistill.test_losses import AGGREGATIONS, LOSSES, Operations
+from tests.teachers.test_losses import AGGREGATIONS, LOSSES, Operations
 
 CPU = torch.device("cpu")
 MARGIN = 1.0

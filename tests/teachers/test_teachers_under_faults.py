@@ -38,8 +38,8 @@ from p2pcodistill.telemetry.training_events import (
     TeacherReadmitted,
     TeacherSwapped,
 )
-from tests.codistill.test_freshness import Clock
-from tests.codistill.test_losses import AGGREGATIONS, LOSSES
+from tests.teachers.test_losses import AGGREGATIONS, LOSSES
+from tests.teachers.test_staleness import Clock
 
 EACH_STEP = CodistillationConfig(burn_in_steps=0, exchange_interval_steps=4, agreement_interval_steps=1)
 INPUTS = torch.randn(MIN_PREDICTIONS, 3, generator=torch.Generator().manual_seed(0))

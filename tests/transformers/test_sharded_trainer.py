@@ -16,12 +16,13 @@ import torch
 from accelerate import DistributedType, FullyShardedDataParallelPlugin
 from codistill.scripted import ScriptedExchange
 from patience import GENEROUS_S
-from test_transformers import DEFAULTS, KL, LENGTH, Site, llama, second_half, texts, varied
+from ranks import ranks_environment
 from torch import Tensor, nn
 from transformers import AutoTokenizer, Trainer, TrainingArguments
 
 from p2pcodistill.checkpoint.shards import is_sharded, whole
 from p2pcodistill.transformers import trainer as integration
+from tests.transformers.test_trainer import DEFAULTS, KL, LENGTH, Site, llama, second_half, texts, varied
 
 OPTIONS = DEFAULTS | {
     "max_steps": 3,
@@ -108,7 +109,7 @@ def rank_main(folder: Path) -> None:
 
 @pytest.mark.soak
 def test_a_trainer_with_fsdp2_learns_like_one_with_ddp(tmp_path: Path) -> None:
-    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
+    environment = ranks_environment()
     torchrun = [
         sys.executable,
         "-m",
