@@ -98,9 +98,10 @@ class MetricsServer:
     def _answer(self, request: str) -> bytes:
         method, _, rest = request.partition(" ")
         path = rest.partition(" ")[0].partition("?")[0]
-        kind = _TEXT
+        kind, allow = _TEXT, ""
         if method not in ("GET", "HEAD"):
-            status, body = HTTPStatus.METHOD_NOT_ALLOWED, "only GET is answered here\n"
+            status, body = HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD are answered here\n"
+            allow = "Allow: GET, HEAD\r\n"  # which RFC 9110 requires of a 405
         elif path == "/metrics":
             status, body, kind = HTTPStatus.OK, self._metrics(), _METRICS
         elif path == "/ready":
@@ -111,7 +112,7 @@ class MetricsServer:
         content = body.encode()
         head = (
             f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: {kind}\r\nContent-Length: {len(content)}\r\n"
-            "Connection: close\r\n\r\n"
+            f"{allow}Connection: close\r\n\r\n"
         )
         return head.encode() + (b"" if method == "HEAD" else content)
 

@@ -107,7 +107,8 @@ async def test_requests_are_answered_from_the_present_state(state: SiteState, tm
         tell(state, NodeStopping("SIGTERM"))
         assert (await ask(server.port, b"GET /ready HTTP/1.0\r\n\r\n")).startswith("HTTP/1.1 503 ")
         assert (await ask(server.port, b"GET /other HTTP/1.0\r\n\r\n")).startswith("HTTP/1.1 404 ")
-        assert (await ask(server.port, b"POST /metrics HTTP/1.0\r\n\r\n")).startswith("HTTP/1.1 405 ")
+        refusal = await ask(server.port, b"POST /metrics HTTP/1.0\r\n\r\n")
+        assert refusal.startswith("HTTP/1.1 405 ") and "\r\nAllow: GET, HEAD\r\n" in refusal
         assert await ask(server.port, b"GET /" + bytes(2 * MAX_LINE_BYTES) + b"\r\n\r\n") == ""
     finally:
         running.cancel()
