@@ -3,10 +3,12 @@
 import contextlib
 import os
 import signal
+import time
 from pathlib import Path
 
 import msgpack
 import pytest
+from patience import GENEROUS_S
 
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.checkpoint.manifest import Manifest
@@ -144,10 +146,12 @@ async def test_a_long_chain_is_kept_as_one_keyframe_that_teaches_after_a_restart
     await is_taught(tokyo, await berlin.publish(1))
     published = await berlin.publish(MAX_CHAIN_FRAMES // 2 + 2)
     await is_taught(tokyo, published)
-    while min(stored := stored_frames(tokyo))[0] == 1:  # the store is pruned about once a second
+    deadline_s = time.monotonic() + GENEROUS_S
+    # The old chain goes when it is no longer on offer, file by file: meanwhile, its oldest frame may be a delta.
+    while (oldest := min(stored_frames(tokyo)))[0] == 1 or oldest[1] != "keyframe":
+        assert time.monotonic() < deadline_s, f"no keyframe that was made here has replaced {oldest}"
         published = await berlin.publish(1)
         await is_taught(tokyo, published)
-    assert min(stored)[1] == "keyframe", "made here, of what the ranks have"
     assert kinds(berlin.site.all("frame-published")).count("keyframe") == 1
     tokyo.kill()
     await tokyo.wait()

@@ -90,12 +90,12 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
         if (found := wall_clock.findall(path.read_text())) and path.name != "clocks.py"
     }
     assert readers == {
-        "workers/group_process.py": 1,
-        "metrics_server.py": 1,
-        "report/plain.py": 1,
-        "report/status.py": 1,
+        "node/workers/group_process.py": 1,
+        "node/http_server.py": 1,
+        "report/terminal/plain.py": 1,
+        "report/terminal/status.py": 1,
         "telemetry/records.py": 1,
-        "simulation/processes.py": 1,
+        "simulation/processes/run.py": 1,
         "simulation/reporting.py": 1,
-        "workers/attached.py": 1,  # stamps a job's events
+        "node/workers/attached.py": 1,  # stamps a job's events
     }
