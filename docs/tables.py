@@ -21,8 +21,8 @@ from typing import Any, Literal, get_args, get_origin
 import p2pcodistill
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.config import site as config
+from p2pcodistill.config import tasks as task_configs
 from p2pcodistill.config.strict import StrictModel
-from p2pcodistill.config.tasks import models as task_configs
 from p2pcodistill.simulation.report import claim_config
 from p2pcodistill.simulation.scenario import arms as arm_config
 from p2pcodistill.simulation.scenario import faults as fault_config
@@ -41,11 +41,6 @@ TABLES: dict[str, dict[str, type[StrictModel]]] = {
         "`[job]`": config.JobConfig,
         "`[task]`": task_configs.DataSource,
         "`[task.shared]`": task_configs.SharedExamplesConfig,
-        '`[task]` with `name = "language-model"`': task_configs.LanguageModelConfig,
-        '`[task]` with `name = "text-classification"`': task_configs.TextClassificationConfig,
-        '`[task]` with `name = "images"`': task_configs.ImagesConfig,
-        '`[task]` with `name = "clicks"`': task_configs.ClicksConfig,
-        '`[task]` with `name = "custom"`': task_configs.CustomTaskConfig,
         "`[training]`": config.TrainingConfig,
         "`[codistillation]`": config.CodistillationConfig,
         "`[frames]`": config.FramesConfig,
@@ -82,6 +77,7 @@ _INCLUDED = re.compile(
 HEAD = "| key | default | what it is |\n|---|---|---|\n"
 CHOICES_HEAD = "\n| `{}` | what it means |\n|---|---|\n"
 _TABLES = re.escape(HEAD) + r"(?:\|.*\n)*(?:\n\| `\w+` \| what it means \|\n(?:\|.*\n)*)*"
+_TASK_SECTIONS = re.compile(r"(?:^### `\[task\]` with `name = .*\n(?:(?!#).*\n)*)+", re.MULTILINE)
 _CHOICES = re.compile(r"(?:^|(?<=\. ))(`[\w-]+`(?:, `[\w-]+`)*): ")
 
 
@@ -94,6 +90,8 @@ def with_tables(page: str) -> str:
         return "".join(
             [introduction, "\n## Commands\n", *_tables_of_flags(cli._parser()), *_table_of_functions()]
         )
+    if page == "configuration.md":
+        text = _TASK_SECTIONS.sub(lambda _: "".join(_sections_of_tasks()), text)
     for heading, model in TABLES.get(page, {}).items():
         before = rf"(^#+ {re.escape(heading)}\n(?:(?!#).*\n)*?)"
         written = "".join(_tables_of(model))
@@ -102,6 +100,11 @@ def with_tables(page: str) -> str:
         )
         assert found == 1, f"{page} has {found} tables of keys under the heading {heading!r}"
     return text
+
+
+def _sections_of_tasks() -> Iterator[str]:
+    for name, model in task_configs.TASKS.items():
+        yield from (f'### `[task]` with `name = "{name}"`\n\n', *_tables_of(model), "\n")
 
 
 def _example(path: str, function: str | None) -> str:

@@ -18,7 +18,7 @@ MOVED = {
     "simulation.scenario_file": "simulation.scenario.file",
     "simulation.virtual.synthetic_run": "simulation.synthetic.run",
     "strict": "config.strict",
-    "task_configs": "config.tasks.models",
+    "task_configs": "config.tasks",
 }
 _PREFIX = "p2pcodistill."
 

@@ -109,7 +109,7 @@ def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> t
     because finding out would take memory that they need.) Raises UserError if they could not start, or if the disk is
     too small for what they save."""
     from p2pcodistill.group.device import choose_device, choose_precision
-    from p2pcodistill.tasks.new_models import make_model
+    from p2pcodistill.tasks.base import make_model
 
     task = _load_fine_tuning(config, plan) if config.task.starts_alike else None
     if task is None:

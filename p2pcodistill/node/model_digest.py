@@ -11,59 +11,18 @@ import json
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.config.tasks.models import LanguageModelConfig, TaskConfig
+from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.gossip.messages import MODEL_DIGEST_BYTES
 
 UNKNOWN_MODEL = bytes(MODEL_DIGEST_BYTES)
 """The digest of a model that a user's own script makes."""
 
-NOT_OF_THE_MODEL = frozenset(
-    {
-        *(
-            "data",
-            "held_out",
-            "shards",
-            "num_shards",
-            "shard_by",
-            "text_column",
-            "label_column",
-            "unlabelled",
-        ),
-        *(
-            "unlabelled_batch_size",
-            "max_data_bytes",
-            "max_held_out_bytes",
-            "max_examples",
-            "max_held_out_examples",
-        ),
-        *(
-            "malformed_rows",
-            "num_generated_examples",
-            "generator_seed",
-            "mean",
-            "std",
-            "crop_padding",
-            "flip",
-        ),
-        *("max_tokens", "options", "shared", "balances_classes"),
-    }
-)
-"""Keys of tasks that do not decide the model. A custom task's `options` may, but may also hold what differs by site."""
 _SAMPLE_BYTES = 1 << 20
-_OF_NO_USE = {
-    "lstm": {"num_heads", "window_tokens"},
-    "layer-norm-lstm": {"num_heads", "window_tokens"},
-    "transformer": {"embedding_size"},
-    "hugging-face": {"embedding_size", "hidden_size", "num_layers", "num_heads", "window_tokens"},
-}
-"""Keys that a kind of language model does not look at."""
 
 
 def digest_model(task: TaskConfig) -> bytes:
     """The digest of the model that `task`, whose paths are absolute, describes. Files count by their content."""
-    unused = NOT_OF_THE_MODEL | (
-        _OF_NO_USE.get(task.model, set()) if isinstance(task, LanguageModelConfig) else set()
-    )
+    unused = task.not_of_the_model | task.unused_keys
     # Without defaults, so that keys that only a newer release knows make no difference.
     given = task.model_dump(mode="json", exclude_defaults=True)
     settings = {key: value for key, value in given.items() if key not in unused}

@@ -15,10 +15,10 @@ from p2pcodistill.config.site import (
     TrainingConfig,
 )
 from p2pcodistill.config.strict import StrictModel, defaults_of, parse_model
-from p2pcodistill.config.tasks.models import CustomTaskConfig, TaskConfig
+from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.identity import Identity, PublicIdentity
-from p2pcodistill.node.model_digest import NOT_OF_THE_MODEL, UNKNOWN_MODEL, digest_model
+from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model
 from p2pcodistill.runfolder import RunFolder, RunPaths, require_same_run
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.transport.base import check_address, is_loopback, split_address
@@ -152,10 +152,10 @@ class SitePlan:
             )
         if self.task.exchanges_predictions:
             raise ConfigError(f"{source}: with shared examples, models may differ anyway: remove it")
-        if isinstance(self.task, CustomTaskConfig):
+        if not self.task.is_built_in:
             raise ConfigError(f"{source}: only the built-in tasks can make a peer's model: remove it")
         for key in peer.task:
-            if key == "name" or key in NOT_OF_THE_MODEL:
+            if key == "name" or key in self.task.not_of_the_model:
                 raise ConfigError(f"{source}: {key} says nothing about its model: remove it")
         own = self.task.model_dump(mode="json", exclude_unset=True)
         task = parse_model(type(self.task), own | peer.task, source=source)

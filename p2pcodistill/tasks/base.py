@@ -1,11 +1,10 @@
 """What the reference loop needs from a task.
 
-Tasks are in a layer above this one. The group's specification names one, and it is imported by that name.
+The group's specification names a task, whose folder is found by that name; see `tasks/folder.py`.
 """
 
 from __future__ import annotations
 
-import importlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,18 +14,12 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.config.site import GroupSpec
-from p2pcodistill.config.tasks.models import CustomTaskConfig
-from p2pcodistill.tasks.custom import find_task_class
+from p2pcodistill.config.tasks import TaskConfig
+from p2pcodistill.tasks.folder import offered
 from p2pcodistill.teachers.bank import State
 
 MAX_PREDICTIONS = 4096
 """The largest number of held-out examples for which a task returns predictions, to compare models."""
-_TASKS = {
-    "language-model": ("p2pcodistill.tasks.language_model.task", "LanguageModelTask"),
-    "text-classification": ("p2pcodistill.tasks.text_classification.task", "TextClassificationTask"),
-    "images": ("p2pcodistill.tasks.images.task", "ImagesTask"),
-    "clicks": ("p2pcodistill.tasks.clicks.task", "ClicksTask"),
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +50,9 @@ class Predictions:
 class Task(Protocol):
     """One rank's data, and what to do with it.
 
-    Three attributes are optional: `published` and `shared`, which are passed to `group.joining.join`, and `fine_tuning`
-    (see `FineTuning`).
+    These attributes are optional: `published` and `shared`, which are passed to `group.joining.join`; `fine_tuning` (see
+    `FineTuning`); and for the global model, `num_examples`, the site's training examples, and `class_counts`, how many of
+    them each class has.
     """
 
     def make_model(self) -> nn.Module:
@@ -111,10 +105,14 @@ def load_task(spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.devic
 
     Raises DataError if its data is missing or too small, and ConfigError if a user's own task is not valid.
     """
-    if isinstance(spec.task, CustomTaskConfig):
-        make = find_task_class(spec.task.task, Task)
-    else:
-        module, name = _TASKS[spec.task.name]
-        make = getattr(importlib.import_module(module), name)
+    make = offered(spec.task.name, "task", "make_task")
     task: Task = make(spec, rank=rank, num_ranks=num_ranks, device=device)
     return task
+
+
+def make_model(config: TaskConfig) -> nn.Module | None:
+    """The model of a task, made without reading any data: to see whether it can be made, and how large it is. None if the
+    task cannot tell. Raises ConfigError if the model cannot be made."""
+    make = offered(config.name, "task", "make_model")
+    model: nn.Module | None = None if make is None else make(config)
+    return model

@@ -7,13 +7,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from logging.handlers import BufferingHandler
 
-from p2pcodistill.config.tasks.models import (
-    ClicksConfig,
-    ImagesConfig,
-    LanguageModelConfig,
+from p2pcodistill.config.tasks import (
     TaskConfig,
     is_hub_source,
 )
+from p2pcodistill.tasks.folder import offered
 
 _MAX_WARNINGS = 1000
 
@@ -24,27 +22,15 @@ def summarise_data(task: TaskConfig, *, batch_size: int, num_ranks: int) -> list
 
     Paths must be absolute. Raises DataError for what the workers would refuse.
     """
-    if not task.data and isinstance(task, LanguageModelConfig | ImagesConfig | ClicksConfig):
+    describe_data = offered(task.name, "check", "describe_data")
+    if describe_data is None:
+        return []
+    if not task.data:
         return ["data: none is listed in task.data, so it trains on the examples that come with the task"]
     if any(map(is_hub_source, [*task.data, *task.held_out])):
         return []
     with _noted_warnings() as warnings:
-        # Imported here, because some need torch or numpy.
-        match task:
-            case LanguageModelConfig():
-                from p2pcodistill.tasks.language_model.site_text import describe_text
-
-                summary = describe_text(task, batch_size=batch_size, num_ranks=num_ranks)
-            case ImagesConfig():
-                from p2pcodistill.tasks.images.data import describe_images
-
-                summary = describe_images(task, batch_size=batch_size, num_ranks=num_ranks)
-            case ClicksConfig():
-                from p2pcodistill.tasks.clicks.files import describe_clicks
-
-                summary = describe_clicks(task)
-            case _:
-                return []
+        summary = describe_data(task, batch_size=batch_size, num_ranks=num_ranks)
     return [f"data: {summary}", *warnings]
 
 

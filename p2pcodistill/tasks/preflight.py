@@ -6,18 +6,14 @@ import itertools
 from collections.abc import Iterable
 from pathlib import Path
 
-from p2pcodistill.config.tasks.models import (
-    ClicksConfig,
-    LanguageModelConfig,
+from p2pcodistill.config.tasks import (
     TaskConfig,
-    TextClassificationConfig,
     is_hub_source,
 )
 from p2pcodistill.data.entries import have_overlap
 from p2pcodistill.data.folders import linked_folders
-from p2pcodistill.data.labelled_texts import read_labelled_texts, read_texts
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.language_model.site_text import require_text_files
+from p2pcodistill.tasks.folder import offered
 
 
 def require_data(
@@ -31,23 +27,8 @@ def require_data(
     require_apart([*task.data, *unlabelled], task.held_out)
     if not task.held_out:
         require_unlabelled_apart(unlabelled, task.data, "task.held_out")
-    if isinstance(task, LanguageModelConfig):
-        require_text_files(task, batch_size=batch_size, num_ranks=num_ranks)
-    if isinstance(task, TextClassificationConfig):
-        for paths in filter(None, (task.data, task.held_out)):
-            if not any(map(is_hub_source, paths)):
-                read_labelled_texts(paths, task)
-        if task.shared is not None and not any(map(is_hub_source, task.shared.data)):
-            read_texts(task.shared.data, task)
-            if task.shared.data and task.shared.num_labelled:
-                read_labelled_texts(task.shared.data, task, task.shared.num_labelled)
-    if isinstance(task, ClicksConfig):
-        # Imported here, because it needs numpy, which a node otherwise does not load.
-        from p2pcodistill.tasks.clicks.files import require_click_files
-
-        for paths, num_needed in ((task.data, batch_size * num_ranks), (task.held_out, 1)):
-            if paths:
-                require_click_files(paths, task.malformed_rows, num_needed=num_needed)
+    if (check_data := offered(task.name, "check", "check_data")) is not None:
+        check_data(task, batch_size=batch_size, num_ranks=num_ranks)
 
 
 def refuse_own_files(data: Iterable[Path], own_files: Iterable[Path]) -> None:
@@ -66,7 +47,7 @@ def refuse_own_files(data: Iterable[Path], own_files: Iterable[Path]) -> None:
 
 def is_read_early(task: TaskConfig) -> bool:
     """Whether `require_data` looks into the data of `task`, rather than only for it."""
-    has_reader = isinstance(task, LanguageModelConfig | ClicksConfig | TextClassificationConfig)
+    has_reader = offered(task.name, "check", "check_data") is not None
     return has_reader and not any(map(is_hub_source, [*task.data, *task.held_out]))
 
 

@@ -267,7 +267,7 @@ class ScenarioConfig(StrictModel):
             raise ConfigError(
                 "where sites list their own data, there is no common part to evaluate on: list one in data.held_out"
             )
-        if self.task.name != "language-model":
+        if not isinstance(self.task, LanguageModelConfig):
             for key in DATA_KEYS_OF_TEXT:
                 if key in self.data.model_fields_set:
                     raise ConfigError(

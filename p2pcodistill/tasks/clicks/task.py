@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.config.site import GroupSpec
-from p2pcodistill.config.tasks.models import ClicksConfig
+from p2pcodistill.config.tasks import ClicksConfig
 from p2pcodistill.data.examples import ExampleOrder, split_examples, spread_evenly
 from p2pcodistill.errors import DataError
 from p2pcodistill.group.device import to_device
@@ -155,6 +155,8 @@ class ClicksTask:
         self._buckets_NK = torch.from_numpy(clicks.train.buckets_NK)
         self._labels_N = torch.from_numpy(clicks.train.labels_N)
         self._held_out = clicks.held_out
+        self.num_examples = len(clicks.train)
+        self.class_counts = self._labels_N.bincount(minlength=2).tolist()
         self.shared: Shared | None = None
         if spec.task.shared is not None and spec.task.exchanges_predictions:
             assert clicks.shared is not None, "they have been read"
@@ -250,3 +252,7 @@ def _area_under_curve(scores_N: NDArray[np.float64], labels_N: NDArray[np.uint8]
     num_clicks = int(labels_N.sum())
     num_pairs_in_order = float(ranks_N[labels_N == 1].sum()) - num_clicks * (num_clicks + 1) / 2
     return num_pairs_in_order / (num_clicks * (len(labels_N) - num_clicks))
+
+
+make_task = ClicksTask
+make_model = ClickNetwork

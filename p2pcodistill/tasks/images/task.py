@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.config.site import GroupSpec
-from p2pcodistill.config.tasks.models import ImagesConfig
+from p2pcodistill.config.tasks import ImagesConfig
 from p2pcodistill.data.examples import spread_evenly
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.device import to_device
@@ -25,6 +25,7 @@ from p2pcodistill.tasks.images.data import ImagesInMemory, load_site_images
 from p2pcodistill.tasks.images.models import make_image_model
 
 _EVALUATION_BATCH_SIZE = 256
+_USUAL_CLASSES, _USUAL_PIXELS = 10, 32
 
 
 class ImagesTask:
@@ -37,6 +38,10 @@ class ImagesTask:
         if spec.training.batch_size < 2:
             raise ConfigError("training.batch_size is 1, but batch norm needs at least 2 images: raise it")
         self._images = load_site_images(spec.task)
+        self.num_examples = len(self._images.train.labels_N)
+        self.class_counts = self._images.train.labels_N.bincount(
+            minlength=len(self._images.class_names)
+        ).tolist()
         batches = ImageBatches(
             self._images.train,
             batch_size=spec.training.batch_size,
@@ -145,3 +150,16 @@ class ImagesTask:
         # The layout in which convolutions on a GPU are faster.
         layout = torch.channels_last if self._device.type == "cuda" else torch.contiguous_format
         return normalised_BCHW.contiguous(memory_format=layout)
+
+
+make_task = ImagesTask
+
+
+def make_model(config: ImagesConfig) -> nn.Module:
+    """A model like that of the task. The data decide about its last layer, so that is a guess."""
+    return make_image_model(
+        config,
+        num_channels=config.channels or 3,
+        num_classes=len(config.classes) or _USUAL_CLASSES,
+        edge_pixels=config.image_pixels or _USUAL_PIXELS,
+    )

@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from torch import Tensor
+
 from p2pcodistill.config.site import TrainingConfig
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.tasks.language_model.hub_text import (
@@ -44,6 +46,8 @@ class LanguageData:
         self._vocabulary = vocabulary
         self._rank, self._num_ranks = rank, num_ranks
         self.streams: Streams
+        self.num_windows: int | None = None
+        """How many windows the text to train on has; None if it is streamed, and its length unknown."""
         if comes_from_hub(config.data) and config.max_data_bytes is None:
             held_out = self._read_held_out()
             self.streams = self._stream(
@@ -57,7 +61,9 @@ class LanguageData:
         else:
             text = load_site_text(config)
             held_out = text.held_out_documents
-            self.streams = self._cut(text.train_documents, config.data, training.batch_size, training.seed)
+            tokens = as_tensor(vocabulary.encode_documents(text.train_documents))
+            self.streams = self._cut(tokens, config.data, training.batch_size, training.seed)
+            self.num_windows = len(tokens) // config.window_tokens
         self.held_out = as_tensor(vocabulary.encode_documents(held_out))
         self.num_held_out_bytes = sum(map(len, held_out))
         require_held_out(len(self.held_out), config)
@@ -67,13 +73,11 @@ class LanguageData:
             if comes_from_hub(config.unlabelled) and config.max_data_bytes is None:
                 self.unlabelled = self._stream(config.unlabelled, batch_size=batch_size, seed=seed)
             else:
-                self.unlabelled = self._cut(load_unlabelled(config), config.unlabelled, batch_size, seed)
+                tokens = as_tensor(vocabulary.encode_documents(load_unlabelled(config)))
+                self.unlabelled = self._cut(tokens, config.unlabelled, batch_size, seed)
 
-    def _cut(
-        self, documents: Documents, source: tuple[Path, ...], batch_size: int, seed: int
-    ) -> TokenStreams:
+    def _cut(self, tokens: Tensor, source: tuple[Path, ...], batch_size: int, seed: int) -> TokenStreams:
         """Streams over text that is held in memory."""
-        tokens = as_tensor(self._vocabulary.encode_documents(documents))
         require_enough_text(
             len(tokens), source, self._config, batch_size=batch_size, num_ranks=self._num_ranks
         )

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.config.site import GroupSpec
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.device import to_device
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
@@ -89,6 +89,8 @@ class LanguageModelTask:
         if config.vocabulary is not None and rank == 0:
             keep_vocabulary(config.vocabulary, spec.model_path.with_name(_VOCABULARY_FILE))
         self._data = LanguageData(config, spec.training, self._vocabulary, rank=rank, num_ranks=num_ranks)
+        if self._data.num_windows is not None:
+            self.num_examples = self._data.num_windows
         self.published, self.fine_tuning = "all", None
         if isinstance(self._vocabulary, PretrainedVocabulary):
             self.published = "trained"
@@ -188,3 +190,11 @@ class LanguageModelTask:
         self._data.streams.load_state_dict(state)
         if self._data.unlabelled is not None:
             self._data.unlabelled.load_state_dict(state["unlabelled"])
+
+
+make_task = LanguageModelTask
+
+
+def make_model(config: LanguageModelConfig) -> nn.Module:
+    """A new model with the vocabulary that `config` names."""
+    return make_language_model(config, load_vocabulary(config.vocabulary))

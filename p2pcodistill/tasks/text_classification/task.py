@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.config.site import GroupSpec
-from p2pcodistill.config.tasks.models import TextClassificationConfig
+from p2pcodistill.config.tasks import TextClassificationConfig
 from p2pcodistill.data.examples import ExampleOrder, spread_evenly
 from p2pcodistill.group.device import to_device
 from p2pcodistill.strategies.shared_examples import Shared
@@ -64,9 +64,11 @@ class TextClassificationTask:
         max_tokens = max_tokens_of(spec.task.pretrained, spec.task.revision, self._tokenizer)
         max_tokens = min(spec.task.max_tokens, max_tokens)
         self._data = ClassificationData(spec.task, self._tokenizer, max_tokens=max_tokens)
+        self.num_examples = len(self._data.train)
+        self.class_counts = self._data.train_labels_N.bincount(minlength=len(spec.task.classes)).tolist()
         self._log_shares_K = torch.zeros(len(spec.task.classes), device=device)
         if spec.task.balances_classes:
-            num_by_class = self._data.train_labels_N.bincount(minlength=len(spec.task.classes)) + 1.0
+            num_by_class = torch.tensor(self.class_counts) + 1.0
             self._log_shares_K += (num_by_class / num_by_class.sum()).log().to(device)
         self.shared: Shared | None = None
         if spec.task.shared is not None and spec.task.exchanges_predictions:
@@ -177,3 +179,6 @@ class TextClassificationTask:
     def _read(self, texts: TokenizedTexts, indices_B: Tensor) -> tuple[Tensor, Tensor]:
         tokens_BT, mask_BT = texts.read(indices_B)
         return to_device(tokens_BT, self._device), to_device(mask_BT, self._device)
+
+
+make_task = TextClassificationTask

@@ -6,7 +6,24 @@ import importlib
 import inspect
 from typing import Any
 
+import torch
+
+from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.config.tasks import CustomTaskConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.tasks.base import Task
+
+
+def make_task(spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> Task:
+    """An instance of the user's class."""
+    assert isinstance(spec.task, CustomTaskConfig)
+    task: Task = find_task_class(spec.task.task, Task)(spec, rank=rank, num_ranks=num_ranks, device=device)
+    return task
+
+
+def make_model(config: CustomTaskConfig) -> None:
+    """Only the user's task can make its model, so the class just has to exist."""
+    find_task_class(config.task, Task)
 
 
 def find_task_class(path: str, protocol: type) -> Any:

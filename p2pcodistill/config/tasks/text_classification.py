@@ -1,0 +1,83 @@
+"""The keys of the task `text-classification`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import Field, model_validator
+
+from p2pcodistill.config.strict import (
+    NonNegativeInt,
+    PositiveInt,
+)
+from p2pcodistill.config.tasks.base import DataSource, for_fine_tuning, model_in, require_distinct
+
+
+class TextClassificationConfig(DataSource):
+    """The text-classification task: fine-tunes a pretrained model on labelled texts."""
+
+    local_keys = frozenset(
+        {
+            "text_column",
+            "label_column",
+            "max_tokens",
+            "shard_by",
+            "max_examples",
+            "max_held_out_examples",
+            "balances_classes",
+        }
+    )
+    reads_shared_labels = True
+
+    name: Literal["text-classification"]
+    """A pretrained model that learns to tell classes of texts apart; without `data`, by docstrings of the standard library,
+    whose packages are the classes."""
+    pretrained: Annotated[str, Field(min_length=1)]
+    """The model to start from: its name on the Hugging Face hub, or a folder."""
+    revision: str = "main"
+    """Branch, tag or commit of `pretrained` on the hub."""
+    adapter_rank: NonNegativeInt = 8
+    """Rank of the adapters (LoRA) that are trained beside the weights of `pretrained`; 0: train all weights."""
+    classes: Annotated[tuple[Annotated[str, Field(min_length=1)], ...], Field(min_length=2)]
+    """The labels, in the same order at all sites. A site may lack examples of some."""
+    text_column: str = "text"
+    """Column with the texts."""
+    label_column: str = "label"
+    """Column with the labels."""
+    max_tokens: Annotated[int, Field(ge=8)] = 256
+    """Cut longer texts after this many tokens. Models also have a limit of their own."""
+    shard_by: Literal["hash", "label", "mostly-label"] = "hash"
+    """How texts are split into shards: at random (`hash`), by class (`label`), so that each has only a few classes, or nine
+    tenths of them by class (`mostly-label`)."""
+    max_examples: PositiveInt | None = None
+    """Train on at most this many texts of each shard."""
+    max_held_out_examples: PositiveInt | None = None
+    """Evaluate on at most this many texts."""
+    balances_classes: bool = False
+    """Learn to predict as if all classes were equally frequent, whatever their shares are at this site."""
+
+    @property
+    def starts_alike(self) -> bool:
+        """See `DataSource`."""
+        return True
+
+    def suggested(self) -> Mapping[str, Mapping[str, Any]]:
+        """See `DataSource`."""
+        tables = for_fine_tuning(self.adapter_rank)
+        if (
+            self.exchanges_predictions
+        ):  # weights cannot be averaged, and a model says nothing before it has learnt
+            return {**tables, "codistillation": {"burn_in_steps": 100, "exchange_interval_steps": 100}}
+        return tables
+
+    @model_validator(mode="after")
+    def _check_classes(self) -> Self:
+        require_distinct("classes", self.classes)
+        return self
+
+    def located_in(self, base_folder: Path) -> Self:
+        """This task with absolute paths, where relative ones start from `base_folder`."""
+        located = super().located_in(base_folder)
+        return located.model_copy(update={"pretrained": model_in(base_folder, self.pretrained)})

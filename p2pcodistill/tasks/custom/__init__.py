@@ -1,0 +1,1 @@
+"""The task `custom`: a class of the user's own."""

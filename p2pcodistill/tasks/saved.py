@@ -1,0 +1,70 @@
+"""What `evaluate` and `predict` need of a task: the function `load(config, path, device) -> SavedModel` in `saved.py` of its
+folder.
+
+`config` has the keys that the model was trained with, and any that the user has changed, such as `label_column`. `path` is
+the folder that `FineTuning.save` wrote, or else the file of weights.
+
+Axes of arrays: B rows of a batch, K classes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pcodistill.metrics.scores import Scores
+
+PREDICTION = "prediction"
+LABEL_SEPARATOR = "; "
+
+
+@dataclass(frozen=True, slots=True)
+class Predicted:
+    """Some consecutive rows of the input with their predictions. Both parts have a column's cells by its name."""
+
+    given: Mapping[str, Sequence[Any]]
+    """All columns of the input, unchanged; for a folder of pictures, their paths."""
+    added: Mapping[str, Sequence[Any]]
+    """`prediction`, and any probabilities: plain texts and numbers, or None for a row without a prediction."""
+
+
+class SavedModel(Protocol):
+    """A trained model with the readers of its task. Both methods raise DataError for data that they cannot use."""
+
+    def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
+        """Predictions for every row of `data`, in order, a batch at a time, so that memory does not grow with the rows.
+        Labels are not needed."""
+
+    def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:
+        """The metrics on all of `data`; see `metrics/`. `advance` is told how many more rows are done."""
+
+
+def class_columns(
+    probabilities_BK: NDArray[np.floating[Any]], classes: Sequence[str]
+) -> dict[str, list[Any]]:
+    """The columns `prediction` and `probability_CLASS` of a classifier."""
+    predictions = [classes[index] for index in probabilities_BK.argmax(axis=1).tolist()]
+    return {PREDICTION: predictions, **_probability_columns(probabilities_BK, classes)}
+
+
+def label_columns(
+    probabilities_BK: NDArray[np.floating[Any]], classes: Sequence[str]
+) -> dict[str, list[Any]]:
+    """The same if a row can have several labels. `prediction` lists those with a probability of at least one half."""
+    predictions = [
+        LABEL_SEPARATOR.join(name for name, is_chosen in zip(classes, row, strict=True) if is_chosen)
+        for row in (probabilities_BK >= 0.5).tolist()
+    ]
+    return {PREDICTION: predictions, **_probability_columns(probabilities_BK, classes)}
+
+
+def _probability_columns(
+    probabilities_BK: NDArray[np.floating[Any]], classes: Sequence[str]
+) -> dict[str, list[Any]]:
+    rounded_KB = probabilities_BK.astype(np.float64).round(6).T.tolist()
+    return {f"probability_{name}": column for name, column in zip(classes, rounded_KB, strict=True)}
