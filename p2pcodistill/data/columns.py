@@ -1,57 +1,68 @@
-"""Finds the wanted columns of a table by their names, and turns values into text."""
+"""Finds the columns of a table by their names, and says what is there instead without showing anybody's data."""
 
 from __future__ import annotations
 
-import math
+import difflib
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
-from p2pcodistill.config.tasks.models import simplified
+from p2pcodistill.config.table_format import simplified
 from p2pcodistill.errors import DataError
 
 Columns: TypeAlias = Mapping[str, str]
 """The wanted columns: for each key of the configuration, the name that the user gave."""
-Row: TypeAlias = tuple[str, Sequence[str]]
-"""Where a row is, such as `notes.csv, line 7`, and the wanted values: "" for those that are missing."""
+
+MAX_COLUMNS = 250_000
 _MAX_SHOWN_CHARS = 60
+_MAX_SHOWN_NAMES = 12
+_MAX_COMPARED_NAMES = 5000
+_MAX_NAME_WORDS = 4
 
 
-def find_columns(names: Sequence[object], columns: Columns, source: object) -> list[int]:
-    """The index of each of `columns` among a table's `names`. Raises DataError if one is missing or ambiguous."""
-    plain = [simplified(str(name)) for name in names]
-    found = []
-    for key, wanted in columns.items():
-        places = [index for index, name in enumerate(names) if name == wanted] or [
-            index for index, name in enumerate(plain) if name == simplified(wanted)
-        ]
+class ColumnNames:
+    """The names of a table's columns, which are found whatever their case and spaces."""
+
+    def __init__(self, names: Sequence[str]) -> None:
+        self.names = names
+        self._places: dict[str, list[int]] = defaultdict(list)
+        for index, name in enumerate(names):
+            if name:
+                self._places[simplified(name)].append(index)
+
+    def __contains__(self, name: str) -> bool:
+        return simplified(name) in self._places
+
+    def spellings(self, name: str) -> list[str]:
+        """The names that differ from `name` only in case and spaces, in their order."""
+        return [self.names[index] for index in self._places.get(simplified(name), [])]
+
+    def index(self, name: str, source: object) -> int | None:
+        """The place of a column; None if there is none. Raises DataError if there are several."""
+        alike = self._places.get(simplified(name), [])
+        places = [index for index in alike if self.names[index] == name] or alike
         if len(places) > 1:
-            raise DataError(f"{source} has {len(places)} columns called {wanted!r}: rename all but one")
-        if not places:
-            known = ", ".join(repr(shorten(str(name))) for name in names if str(name).strip())
-            raise DataError(
-                f"{source} has no column {wanted!r}: set {key} to one of its columns ({known or 'none'})"
-            )
-        found.append(places[0])
-    return found
+            raise DataError(f"{source} has {len(places)} columns called {name!r}: rename all but one")
+        return places[0] if places else None
+
+
+def listed(names: Sequence[str], *, like: str = "") -> str:
+    """A few of `names` for a message. Of many, those come first that are most `like` the one that was looked for."""
+    names = [name for name in names if name]
+    shown = names
+    if len(names) > _MAX_SHOWN_NAMES:
+        short = [name for name in names[:_MAX_COMPARED_NAMES] if len(name) <= _MAX_SHOWN_CHARS]
+        shown = list(dict.fromkeys(difflib.get_close_matches(like, short) + names))[:_MAX_SHOWN_NAMES]
+    more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
+    return (", ".join(repr(shorten(name)) for name in shown) or "none") + more
+
+
+def is_short(text: str) -> bool:
+    """Whether `text` is as short as a name or a label. A longer one may be somebody's note, which no message shows."""
+    return len(text) <= _MAX_SHOWN_CHARS and len(text.split()) <= _MAX_NAME_WORDS
 
 
 def shorten(text: str) -> str:
     """`text` in one line, cut if it is long, for messages."""
-    text = " ".join(text.split())
+    text = " ".join(text[: 10 * _MAX_SHOWN_CHARS].split())
     return text if len(text) <= _MAX_SHOWN_CHARS else f"{text[: _MAX_SHOWN_CHARS - 3]}..."
-
-
-def as_text(value: Any, place: str, column: str) -> str:
-    """A value as it would stand in a CSV file; "" if it is missing. Raises DataError for lists, dates and the like."""
-    match value:
-        case str():
-            return value
-        case None:
-            return ""
-        case bool():
-            return str(value).lower()
-        case int():
-            return str(value)
-        case float():  # a column of whole numbers becomes one of floats if a value is missing
-            return "" if math.isnan(value) else str(int(value)) if value.is_integer() else str(value)
-    raise DataError(f"{place}: the column {column!r} does not hold text: name one that does")

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from p2pcodistill.data.tables import read_table, table_files
+from p2pcodistill.data.tables import open_table, table_files
 from p2pcodistill.errors import DataError
 
 COLUMNS = {"task.text_column": "text", "task.label_column": "label"}
@@ -34,7 +34,11 @@ JSON_LINES = "\n".join(json.dumps(row, ensure_ascii=False) for row in JSON_ROWS)
 
 
 def read(path: Path) -> list[list[str]]:
-    return [list(values) for _, values in read_table(path, COLUMNS)]
+    table = open_table(path, wanted=COLUMNS)
+    return [
+        [table.as_text(value, row, "text") for value in values]
+        for row, values in table.rows(["text", "label"])
+    ]
 
 
 @pytest.mark.parametrize(
@@ -92,11 +96,8 @@ def test_quotes_in_a_file_without_quoting_are_text(tmp_path: Path) -> None:
 def test_a_single_column_needs_no_quotes(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     path.write_text("text\nOne, two; three\nFour\n")
-    rows = list(read_table(path, {"task.text_column": "text"}))
-    assert [(place.partition(", ")[2], *values) for place, values in rows] == [
-        ("line 2", "One, two; three"),
-        ("line 3", "Four"),
-    ]
+    table = open_table(path, wanted={"task.text_column": "text"})
+    assert list(table.rows()) == [(2, ["One, two; three"]), (3, ["Four"])]
 
 
 @pytest.mark.parametrize(
@@ -112,20 +113,20 @@ def test_a_single_column_needs_no_quotes(tmp_path: Path) -> None:
         (
             "a.csv",
             "text,label\nHe sleeps, eats,better\n",
-            r"line 2, has 3 cells, but the header has 2: put texts",
+            r"row 2, has 3 cells, but the header has 2: put texts",
         ),
         (
             "a.csv",
             'text,label\nfine,better\n"never closed,worse\n',
-            r"line 3: a quote is opened and never closed",
+            r"row 3: a quote is opened and never closed",
         ),
-        ("a.csv", 'text,label\n"He said "no" twice",worse\n', r"line 2: text follows a closing quote"),
+        ("a.csv", 'text,label\n"He said "no" twice",worse\n', r"row 2: text follows a closing quote"),
         ("a.tsv", "label\tsentence\n0\tslow, long, dull\n1\tfine\n", r"its columns \('label', 'sentence'\)"),
         ("a.csv", "\n\n", "is empty: add rows"),
-        ("a.jsonl", '{"text": "x", "label": 1}\n{"text": \n', r"line 2 is not valid JSON"),
+        ("a.jsonl", '{"text": "x", "label": 1}\n{"text": \n', r"line 2, column 1, is not valid JSON"),
         ("a.jsonl", '{"text": ["x"], "label": 1}\n', r"line 1: the column 'text' does not hold text"),
-        ("a.jsonl", '{"text": "x"}\n', r"line 1 has no column 'label'"),
-        ("a.xlsx", "PK", "is a workbook: save its sheet as CSV"),
+        ("a.jsonl", '{"text": "x"}\n', r"has no column 'label'"),
+        ("a.xlsx", "PK", "is not an Excel workbook"),
         ("a.doc", "text,label", "rename it to .csv"),
     ],
 )

@@ -12,7 +12,7 @@ from p2pcodistill.config.tasks.models import LanguageModelConfig, is_hub_source
 from p2pcodistill.data.folders import files_in
 from p2pcodistill.data.left_out import warn_of_left_out
 from p2pcodistill.data.plain_text import holds_rows, text_size, why_not_text
-from p2pcodistill.data.tables import read_table, table_files
+from p2pcodistill.data.tables import open_table, table_files
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.tasks.language_model.hub_text import document_of, hub_documents, split_stream
 from p2pcodistill.tasks.language_model.text import (
@@ -115,11 +115,13 @@ def are_tables(paths: Sequence[Path]) -> bool:
 def _documents_in(paths: Sequence[Path], text_column: str) -> Iterator[bytes]:
     for path in table_files(paths):
         first, num_empty = "", 0
-        for place, (text,) in read_table(path, {"task.text_column": text_column}):
-            if document := document_of(text):
+        table = open_table(path, wanted={"task.text_column": text_column})
+        for row, (cell,) in table.rows([text_column]):
+            text = table.as_written(cell, row, text_column)
+            if not table.is_missing(text) and (document := document_of(text)):
                 yield document
             else:
-                first, num_empty = first or place, num_empty + 1
+                first, num_empty = first or table.place(row), num_empty + 1
         if num_empty:
             _logger.warning(
                 "left out: %d row(s) with nothing in %r, the first in %s", num_empty, text_column, first
@@ -197,7 +199,7 @@ def require_text_files(task: LanguageModelConfig, *, batch_size: int, num_ranks:
             return text_files(paths)
         tables = table_files(paths)
         for table in tables:
-            next(read_table(table, {"task.text_column": task.text_column}), None)
+            open_table(table, wanted={"task.text_column": task.text_column})
         return tables
 
     for paths in (task.held_out, task.unlabelled):

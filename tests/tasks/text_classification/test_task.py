@@ -212,9 +212,8 @@ def test_labels_are_found_as_spreadsheets_leave_them(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("row", "message"),
     [
-        (("x", "neutral"), r"line 3: the label 'neutral' is not one of task\.classes \(worse, better\)"),
-        (("x", ""), "line 3: the label is empty"),
-        ((" ", "worse"), "line 3: the text is empty"),
+        (("x", "neutral"), r"row 3: the label 'neutral' is not one of task\.classes \('worse', 'better'\)"),
+        (("x", "a note in the wrong column"), "row 3: the long text in 'label' is not one of"),
     ],
 )
 def test_bad_rows_are_named_before_anything_starts(

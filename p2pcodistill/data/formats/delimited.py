@@ -1,0 +1,317 @@
+"""Reads CSV and its relatives: with commas, semicolons, tabs or bars, whatever the file's name says.
+
+The separator is the one with which the wanted columns are found. So nothing has to be guessed from texts, which are full of
+commas. A cell is read whole, or its row is refused.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import logging
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+
+from p2pcodistill.config.table_format import TableFormat
+from p2pcodistill.data.columns import Columns
+from p2pcodistill.data.formats.base import MAX_ROW_CHARS, Rows, too_long
+from p2pcodistill.data.formats.grid import GridTable, Header, Record, find_header, top_of
+from p2pcodistill.data.formats.text import PIECE_CHARS, opened_text
+from p2pcodistill.errors import DataError
+
+SEPARATORS = (",", ";", "\t", "|")
+_NO_SEPARATOR = "\x1f"
+"""Occurs in no text: for tables with a single column, whose texts need no quotes."""
+_NAMED_SEPARATOR = re.compile(r'"?sep=(.)"?[;,\t]*(?:\r\n|\r|\n)', re.IGNORECASE)
+"""The first line of a file from Excel may say what follows."""
+_ESCAPED = re.compile(r'\\(["\\])')
+_DIGITS = re.compile(r"\d+")
+_MAX_SHAPE_CHARS = 40
+_logger = logging.getLogger("p2pcodistill")
+csv.field_size_limit(max(csv.field_size_limit(), MAX_ROW_CHARS))  # the default refuses texts of 128 kB
+
+
+class _Records:
+    """Iterates over the records of a text, blank ones and the header included. After csv.Error, it can go on.
+
+    `number` counts records as a spreadsheet does, and `lines` has the last one as it stands in the file.
+    """
+
+    def __init__(self, text: io.TextIOBase, separator: str, quotes: str, *, is_strict: bool = True) -> None:
+        self.number = 0
+        self.lines: list[str] = []
+        self.is_too_long = False
+        lines: Iterable[str] = self._read(text)
+        if quotes == "backslash":
+            lines = (_ESCAPED.sub(lambda found: '""' if found[1] == '"' else "\\", line) for line in lines)
+        quoting = csv.QUOTE_NONE if quotes == "none" else csv.QUOTE_MINIMAL
+        self._reader = csv.reader(
+            lines, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=is_strict
+        )
+
+    def _read(self, text: io.TextIOBase) -> Iterator[str]:
+        lines, num_chars = self.lines, 0
+        line = text.readline(MAX_ROW_CHARS + 1)
+        if _NAMED_SEPARATOR.match(line):
+            line = text.readline(MAX_ROW_CHARS + 1)
+        while line:
+            num_chars = num_chars + len(line) if lines else len(line)
+            lines.append(line)
+            if num_chars > MAX_ROW_CHARS:
+                self.is_too_long = True
+                raise csv.Error
+            yield line
+            line = text.readline(MAX_ROW_CHARS + 1)
+
+    def __iter__(self) -> Iterator[Record]:
+        self.lines.clear()
+        self.number += 1
+        for cells in self._reader:
+            yield self.number, cells
+            self.lines.clear()
+            self.number += 1
+
+
+def open_delimited(path: Path, format: TableFormat, wanted: Columns) -> DelimitedTable:
+    """Find the separator and the header. Raises DataError."""
+    with opened_text(path, format.encoding) as text:
+        named = _NAMED_SEPARATOR.match(text.readline(100))
+    given = format.separator or (named and named[1])
+    layouts = []
+    for separator in (given,) if given else SEPARATORS:
+        if top := _top_of_file(path, format, separator):
+            layouts.append((find_header(top, wanted, format, path), separator, top))
+    if not layouts:
+        raise DataError(f"{path} is empty: add rows, or remove it from the data")
+    header, separator, top = max(layouts, key=lambda layout: (layout[0].num_alike, len(layout[0].names) > 1))
+    # Split at another character than the table's own, a row of data may seem to have the wanted column.
+    last_row = header.row if header.num_alike and not header.is_data and len(wanted) == 1 else float("inf")
+    found = [
+        each for each in layouts if each[0].has_wanted and (each[0] is header or each[0].row <= last_row)
+    ]
+    if found:
+        header, separator, top = min(found, key=lambda layout: (layout[0].row, -len(layout[0].names)))
+    elif format.columns and len(format.columns) > 1 and len(top[0][1]) != len(format.columns):
+        raise DataError(
+            f"{path} has {len(top[0][1])} column(s), but task.format.columns names {len(format.columns)}: name each"
+        )
+    if format.columns and not header.row and [cell.strip() for cell in top[0][1]] == header.names:
+        header = replace(header, row=top[0][0])
+    return DelimitedTable(path, format, header, separator, [row for row in top if row[0] > header.row])
+
+
+def _top_of_file(path: Path, format: TableFormat, separator: str) -> list[Record]:
+    with opened_text(path, format.encoding) as text:
+        records = _Records(text, separator, format.quotes or "doubled", is_strict=False)
+
+        def within_limit() -> Iterator[Record]:
+            try:
+                yield from records
+            except csv.Error:
+                if len(records.lines) == 1:  # otherwise, a quote is open, perhaps only with this separator
+                    raise too_long(f"{path}, row {records.number},") from None
+
+        return top_of(within_limit(), format)
+
+
+class DelimitedTable(GridTable):
+    """A file of text with a separator between its cells. `top` are the first rows below the header."""
+
+    def __init__(
+        self, path: Path, format: TableFormat, header: Header, separator: str, top: Sequence[Record]
+    ) -> None:
+        widths = Counter(len(cells) for _, cells in top)
+        if _has_row_names(path, format, header, separator, top):
+            header = replace(header, names=["", *header.names])
+        super().__init__(path, format, header)
+        self._path = path
+        self._separator = separator if len(header.names) > 1 else _NO_SEPARATOR
+        self._num_named = max((index for index, name in enumerate(header.names, 1) if name), default=0)
+        self._usual_width = max(len(header.names), *(width for width, _ in widths.most_common(1)), 0)
+        self._shapes = {
+            (index, _shape(cells[index]))
+            for _, cells in top
+            for index in (0, self._num_named - 1)
+            if 0 <= index < len(cells) and cells[index]
+        }
+
+    def _instead_of(self, name: str, key: str) -> str:
+        fix = super()._instead_of(name, key)
+        if self._separator != _NO_SEPARATOR or self.format.columns:
+            return fix
+        return f"{fix}; it has one column, unless task.format.separator names another than , ; | and tab"
+
+    def _rows(self, names: Sequence[str]) -> Rows:
+        places, width, header = self._places_of(names), self._num_named, self._header
+        quotes, first_name = self._quotes, header.names[0]
+        is_whole = places == list(range(width))
+        lone_rows: list[int] = []  # with a single cell: a footer, unless more rows follow
+        short = (0, 0)  # the number and the cells of the last row that had too few
+        with opened_text(self._path, self.format.encoding) as text:
+            records = _Records(text, self._separator, quotes)
+            try:
+                for number, cells in records:
+                    if number <= header.row or not cells:
+                        continue
+                    first = cells[0].strip().lstrip("\ufeff")
+                    if not first and not any(map(str.strip, cells)):
+                        continue
+                    if first == first_name and [cell.strip() for cell in cells[1:]] == header.names[1:]:
+                        continue  # files were joined, each with its header
+                    if len(records.lines) > 1 and self.format.quotes is None:
+                        self._require_one_row(records, cells)
+                    if len(cells) == 1 < width:
+                        if not first.startswith("#"):
+                            lone_rows.append(number)
+                        continue
+                    if lone_rows:
+                        raise self._broken(lone_rows[0], 1)
+                    if len(cells) > width:
+                        self._require_no_spill(records, cells)
+                        del cells[width:]
+                    elif len(cells) < width:
+                        if short == (number - 1, width + 1 - len(cells)):
+                            raise self._broken(*short)
+                        short = (number, len(cells))
+                        cells += [""] * (width - len(cells))
+                    yield number, cells if is_whole else [cells[index] for index in places]
+            except csv.Error as error:
+                if records.number <= header.row and not records.is_too_long:
+                    raise DataError(
+                        f"{self.place(records.number)}: remove the quotes from this row"
+                    ) from None
+                raise self._badly_quoted(records, error) from None
+        if lone_rows:
+            _logger.warning(
+                "left out: %d row(s) with a single cell at the end, from %s",
+                len(lone_rows),
+                self.place(lone_rows[0]),
+            )
+
+    def _badly_quoted(self, records: _Records, error: csv.Error) -> DataError:
+        place = self.place(records.number)
+        if records.is_too_long and len(records.lines) == 1:
+            return too_long(f"{place},")
+        is_open = records.is_too_long or "end of data" in str(error)
+        why = "a quote is opened and never closed" if is_open else "text follows a closing quote"
+        return DataError(
+            f'{place}: {why}: write a quote within a text twice (""), and one at its end; if no cell is in quotes, set '
+            'task.format.quotes = "none"'
+        )
+
+    def _broken(self, row: int, num_cells: int) -> DataError:
+        return DataError(
+            f"{self.place(row)}, has {num_cells} cell(s), but the header has {self._num_named}: put texts with line "
+            "breaks in double quotes, or add the cells that are missing"
+        )
+
+    def _require_no_spill(self, records: _Records, cells: Sequence[str]) -> None:
+        """Raise DataError if a text has spilt into further columns, be it that it only pushed an empty cell out."""
+        has_pushed = (
+            len(cells) > self._usual_width
+            and bool(cells[self._num_named - 1])
+            and '"' not in records.lines[0]
+            and 0 < records.lines[0].rstrip().count(f"{self._separator} ") <= len(cells) - self._usual_width
+        )
+        if has_pushed or any(map(str.strip, cells[self._num_named :])):
+            raise DataError(
+                f"{self.place(records.number)}, has {len(cells)} cells, but the header has {self._num_named}: put texts "
+                f"that contain {self._separator!r} in double quotes, or name every column"
+            )
+
+    def _require_one_row(self, records: _Records, cells: Sequence[str]) -> None:
+        if self._are_rows(records.lines, cells):
+            raise DataError(
+                f"{self.place(records.number)}: a quote seems to join {len(records.lines)} rows into one: write a quote "
+                'within a text twice (""), or set task.format.quotes to "none", or to "doubled" if it is one row'
+            )
+
+    def _are_rows(self, lines: Sequence[str], cells: Sequence[str]) -> bool:
+        """Whether each line of one record is a row in itself: it has all cells, and those at its ends are like others in
+        their columns, such as ids and labels."""
+        width = self._num_named
+        if len(cells) < width or not all(
+            line.count(self._separator) >= width - 1 for line in lines if line.strip()
+        ):
+            return False
+        ends = [(index, end) for index, end in ((0, 0), (width - 1, -1)) if not {*"\r\n"} & {*cells[index]}]
+        return bool(ends) and all(
+            (index, _shape(line.split(self._separator)[end])) in self._shapes
+            or line.split(self._separator)[end].strip() == cells[index] != ""
+            for line in lines
+            if line.strip()
+            for index, end in ends
+        )
+
+    @cached_property
+    def _quotes(self) -> str:
+        """How quotes are written. R and databases put a backslash before them, and files with tabs often have no rule."""
+        if self.format.quotes is not None:
+            return self.format.quotes
+        has_quotes = has_escapes = False
+        with opened_text(self._path, self.format.encoding) as text:
+            last = ""
+            while not has_escapes and (piece := text.read(PIECE_CHARS)):
+                has_quotes, has_escapes = has_quotes or '"' in piece, '\\"' in last + piece
+                last = piece[-1]
+        if not has_escapes and not (has_quotes and self._separator == "\t"):
+            return "doubled"
+        num_for, num_against = self._votes("doubled")
+        if num_against and has_escapes and not self._votes("backslash")[1]:
+            return "backslash"
+        return "none" if self._separator == "\t" and num_against > num_for else "doubled"
+
+    def _votes(self, quotes: str) -> tuple[int, int]:
+        """How many rows show that `quotes` enclose cells, and how many cannot be read so."""
+        num_for = num_against = 0
+        with opened_text(self._path, self.format.encoding) as text:
+            records = _Records(text, self._separator, quotes)
+            while True:
+                try:
+                    for _, cells in records:
+                        lines = records.lines
+                        if len(lines) > 1 and self._has_joined_rows(lines, cells):
+                            num_against += 1
+                        elif any(map(str.strip, cells[self._num_named :])):
+                            num_against += '\\"' in lines[0]
+                        elif '"' in lines[0] and (len(lines) > 1 or _has_doubled_quotes(lines[0], cells)):
+                            num_for += 1
+                    return num_for, num_against
+                except csv.Error:
+                    num_against += 1
+
+    def _has_joined_rows(self, lines: Sequence[str], cells: Sequence[str]) -> bool:
+        if self._separator != "\t":
+            return False
+        filled = [line for line in lines if line.strip()]
+        are_whole = all(line.count("\t") >= self._num_named - 1 for line in filled)
+        return are_whole and (len(filled) > 2 or self._are_rows(lines, cells))
+
+
+def _has_doubled_quotes(line: str, cells: Sequence[str]) -> bool:
+    return any('"' in cell and '"' + cell.replace('"', '""') + '"' in line for cell in cells)
+
+
+def _shape(cell: str) -> str:
+    """A cell apart from its digits: ids such as P001 and P002 have one shape."""
+    return _DIGITS.sub("0", cell[:_MAX_SHAPE_CHARS].strip())
+
+
+def _has_row_names(
+    path: Path, format: TableFormat, header: Header, separator: str, top: Sequence[Record]
+) -> bool:
+    """Whether the first column has no cell in the header, as R's `write.table` leaves it: all names are in quotes."""
+    if not top or header.row != 1 or any(len(cells) != len(header.names) + 1 for _, cells in top):
+        return False
+    with opened_text(path, format.encoding) as text:
+        first, second = text.readline(MAX_ROW_CHARS), text.readline(MAX_ROW_CHARS)
+    return (
+        first.rstrip("\r\n") == separator.join(f'"{name}"' for name in header.names)
+        and second.startswith(f'"{top[0][1][0]}"{separator}')
+        and len({cells[0] for _, cells in top}) == len(top)
+        and any(cells[-1] for _, cells in top)
+    )

@@ -1,0 +1,217 @@
+"""Reads rows from JSON: an object on each line, a list of objects, such a list under a key, or columns as pandas writes
+them."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing, contextmanager
+from itertools import islice
+from pathlib import Path
+from typing import Any, TypeAlias
+
+from p2pcodistill.config.table_format import TableFormat
+from p2pcodistill.data.columns import MAX_COLUMNS, ColumnNames, Columns, listed
+from p2pcodistill.data.formats.base import SAMPLE_ROWS, Rows, Table
+from p2pcodistill.data.formats.json_stream import JsonStream
+from p2pcodistill.data.formats.text import opened_text
+from p2pcodistill.errors import DataError
+
+_Keys: TypeAlias = tuple[str, ...]
+_Objects: TypeAlias = Generator[tuple[int, dict[str, Any]], None, None]
+_MAX_DEPTH = 3
+_MAX_LISTS = 1000
+
+
+class JsonTable(Table):
+    """Its columns are the keys of all rows. Where a row lacks one, the value is None."""
+
+    def __init__(self, path: Path, format: TableFormat, wanted: Columns, *, has_lines: bool) -> None:
+        """`has_lines`: the file's name says that each line is a row."""
+        super().__init__(path, format)
+        self._path = path
+        self._keys: _Keys | None = None
+        """The way to the list of rows; None if there is no list around them."""
+        self._frame: list[dict[str, Any]] | None = None
+        """All rows, if the file is one object of columns."""
+        self._find_rows(wanted, has_lines=has_lines)
+        self._row_word = "line" if self._keys is None and self._frame is None else "entry"
+        self._read_names(SAMPLE_ROWS)
+        if not self._columns.names and self._knows_all_names:
+            raise DataError(f"{path} is empty: add rows, or remove it from the data")
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """See `Table`. Any row may add one, so this takes a pass over the file."""
+        if not self._knows_all_names:
+            self._read_names(None)
+        return super().names
+
+    def has(self, name: str) -> bool:
+        """See `Table`."""
+        return super().has(name) or (bool(self.names) and super().has(name))
+
+    def _read_names(self, max_rows: int | None) -> None:
+        names: list[str] = []
+        seen: set[str] = set()
+        num_rows = 0
+        with closing(self._objects()) as objects:
+            for _, row in islice(objects, max_rows):
+                num_rows += 1
+                if not row.keys() <= seen:
+                    names += [name for name in row if name not in seen]
+                    seen.update(row)
+                    if len(seen) > MAX_COLUMNS:
+                        raise DataError(
+                            f"{self.source} has more than {MAX_COLUMNS:,} keys, which is the limit"
+                        )
+        every = ColumnNames(names)
+        self._spellings = {name: every.spellings(name) for name in names}
+        self._columns = ColumnNames([name for name in names if self._spellings[name][:1] == [name]])
+        self._knows_all_names = num_rows != max_rows
+
+    def rows(self, columns: Sequence[str] | None = None) -> Rows:
+        """See `Table`. Of keys that differ only in case, a row's value is that of the very name, if it has it."""
+        names = self.names if columns is None else columns
+        return self._rows([name if name in self._spellings else self.find(name) for name in names])
+
+    def _rows(self, names: Sequence[str]) -> Rows:
+        with closing(self._objects()) as objects:
+            for number, row in objects:
+                try:
+                    values = [row[name] for name in names]
+                except KeyError:
+                    own = ColumnNames(list(row))
+                    places = (own.index(name, self.place(number)) for name in names)
+                    values = [None if index is None else row[own.names[index]] for index in places]
+                if row:
+                    yield number, values
+
+    @contextmanager
+    def _stream(self) -> Iterator[JsonStream]:
+        with opened_text(self._path, self.format.encoding) as text:
+            yield JsonStream(text, self._path)
+
+    def _objects(self) -> _Objects:
+        if self._frame is not None:
+            yield from enumerate(self._frame, 1)
+            return
+        with self._stream() as stream:
+            if self._keys is None:
+                while stream.peek():
+                    number = stream.line
+                    yield number, self._as_row(stream.value(), number)
+                return
+            for number, _ in enumerate(_entries_under(stream, self._keys), 1):
+                yield number, self._as_row(stream.value(), number)
+            if stream.peek():
+                raise stream.invalid("more follows the list of rows")
+
+    def _as_row(self, value: Any, number: int) -> dict[str, Any]:
+        if isinstance(value, dict):
+            return value
+        if isinstance(value, list) and len(value) == len(self.format.columns) > 0:
+            return dict(zip(self.format.columns, value, strict=True))
+        raise DataError(
+            f'{self.place(number)} is not a JSON object: each must be one, such as {{"text": "..."}}, or a list with a '
+            "value for each of task.format.columns"
+        )
+
+    def _find_rows(self, wanted: Columns, *, has_lines: bool) -> None:
+        key = self.format.json_key
+        with self._stream() as stream:
+            first = stream.peek()
+            if first == "[" and not (has_lines and self.format.columns):
+                self._keys = ()
+            if first != "{":
+                return
+            lists: dict[_Keys, list[str]] = {}
+            own = ColumnNames(_survey(stream, (), lists))
+            if stream.peek():  # another object follows
+                return
+        if key is not None:
+            self._keys = next((keys for keys in lists if ".".join(keys) == key), None)
+            if self._keys is None:
+                raise DataError(f"{self.source} has no rows under {key!r}: {_choose_among(lists)}")
+            return
+        is_row = bool(wanted) and all(name in own for name in wanted.values())
+        if has_lines and (is_row or not wanted):
+            return
+        if is_row or not lists:
+            self._frame = self._read_frame() if not has_lines else None
+            return
+        fitting = [
+            keys
+            for keys, names in lists.items()
+            if all(map(ColumnNames(names).__contains__, wanted.values()))
+        ]
+        if has_lines and not fitting:
+            return
+        if len(fitting or lists) > 1:
+            raise DataError(
+                f"{self.source} has several lists of rows: {_choose_among(fitting or list(lists))}"
+            )
+        [self._keys] = fitting or lists
+
+    def _read_frame(self) -> list[dict[str, Any]] | None:
+        """The rows of a file that is one object of columns, or of rows by their ids; None if it is a single row."""
+        with self._stream() as stream:
+            whole = {key: stream.value() for key in stream.keys()}
+        parts = list(whole.values())
+        if isinstance(whole.get("columns"), list) and isinstance(data := whole.get("data"), list):
+            if all(isinstance(row, list) and len(row) == len(whole["columns"]) for row in data):
+                return [dict(zip(map(str, whole["columns"]), row, strict=True)) for row in data]
+        if parts and all(isinstance(part, dict) for part in parts):
+            if not all(index.isdigit() for part in parts for index in part):
+                return parts
+            if all(part.keys() == parts[0].keys() for part in parts):
+                return [{name: part[index] for name, part in whole.items()} for index in parts[0]]
+        if parts and all(isinstance(part, list) and len(part) == len(parts[0]) for part in parts):
+            if not any(isinstance(value, dict) for part in parts for value in part):
+                return [dict(zip(whole, row, strict=True)) for row in zip(*parts, strict=True)]
+        return None
+
+
+def _survey(stream: JsonStream, way: _Keys, lists: dict[_Keys, list[str]]) -> list[str]:
+    """Read the object that comes next, and return its keys. Adds to `lists` the way to each list of objects within it, with
+    the keys of its first entry."""
+    keys = []
+    for key in stream.keys():
+        if len(keys) < MAX_COLUMNS:
+            keys.append(key)
+        if stream.peek() == "[":
+            for index, _ in enumerate(stream.entries()):
+                entry = stream.value()
+                if index == 0 and isinstance(entry, dict) and len(lists) < _MAX_LISTS:
+                    lists[*way, key] = list(entry)
+        elif stream.peek() == "{" and len(way) + 1 < _MAX_DEPTH:
+            _survey(stream, (*way, key), lists)
+        else:
+            stream.value()
+    return keys
+
+
+def _entries_under(stream: JsonStream, keys: _Keys) -> Iterator[None]:
+    """Stop before each entry of the list that `keys` lead to, and read over all else."""
+    if not keys:
+        yield from stream.entries()
+        return
+    for key in stream.keys():
+        if key == keys[0]:
+            yield from _entries_under(stream, keys[1:])
+        else:
+            _skip(stream, _MAX_DEPTH)
+
+
+def _skip(stream: JsonStream, depth: int) -> None:
+    if stream.peek() == "[":
+        for _ in stream.entries():
+            stream.value()
+    elif stream.peek() == "{" and depth:
+        for _key in stream.keys():
+            _skip(stream, depth - 1)
+    else:
+        stream.value()
+
+
+def _choose_among(ways: Sequence[_Keys] | dict[_Keys, list[str]]) -> str:
+    return f"set task.format.json_key to one of its lists ({listed(['.'.join(keys) for keys in ways])})"

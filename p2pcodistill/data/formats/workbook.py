@@ -1,0 +1,118 @@
+"""Reads a sheet of an Excel workbook (`.xlsx`): the values that Excel last showed, not the formulas."""
+
+from __future__ import annotations
+
+import re
+import warnings
+import zipfile
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from p2pcodistill.config.table_format import TableFormat, simplified
+from p2pcodistill.data.columns import Columns, listed
+from p2pcodistill.data.formats.base import Rows, needs_library
+from p2pcodistill.data.formats.grid import GridTable, Header, find_header, top_of
+from p2pcodistill.data.unpacking import opened_to_seek, require_usual_ratio
+from p2pcodistill.errors import DataError
+
+_MAX_SHEET_ROWS = 1 << 20
+"""Excel's own limit. Past it, a single cell could make us count empty rows for hours."""
+_BATCH_ROWS = 256
+_ESCAPED_CONTROL = re.compile("_x(00[01][0-9A-Fa-f])_")
+
+
+def open_workbook(path: Path, format: TableFormat, wanted: Columns) -> SheetTable:
+    """Find the sheet and its header. Raises DataError."""
+    with _opened(path) as book:
+        sheets = [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"]
+        if format.sheet is not None:
+            sheets = [
+                sheet for sheet in book.worksheets if simplified(sheet.title) == simplified(format.sheet)
+            ]
+            if not sheets:
+                raise DataError(
+                    f"{path} has no sheet {format.sheet!r}: set task.format.sheet to one of {listed(book.sheetnames)}"
+                )
+        headers = {}
+        for sheet in sheets:
+            with closing(_cells_of(sheet)) as rows:
+                texts = (
+                    (number, ["" if cell is None else str(cell) for cell in row]) for number, row in rows
+                )
+                if top := top_of(texts, format):
+                    width = max(len(cells) for _, cells in top)
+                    top = [(number, cells + [""] * (width - len(cells))) for number, cells in top]
+                    headers[sheet.title] = find_header(top, wanted, format, path)
+    if not headers:
+        raise DataError(f"{path} is empty: add rows, or remove it from the data")
+    titles = [title for title, header in headers.items() if header.has_wanted]
+    if len(titles or headers) > 1:
+        which = "several sheets" if titles or not wanted else f"no sheet with {listed(list(wanted.values()))}"
+        raise DataError(
+            f"{path} has {which}: set task.format.sheet to one of {listed(titles or list(headers))}"
+        )
+    [title] = titles or headers
+    return SheetTable(path, format, headers[title], title)
+
+
+class SheetTable(GridTable):
+    """One sheet of a workbook."""
+
+    def __init__(self, path: Path, format: TableFormat, header: Header, title: str) -> None:
+        super().__init__(f"{path}, sheet {title!r}", format, header)
+        self._path, self._title = path, title
+
+    def _rows(self, names: Sequence[str]) -> Rows:
+        places = self._places_of(names)
+        with _opened(self._path) as book, closing(_cells_of(book[self._title])) as rows:
+            for number, cells in rows:
+                if number > self._header.row and any(
+                    cell is not None and str(cell).strip() for cell in cells
+                ):
+                    yield number, [cells[index] if index < len(cells) else None for index in places]
+
+
+def _cells_of(sheet: Any) -> Rows:
+    sheet.reset_dimensions()  # some programs declare a wrong size
+    with closing(sheet.iter_rows(values_only=True)) as every:
+        rows = enumerate(islice(every, _MAX_SHEET_ROWS), 1)
+        while True:
+            with warnings.catch_warnings(
+                action="ignore"
+            ):  # of styles and extensions, which do not matter here
+                batch = list(islice(rows, _BATCH_ROWS))
+            if not batch:
+                return
+            for number, cells in batch:
+                yield number, [_unescaped(cell) if isinstance(cell, str) else cell for cell in cells]
+
+
+def _unescaped(text: str) -> str:
+    """Excel stores a carriage return as `_x000D_`."""
+    return _ESCAPED_CONTROL.sub(lambda found: chr(int(found[1], 16)), text)
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[Any]:
+    try:
+        import openpyxl  # type: ignore[import-untyped]
+    except ImportError:
+        raise needs_library(path, "openpyxl") from None
+    with opened_to_seek(path) as file:
+        try:
+            with zipfile.ZipFile(file) as archive:
+                num_bytes = sum(member.file_size for member in archive.infolist())
+            require_usual_ratio(num_bytes, path.stat().st_size, path)
+            with warnings.catch_warnings(action="ignore"):
+                book = openpyxl.load_workbook(file, read_only=True, data_only=True, keep_links=False)
+            with closing(book):
+                yield book
+        except (DataError, MemoryError):
+            raise
+        except Exception:  # the library passes on the errors of its ZIP and XML parsers, and of wrong values
+            raise DataError(
+                f"{path} is not an Excel workbook, is corrupted or needs a password: save it again as .xlsx or CSV"
+            ) from None

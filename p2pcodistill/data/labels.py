@@ -1,0 +1,81 @@
+"""Matches the labels in a table to a task's classes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from decimal import Decimal
+from typing import Any
+
+from p2pcodistill.config.table_format import simplified
+from p2pcodistill.data.columns import is_short, listed
+from p2pcodistill.data.formats.base import Table
+from p2pcodistill.errors import DataError
+
+_NUMBER = re.compile(r"[+-]?\d{1,30}(?:\.\d{1,30})?", re.ASCII)
+_WHOLE = re.compile(r"([+-]?\d{1,30})(?:[.,]0+)?", re.ASCII)
+_BETWEEN_LABELS = re.compile(r"[,;|\n]")
+_MAX_KNOWN = 100_000
+
+
+class ClassFinder:
+    """Finds the class of a label, whatever its case and spaces.
+
+    A spreadsheet makes 1.0 of 1 and 1 of 01, so whole numbers are compared as numbers, unless the classes are codes such as
+    250 and 401.9. No other label is changed: E11.0 is not E11.
+    """
+
+    def __init__(self, classes: Sequence[str], key: str = "task.classes") -> None:
+        """`key` is the setting that lists the `classes`, for messages."""
+        self._classes, self._key = classes, key
+        self._known = {name: index for index, name in enumerate(classes)}
+        self._plain = {simplified(name): index for index, name in enumerate(classes)}
+        self._numbers: dict[Decimal, int | None] = {}  # None: several classes are this number
+        for name, index in self._plain.items():
+            if _NUMBER.fullmatch(name):
+                self._numbers[Decimal(name)] = None if Decimal(name) in self._numbers else index
+        self._has_codes = any(number != int(number) for number in self._numbers)
+
+    def find(self, table: Table, value: Any, row: int, column: str) -> int | None:
+        """The index of the class of a `value` of `table`; None if it is missing. A class may be called `NA`.
+
+        Raises DataError if it is another label.
+        """
+        label = table.as_written(value, row, column)
+        index = self._index_of(label, is_number=not isinstance(value, str | bytes))
+        if index is None and not table.is_missing(label):
+            shown = f"the label {label.strip()!r}" if is_short(label) else f"the long text in {column!r}"
+            raise DataError(
+                f"{table.place(row)}: {shown} is not one of {self._key} ({listed(self._classes, like=label[:60])}): "
+                "correct it, or add it to the classes at all sites"
+            )
+        return index
+
+    def find_all(self, table: Table, value: Any, row: int, column: str) -> list[int] | None:
+        """The ascending indices of several labels: a list, or a text with `,` `;` or `|` between them, perhaps as Python
+        prints a list. An empty text or list has none; None if the value is missing. Raises DataError like `find`."""
+        if not isinstance(value, list | tuple):
+            text = table.as_written(value, row, column).strip()
+            if self._index_of(text, is_number=not isinstance(value, str | bytes)) is not None:
+                value = [value]
+            elif text and table.is_missing(text):
+                return None
+            else:
+                is_printed = text.startswith("[") and text.endswith("]")
+                parts = _BETWEEN_LABELS.split(text[1:-1] if is_printed else text)
+                value = [part.strip().strip("'\"") if is_printed else part for part in parts]
+        found = {self.find(table, label, row, column) for label in value}
+        return sorted(index for index in found if index is not None)
+
+    def _index_of(self, label: str, *, is_number: bool) -> int | None:
+        if (index := self._known.get(label)) is not None:
+            return index
+        plain = simplified(label)
+        if (index := self._plain.get(plain)) is None:
+            if is_number and _NUMBER.fullmatch(plain):  # the file has not kept its spelling
+                return self._numbers.get(Decimal(plain))
+            if not self._has_codes and (whole := _WHOLE.fullmatch(plain)):
+                index = self._numbers.get(Decimal(whole[1]))
+        if index is not None and len(self._known) < _MAX_KNOWN:
+            self._known[label] = index
+        return index
