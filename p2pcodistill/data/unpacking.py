@@ -22,7 +22,7 @@ _GZIP_MAGIC = b"\x1f\x8b"
 _PIECE_BYTES = 1 << 16
 _NOTES = ("readme", "license", "licence")
 
-Content: TypeAlias = io.BufferedReader
+Content: TypeAlias = "io.BufferedReader[Any]"
 
 
 @contextmanager
@@ -100,7 +100,7 @@ def opened_table(path: Path) -> Iterator[Content]:
         # zipfile reads no more than the size that is declared.
         require_usual_ratio(member.file_size, path.stat().st_size, path)
         with archive.open(member) as content:
-            yield io.BufferedReader(content, _PIECE_BYTES)  # type: ignore[type-var]
+            yield io.BufferedReader(content, _PIECE_BYTES)  # type: ignore[arg-type]
 
 
 @contextmanager

@@ -11,7 +11,7 @@ MISSING = frozenset(
         *("#N/A", "#NULL!", "#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!"),
     )
 )
-"""What R, pandas, databases, SAS and Excel write for a missing value. `None` and `-` are not among them: these are answers."""
+"""What R, pandas, databases, SAS and Excel write for a missing value. Not `None` and `-`: these may be answers."""
 
 _MAX_NUMBER_CHARS = 64
 _GROUP_MARKS = " '’\u00a0\u202f"

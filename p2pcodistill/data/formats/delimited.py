@@ -48,9 +48,8 @@ class _Records:
         lines: Iterable[str] = self._read(text)
         if quotes == "backslash":
             lines = (_ESCAPED.sub(lambda found: '""' if found[1] == '"' else "\\", line) for line in lines)
-        quoting = csv.QUOTE_NONE if quotes == "none" else csv.QUOTE_MINIMAL
         self._reader = csv.reader(
-            lines, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=is_strict
+            lines, delimiter=separator, quoting=csv.QUOTE_NONE if quotes == "none" else csv.QUOTE_MINIMAL, skipinitialspace=True, strict=is_strict
         )
 
     def _read(self, text: io.TextIOBase) -> Iterator[str]:

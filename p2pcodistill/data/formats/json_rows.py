@@ -174,7 +174,7 @@ class JsonTable(Table):
 def _survey(stream: JsonStream, way: _Keys, lists: dict[_Keys, list[str]]) -> list[str]:
     """Read the object that comes next, and return its keys. Adds to `lists` the way to each list of objects within it, with
     the keys of its first entry."""
-    keys = []
+    keys: list[str] = []
     for key in stream.keys():
         if len(keys) < MAX_COLUMNS:
             keys.append(key)

@@ -41,14 +41,10 @@ def _require_text(head: bytes, encoding: str, path: Path) -> None:
             f"{path} is not text, or UTF-16 without a byte-order mark: save it as UTF-8, or set task.format.encoding = "
             '"utf-16-le"'
         )
-    if (
-        not encoding.startswith("utf")
-        and not head.isascii()
-        and "\ufffd" not in head.decode(errors="replace")[:-1]
-    ):
-        # Hardly any other text is valid UTF-8, and the wrong encoding would change its letters without an error.
-        if not head.decode(errors="ignore").isascii():
-            raise DataError(f"{path} is UTF-8, not {encoding}: remove task.format.encoding")
+    # Hardly any other text is valid UTF-8, and the wrong encoding would change its letters without an error.
+    as_utf8 = head.decode(errors="replace").removesuffix("\ufffd")
+    if not encoding.startswith("utf") and not as_utf8.isascii() and "\ufffd" not in as_utf8:
+        raise DataError(f"{path} is UTF-8, not {encoding}: remove task.format.encoding")
 
 
 def _undecodable(path: Path, encoding: str, num_mark_bytes: int) -> DataError:
