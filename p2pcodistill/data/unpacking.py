@@ -100,7 +100,7 @@ def opened_table(path: Path) -> Iterator[Content]:
         # zipfile reads no more than the size that is declared.
         require_usual_ratio(member.file_size, path.stat().st_size, path)
         with archive.open(member) as content:
-            yield io.BufferedReader(content, _PIECE_BYTES)  # type: ignore[arg-type]
+            yield io.BufferedReader(content, _PIECE_BYTES)
 
 
 @contextmanager

@@ -158,7 +158,7 @@ def _spelt(number: float | Decimal) -> str:
 def too_long(place: str) -> DataError:
     """The refusal of a row that is past the limit."""
     return DataError(
-        f"{place} has more than {MAX_ROW_CHARS >> 20} million characters, which is the limit of a row: split it, or remove it"
+        f"{place} has more than {MAX_ROW_CHARS >> 20} million characters, the limit of a row: split it, or remove it"
     )
 
 

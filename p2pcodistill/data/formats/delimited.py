@@ -49,7 +49,11 @@ class _Records:
         if quotes == "backslash":
             lines = (_ESCAPED.sub(lambda found: '""' if found[1] == '"' else "\\", line) for line in lines)
         self._reader = csv.reader(
-            lines, delimiter=separator, quoting=csv.QUOTE_NONE if quotes == "none" else csv.QUOTE_MINIMAL, skipinitialspace=True, strict=is_strict
+            lines,
+            delimiter=separator,
+            quoting=csv.QUOTE_NONE if quotes == "none" else csv.QUOTE_MINIMAL,
+            skipinitialspace=True,
+            strict=is_strict,
         )
 
     def _read(self, text: io.TextIOBase) -> Iterator[str]:

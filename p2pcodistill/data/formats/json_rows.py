@@ -155,27 +155,35 @@ class JsonTable(Table):
     def _read_frame(self) -> list[dict[str, Any]] | None:
         """The rows of a file that is one object of columns, or of rows by their ids; None if it is a single row."""
         with self._stream() as stream:
-            whole = {key: stream.value() for key in stream.keys()}
-        parts = list(whole.values())
-        if isinstance(whole.get("columns"), list) and isinstance(data := whole.get("data"), list):
-            if all(isinstance(row, list) and len(row) == len(whole["columns"]) for row in data):
-                return [dict(zip(map(str, whole["columns"]), row, strict=True)) for row in data]
-        if parts and all(isinstance(part, dict) for part in parts):
-            if not all(index.isdigit() for part in parts for index in part):
-                return parts
-            if all(part.keys() == parts[0].keys() for part in parts):
-                return [{name: part[index] for name, part in whole.items()} for index in parts[0]]
-        if parts and all(isinstance(part, list) and len(part) == len(parts[0]) for part in parts):
-            if not any(isinstance(value, dict) for part in parts for value in part):
-                return [dict(zip(whole, row, strict=True)) for row in zip(*parts, strict=True)]
-        return None
+            whole = {key: stream.value() for key in stream.members()}
+        return _rows_of_frame(whole)
+
+
+def _rows_of_frame(whole: dict[str, Any]) -> list[dict[str, Any]] | None:
+    parts = list(whole.values())
+    names, data = whole.get("columns"), whole.get("data")
+    if isinstance(names, list) and isinstance(data, list) and _are_lists(data, len(names)):
+        return [dict(zip(map(str, names), row, strict=True)) for row in data]
+    if parts and all(isinstance(part, dict) for part in parts):
+        # Either each part is a column, whose keys are the numbers or ids of rows, or each is a row under its id.
+        if not all(any(map(str.isdigit, index)) for index in parts[0]):
+            return parts
+        if all(part.keys() == parts[0].keys() for part in parts):
+            return [{name: part[index] for name, part in whole.items()} for index in parts[0]]
+    if len(parts) > 1 and isinstance(parts[0], list) and _are_lists(parts, len(parts[0])):
+        return [dict(zip(whole, row, strict=True)) for row in zip(*parts, strict=True)]
+    return None
+
+
+def _are_lists(values: list[Any], length: int) -> bool:
+    return all(isinstance(value, list) and len(value) == length for value in values)
 
 
 def _survey(stream: JsonStream, way: _Keys, lists: dict[_Keys, list[str]]) -> list[str]:
     """Read the object that comes next, and return its keys. Adds to `lists` the way to each list of objects within it, with
     the keys of its first entry."""
     keys: list[str] = []
-    for key in stream.keys():
+    for key in stream.members():
         if len(keys) < MAX_COLUMNS:
             keys.append(key)
         if stream.peek() == "[":
@@ -195,7 +203,7 @@ def _entries_under(stream: JsonStream, keys: _Keys) -> Iterator[None]:
     if not keys:
         yield from stream.entries()
         return
-    for key in stream.keys():
+    for key in stream.members():
         if key == keys[0]:
             yield from _entries_under(stream, keys[1:])
         else:
@@ -207,7 +215,7 @@ def _skip(stream: JsonStream, depth: int) -> None:
         for _ in stream.entries():
             stream.value()
     elif stream.peek() == "{" and depth:
-        for _key in stream.keys():
+        for _key in stream.members():
             _skip(stream, depth - 1)
     else:
         stream.value()

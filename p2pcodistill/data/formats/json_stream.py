@@ -74,7 +74,7 @@ class JsonStream:
         """Stop before each entry of the list that comes next. The caller reads the entry."""
         return self._parts("[", "]")
 
-    def keys(self) -> Iterator[str]:
+    def members(self) -> Iterator[str]:
         """Yield each key of the object that comes next. The caller reads its value."""
         for _ in self._parts("{", "}"):
             if self.peek() != '"':
