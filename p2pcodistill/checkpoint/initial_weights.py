@@ -129,6 +129,8 @@ def _sample(state: Snapshot) -> dict[str, Tensor]:
     }
     if not chosen:
         return {}
-    together = torch.cat([*chosen.values()]).detach().cpu()  # one transfer from an accelerator
+    # One transfer from an accelerator, also if the model is spread over several.
+    device = next(iter(chosen.values())).device
+    together = torch.cat([samples.detach().to(device) for samples in chosen.values()]).cpu()
     parts = torch.split(together, [len(samples) for samples in chosen.values()])
     return {name: part.clone() for name, part in zip(chosen, parts, strict=True)}
