@@ -2,10 +2,10 @@
 
 import os
 import runpy
-import socket
 from pathlib import Path
 
 import torch  # noqa: F401
+from ports import free_ports
 from ranks import fork_ranks
 
 
@@ -14,6 +14,5 @@ def rank_main(rank: int, _folder: Path) -> None:
     runpy.run_module("p2pcodistill.trainer.main", run_name="__main__")
 
 
-with socket.create_server(("127.0.0.1", 0)) as probe:
-    os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(probe.getsockname()[1])}
+os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(*free_ports(1))}
 fork_ranks(rank_main)

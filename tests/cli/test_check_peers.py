@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import io
 import re
-import socket
 from collections.abc import Callable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -13,6 +12,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from ports import free_ports
 
 from p2pcodistill.cli import check_peers as peer_check
 from p2pcodistill.cli.check_peers import PeerCheck, Stage, try_peers
@@ -40,8 +40,7 @@ def configure(tmp_path: Path) -> Iterator[Callable[..., NodeConfig]]:
     ports = {}
     for name in ("berlin", "tokyo"):
         Identity.generate().save(tmp_path / f"{name}.key")
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            ports[name] = free.getsockname()[1]
+        (ports[name],) = free_ports(1)
 
     def make(name: str, **changes: Any) -> NodeConfig:
         other = "tokyo" if name == "berlin" else "berlin"

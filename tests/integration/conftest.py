@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import os
 import random
 import signal
-import socket
 import string
 import sys
 import tomllib
@@ -20,6 +18,7 @@ import psutil
 import pytest
 import tomli_w
 from patience import GENEROUS_S
+from ports import free_ports
 
 from p2pcodistill.group.orphans import adopt_orphans
 from p2pcodistill.identity import Identity
@@ -52,13 +51,6 @@ ENDLESS = 10_000_000
 CHILDREN = Path(__file__).parents[1] / "children"
 """On `PYTHONPATH`, its `sitecustomize` changes the processes that tests start."""
 
-# Below what the kernel picks from. Tests that run at the same time have a share each, and begin anywhere in it: a port of
-# a moment ago may still have connections that are being closed.
-_NUM_PORTS = 2000
-_FIRST_PORT = 12_000 + _NUM_PORTS * int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-_OFFSET = random.randrange(_NUM_PORTS)
-_PORTS = itertools.cycle(_FIRST_PORT + (_OFFSET + index) % _NUM_PORTS for index in range(_NUM_PORTS))
-
 
 def merged(*tables: dict[str, Any]) -> dict[str, Any]:
     """Nested tables merged, later ones winning."""
@@ -68,16 +60,6 @@ def merged(*tables: dict[str, Any]) -> dict[str, Any]:
             both_tables = isinstance(value, dict) and isinstance(result.get(key), dict)
             result[key] = merged(result[key], value) if both_tables else value
     return result
-
-
-def free_ports(count: int) -> list[int]:
-    """Ports of loopback that nobody listens on now, and that the kernel gives to nobody who dials before a node is there."""
-    found: list[int] = []
-    while len(found) < count:
-        port = next(_PORTS)
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            found.append(port)
-    return found
 
 
 class Site:

@@ -168,29 +168,26 @@ async def test_a_script_may_start_its_own_ranks(sites):
     assert [record["step"] for record in site.all("evaluated")] == [20]
 
 
+# Without PyTorch, whose import counts as silence, and may take half a minute on a busy machine.
 HANGING = """
-import os, pathlib, time, torch, p2pcodistill
+import os, pathlib, signal
 has_hung = pathlib.Path(os.environ["P2PCODISTILL_RUN_FOLDER"], "has-hung")
-codistiller = p2pcodistill.join(torch.nn.Linear(1, 1))
-for _ in range(20):
-    codistiller.step()
 if not has_hung.exists():
     has_hung.touch()
-    time.sleep(1e6)
-codistiller.close()
+    signal.pause()
 """
 
 
 async def test_workers_that_hang_are_ended_and_start_again(sites):
     script = sites.folder / "hanging.py"
     script.write_text(HANGING)
-    (site,) = sites.make("berlin", peers=[], group={"script": str(script), "hang_timeout_s": 30.0})
+    (site,) = sites.make("berlin", peers=[], group={"script": str(script), "hang_timeout_s": 10.0})
     await site.start()
     assert await site.wait() == 0, site.log()
     (hung,) = site.all("group-hung")
-    assert hung["silent_s"] > 30
+    assert hung["silent_s"] > 10
     assert [record["restart_in_s"] for record in site.all("group-exited")] == [0.1, None]
-    assert "have made no step for 0:3" in (sites.folder / "berlin.log").read_text()
+    assert "have made no step for 0:1" in (sites.folder / "berlin.log").read_text()
 
 
 async def test_a_signal_stops_at_a_step_boundary_and_the_same_command_goes_on(sites):

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from typing import Any
 
 import pytest
 from patience import GENEROUS_S
+from ports import free_ports
 from transport.zeromq_sites import (
     HIGH,
     LOW,
@@ -68,9 +68,7 @@ async def both_complete(transport: ZeroMQTransport, peer: str) -> None:
 
 async def open_both_ways(transports: list[ZeroMQTransport]) -> tuple[ZeroMQTransport, ZeroMQTransport]:
     """Two sites that dial each other, with both channels complete."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        address = f"tcp://127.0.0.1:{probe.getsockname()[1]}"
+    address = f"tcp://127.0.0.1:{free_ports(1)[0]}"
     a = await open_site(transports, LOW, b=PeerEndpoint(HIGH.public, address))
     b = await open_site(transports, HIGH, listen=address, a=reached_at(LOW, a))
     async with asyncio.timeout(GENEROUS_S):
