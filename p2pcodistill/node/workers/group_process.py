@@ -42,6 +42,8 @@ _ALONE = {
     "TORCHELASTIC_RESTART_COUNT": "0",
     "TORCHELASTIC_MAX_RESTARTS": "0",
     "TORCHELASTIC_USE_AGENT_STORE": "False",
+    # accelerate takes any LOCAL_RANK for one of several ranks, and would refuse a model that is spread over GPUs.
+    "ACCELERATE_BYPASS_DEVICE_MAP": "true",
 }
 """What torchrun would tell a single rank, without its port, and without its run's id: libraries that find one do not let a
 script start ranks of its own. This overrides whatever the node itself was told, for example by Slurm."""
