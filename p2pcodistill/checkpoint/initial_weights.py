@@ -51,14 +51,17 @@ class Start:
 
     def limit_error(self, snapshot: Snapshot) -> Snapshot:
         """`snapshot`, of which students' copies will hold most of the change since the start."""
-        return replace(snapshot, tolerances=_Tolerances(snapshot, self._samples, MAX_HIDDEN_SHARE))
+        tolerances = _Tolerances(snapshot, self._samples, MAX_HIDDEN_SHARE)
+        return replace(snapshot if snapshot.note is None else self.mark(snapshot), tolerances=tolerances)
 
     def mark(self, snapshot: Snapshot) -> Snapshot:
         """`snapshot`, which also tells what it started from. Students' copies will hold nearly all of the change since then,
         because their weights may be averaged."""
+        told = self.describe()
         return replace(
             snapshot,
-            tensors=snapshot.tensors | {START: self.describe()},
+            tensors=snapshot.tensors
+            | {START: told if snapshot.note is None else snapshot.note.write_into(told)},
             buffers=snapshot.buffers | {START},
             tolerances=_Tolerances(snapshot, self._samples, MAX_AVERAGED_HIDDEN_SHARE),
         )

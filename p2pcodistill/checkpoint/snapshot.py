@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from p2pcodistill.checkpoint.base_note import BaseNote
 from p2pcodistill.checkpoint.shards import is_sharded, own_part, whole
 from p2pcodistill.errors import ConfigError, SchemaMismatchError
 
@@ -34,8 +35,8 @@ PREDICTIONS = "shared_predictions_"
 _DIGESTS = {
     PREDICTIONS: "exchange predictions on the same shared examples, in the same order and with the same classes",
     "classes_": "use the same classes, in the same order",
-    FROZEN: "freeze the same weights of the same pretrained model, in the same revision, quantisation and "
-    "dtype, and publish the same part of it",
+    FROZEN: "freeze the same weights of the same pretrained model, in the same revision and quantisation, "
+    "and publish the same part of it",
     "tokenizer_": "use the same tokenizer",
     "vocabulary_": "use the same vocabulary",
 }
@@ -54,9 +55,16 @@ class Schema:
     """The dtype (as in `dtype_name`) and shape of each tensor, by name."""
     aliases: Mapping[str, str]
     """As in `Snapshot`."""
+    note: BaseNote | None = field(default=None, compare=False)
+    """As in `Snapshot`. It is no part of the hash, and a frame's header does not show it."""
 
     @classmethod
-    def of(cls, specs: Iterable[tuple[str, str, tuple[int, ...]]], aliases: Mapping[str, str]) -> Schema:
+    def of(
+        cls,
+        specs: Iterable[tuple[str, str, tuple[int, ...]]],
+        aliases: Mapping[str, str],
+        note: BaseNote | None = None,
+    ) -> Schema:
         """The schema of tensors with these names, dtypes and shapes. Raises SchemaMismatchError for a `START` that no site
         could have."""
         tensors = {name: (dtype, shape) for name, dtype, shape in specs}
@@ -65,7 +73,7 @@ class Schema:
             told[0] != "float32" or math.prod(told[1]) > MAX_TOLD_SAMPLES * len(tensors)
         ):
             raise SchemaMismatchError(f"the tensor {START!r} is not one that tells the start of this model")
-        return cls(tensors, aliases)
+        return cls(tensors, aliases, note)
 
     @property
     def hash(self) -> bytes:
@@ -74,8 +82,33 @@ class Schema:
         canonical: bytes = msgpack.packb((specs, sorted(self.aliases.items())))
         return hashlib.sha256(_SCHEMA_DOMAIN + canonical).digest()
 
-    def check(self, theirs: Schema) -> None:
-        """Raise SchemaMismatchError unless `theirs` is the same, naming the first tensor that differs."""
+    def check(self, theirs: Schema, *, is_header: bool = False) -> None:
+        """Raise SchemaMismatchError unless `theirs` is the same, naming the first tensor that differs.
+
+        If it `is_header`, its note is not known yet, so frozen weights have to be checked again once it is.
+        """
+        notes = (self.note, theirs.note) if self.note and theirs.note else None
+        if (is_header and self.note) or (notes and BaseNote.has_base_of(*notes)):
+            theirs = theirs._with_base_of(self)
+        self._check_tensors(theirs)
+        if notes and notes[0].settings != notes[1].settings:
+            raise SchemaMismatchError(
+                "the same adapters compute something else there: all sites must give them the same scaling (lora_alpha, "
+                "use_rslora, alpha_pattern) and the same other settings"
+            )
+
+    def _with_base_of(self, other: Schema) -> Schema:
+        """This schema with the digest of the frozen weights that `other` has, if both have one."""
+        own, theirs = (
+            [name for name in schema.tensors if name.startswith(FROZEN)] for schema in (self, other)
+        )
+        if len(own) != 1 or len(theirs) != 1:
+            return self
+        return replace(
+            self, tensors={theirs[0] if name == own[0] else name: spec for name, spec in self.tensors.items()}
+        )
+
+    def _check_tensors(self, theirs: Schema) -> None:
         if theirs == self:
             return
         theirs_and_own = theirs.tensors.keys() | self.tensors.keys()
@@ -104,7 +137,8 @@ class Snapshot:
     `tensors` are contiguous copies, on the CPU unless asked otherwise, in the order of the model's state dict. `aliases`
     maps the name of a tied tensor to the name under which its values travel. `buffers` are the names in `tensors` that are
     not parameters. `tolerances` has the rms error that students' copies of a parameter may have, where that is limited.
-    `copied` are the events that end copying from GPUs, which goes on in the background: see `wait`.
+    `copied` are the events that end copying from GPUs, which goes on in the background: see `wait`. `note` travels in the
+    tensor `START`, if that is added.
     """
 
     step: int
@@ -113,6 +147,7 @@ class Snapshot:
     buffers: frozenset[str] = frozenset()
     tolerances: Mapping[str, float] = field(default_factory=dict)
     copied: tuple[torch.cuda.Event, ...] = ()
+    note: BaseNote | None = None
 
     def wait(self) -> None:
         """Wait until the tensors have their values."""
@@ -125,6 +160,7 @@ class Snapshot:
         return Schema.of(
             ((name, dtype_name(tensor.dtype), tuple(tensor.shape)) for name, tensor in self.tensors.items()),
             self.aliases,
+            self.note,
         )
 
 

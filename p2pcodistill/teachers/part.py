@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.utils.parametrize import ParametrizationList
 
-from p2pcodistill.checkpoint.codec.scan import checksum_tensor
+from p2pcodistill.checkpoint.base_note import BaseNote
 from p2pcodistill.checkpoint.shards import cut_like, own_part, whole
 from p2pcodistill.checkpoint.snapshot import (
     FROZEN,
@@ -33,6 +33,7 @@ from p2pcodistill.checkpoint.snapshot import (
 )
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.teachers.copying import copy_frozen
+from p2pcodistill.teachers.frozen import describe_frozen
 from p2pcodistill.teachers.sharding import copy_sharded, has_shards, make_like, reshard
 
 Published: TypeAlias = Literal["all", "trained"]
@@ -55,6 +56,8 @@ class ModelPart:
     make_copy: Callable[[], nn.Module] | None = None
     marks: tuple[str, ...] = ()
     """Names of empty tensors in its snapshots, which hold digests of what else all sites must have in common."""
+    note: BaseNote | None = None
+    """What the digest does not say of frozen weights and adapters."""
 
     @classmethod
     def of(cls, model: nn.Module | ModelPart, published: Published = "all") -> ModelPart:
@@ -64,7 +67,7 @@ class ModelPart:
         module = unwrap(model)
         reshard(module)
         if published == "all" or all(parameter.requires_grad for parameter in module.parameters()):
-            return cls(module)
+            return cls(module, note=describe_frozen(module, {})[1])
         own_name = own_names(module)
         names = frozenset(own_name(name) for name in _trained_names(module))
         if not any(parameter.requires_grad for parameter in module.parameters()):
@@ -73,7 +76,8 @@ class ModelPart:
                 "p2pcodistill.join after that"
             )
         frozen = dict(_frozen_tensors(module, names))
-        part = cls(module, names, _digest(module, frozen), _versions_of(frozen))
+        digest, note = describe_frozen(module, frozen)
+        part = cls(module, names, digest, _versions_of(frozen), note=note)
         part.schema()  # raises if the trained part cannot travel
         return part
 
@@ -92,11 +96,14 @@ class ModelPart:
 
     def with_digest_of(self, repeat: Callable[[Tensor], None]) -> ModelPart:
         """The same part, with the digest of rank 0. `repeat` puts the numbers of rank 0 in the place of a rank's own."""
-        if not self.digest:
+        if not self.digest or self.note is None:
             return self
-        numbers = torch.tensor([*self.digest.encode()], dtype=torch.uint8, device="cpu")
+        numbers = torch.tensor(
+            [*self.digest.encode(), *self.note.to_bytes()], dtype=torch.uint8, device="cpu"
+        )
         repeat(numbers)
-        return replace(self, digest=bytes(numbers.tolist()).decode())
+        told, length = bytes(numbers.tolist()), len(self.digest)
+        return replace(self, digest=told[:length].decode(), note=BaseNote.from_bytes(told[length:]))
 
     @functools.cached_property
     def is_sharded(self) -> bool:
@@ -135,7 +142,10 @@ class ModelPart:
         names = (FROZEN + self.digest, *self.marks) if self.digest else self.marks
         marks = {name: torch.empty(0, dtype=torch.uint8, device="cpu") for name in names}
         return replace(
-            snapshot, tensors=snapshot.tensors | marks, buffers=snapshot.buffers | frozenset(marks)
+            snapshot,
+            tensors=snapshot.tensors | marks,
+            buffers=snapshot.buffers | frozenset(marks),
+            note=self.note,
         )
 
     def take_snapshot(self, step: int, *, on_device: bool = False) -> Snapshot:
@@ -157,7 +167,11 @@ class ModelPart:
         reshard(self.module)
         if self.make_copy is not None:
             return ModelPart(
-                make_like(self.module, self.make_copy), self.names, self.digest, marks=self.marks
+                make_like(self.module, self.make_copy),
+                self.names,
+                self.digest,
+                marks=self.marks,
+                note=self.note,
             )
         if any(isinstance(module, torch.jit.ScriptModule) for module in self.module.modules()):
             raise ConfigError(
@@ -172,7 +186,7 @@ class ModelPart:
             copied = copy_sharded(self.module, shared=shared, dtype=shard_dtype)
         else:
             copied = copy_frozen(self.module, shared=shared)
-        return ModelPart(copied, self.names, self.digest, marks=self.marks)
+        return ModelPart(copied, self.names, self.digest, marks=self.marks, note=self.note)
 
     def check_frozen(self) -> None:
         """Raise ConfigError if weights that do not travel have changed since `of`: teachers share them.
@@ -185,9 +199,9 @@ class ModelPart:
         frozen = dict(_frozen_tensors(self.module, self.names))
         if any(isinstance(tensor, nn.Parameter) and tensor.requires_grad for tensor in frozen.values()):
             why = "now train"
-        elif (versions := _versions_of(frozen)) != self._versions and _digest(
-            self.module, frozen
-        ) != self.digest:
+        elif (versions := _versions_of(frozen)) != self._versions and describe_frozen(self.module, frozen)[
+            0
+        ] != self.digest:
             why = "have changed"
         else:
             self._versions.update(versions)
@@ -233,37 +247,3 @@ def _frozen_tensors(module: nn.Module, names: frozenset[str]) -> Iterator[tuple[
 def _versions_of(tensors: Mapping[str, Tensor]) -> dict[str, int]:
     """How often each tensor has been written to, as far as PyTorch counts it."""
     return {name: 0 if tensor.is_inference() else tensor._version for name, tensor in tensors.items()}
-
-
-def _digest(module: nn.Module, frozen: Mapping[str, Tensor]) -> str:
-    """Of names and shapes, and of the parameters' values. These count as bfloat16, so that one site may hold in float32 what
-    another has in bfloat16. Those of packed weights do not count: packing may differ between processors, as may buffers that
-    are computed."""
-    unused = _unused_copies(module)
-    described = [
-        (name, tuple(tensor.shape), _checksum(name, tensor) if isinstance(tensor, nn.Parameter) else 0)
-        for name, tensor in sorted(frozen.items())
-        if not name.startswith(unused)
-    ]
-    return hashlib.sha256(msgpack.packb(described)).hexdigest()[:32]
-
-
-def _unused_copies(module: nn.Module) -> tuple[str, ...]:
-    """The paths of what PEFT keeps of modules that it has copied to train them. New heads are random there."""
-    own_name = own_names(module)
-    return tuple(
-        own_name(f"{path}.original_module.".lstrip("."))
-        for path, part in module.named_modules()
-        if hasattr(part, "original_module") and hasattr(part, "modules_to_save")
-    )
-
-
-def _checksum(name: str, tensor: Tensor) -> int:
-    if tensor.is_meta:
-        raise ConfigError(
-            f"the weights {name!r} are not in memory, but offloaded: load the model without device_map or offloading"
-        )
-    is_plain = type(own_part(tensor).data) is Tensor and tensor.layout == torch.strided
-    if not is_plain or not tensor.is_floating_point() or tensor.element_size() < 2:
-        return 0
-    return checksum_tensor(whole(tensor.detach()).to(torch.bfloat16).contiguous())

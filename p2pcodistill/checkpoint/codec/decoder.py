@@ -54,8 +54,10 @@ def decode_frame(
     header = read_header(view, max_bytes=max_bytes)
     if header.base is None:
         if schema is not None:
-            schema.check(header.schema)
+            schema.check(header.schema, is_header=True)
         reference = _decode_keyframe(view, header)
+        if schema is not None and schema.note is not None:
+            schema.check(reference.schema)
     else:
         reference = _check_base(header, base)
         _apply_delta(view, header, reference)

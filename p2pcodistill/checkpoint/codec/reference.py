@@ -12,8 +12,9 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from p2pcodistill.checkpoint.base_note import BaseNote
 from p2pcodistill.checkpoint.codec.scan import MIX, checksum_tensor
-from p2pcodistill.checkpoint.snapshot import Schema, dtype_name, num_fp16_bytes
+from p2pcodistill.checkpoint.snapshot import START, Schema, dtype_name, num_fp16_bytes
 
 
 @dataclass(slots=True)
@@ -40,6 +41,7 @@ class Reference:
                 for name, tensor in self.tensors.items()
             ),
             self.aliases,
+            BaseNote.read_from(self.tensors.get(START)),
         )
 
     @property

@@ -1,0 +1,64 @@
+"""What a site says of its frozen base and its adapters, beyond the digest in its schema.
+
+That digest cannot change, and no tensor can be added, without being refused by earlier releases. So the note travels in the
+lowest byte of the first eight values of the tensor `snapshot.START`, far below the tolerance with which starts are compared:
+
+    3 bytes   `_MAGIC`, whose lowest bit says whether the base is in float16
+    2 bytes   digest of the settings that decide what adapters compute
+    3 bytes   digest of the signs of the frozen weights, which no rounding changes
+
+It finds accidents. A site without a note, such as one of an earlier release, is judged by its schema alone.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+NUM_BYTES = 8
+_MAGIC = 0xB5E7A2
+
+
+class BaseNote(NamedTuple):
+    """See the module."""
+
+    is_half: bool
+    settings: bytes
+    signs: bytes
+
+    def has_base_of(self, other: BaseNote) -> bool:
+        """Whether bases with different digests are the same but for rounding.
+
+        The digest rounds to bfloat16, which gives other values for weights that have been rounded to float16 before.
+        """
+        return self.is_half != other.is_half and self.signs == other.signs
+
+    def to_bytes(self) -> bytes:
+        """`NUM_BYTES` bytes."""
+        return (_MAGIC | self.is_half).to_bytes(3, "big") + self.settings + self.signs
+
+    @classmethod
+    def from_bytes(cls, raw: bytes) -> BaseNote | None:
+        """What `to_bytes` was called on; None for other bytes."""
+        head = int.from_bytes(raw[:3], "big")
+        return (
+            cls(bool(head & 1), raw[3:5], raw[5:]) if len(raw) == NUM_BYTES and head & ~1 == _MAGIC else None
+        )
+
+    def write_into(self, start: Tensor) -> Tensor:
+        """A copy of `start`, float32 on the CPU, with this note. Zeros alone stay as they are: they have no tolerance."""
+        if len(start) < NUM_BYTES or not start.any():
+            return start
+        bits = start.clone().view(torch.int32)
+        note = torch.tensor([*self.to_bytes()], dtype=torch.int32, device="cpu")
+        bits[:NUM_BYTES] = bits[:NUM_BYTES] & ~0xFF | note
+        return bits.view(torch.float32)
+
+    @classmethod
+    def read_from(cls, start: Tensor | None) -> BaseNote | None:
+        """The note in a peer's `start`, if there is one."""
+        if start is None or start.dtype != torch.float32 or start.ndim != 1:
+            return None
+        return cls.from_bytes(bytes((start[:NUM_BYTES].view(torch.int32) & 0xFF).tolist()))
