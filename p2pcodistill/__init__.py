@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from p2pcodistill.config.site import CodistillationConfig as CodistillationConfig
     from p2pcodistill.group.evaluating import evaluate_teachers as evaluate_teachers
     from p2pcodistill.group.joining import join as join
+    from p2pcodistill.strategies.base import Strategy as Strategy
     from p2pcodistill.strategies.shared_examples import Shared as Shared
 
     __version__: str
@@ -30,11 +31,20 @@ _HOMES = {
     "CodistillationConfig": "p2pcodistill.config.site",
     "Codistiller": "p2pcodistill.codistill.codistiller",
     "Shared": "p2pcodistill.strategies.shared_examples",
+    "Strategy": "p2pcodistill.strategies.base",
     "evaluate_teachers": "p2pcodistill.group.evaluating",
     "join": "p2pcodistill.group.joining",
 }
 
-__all__ = ["CodistillationConfig", "Codistiller", "Shared", "__version__", "evaluate_teachers", "join"]
+__all__ = [
+    "CodistillationConfig",
+    "Codistiller",
+    "Shared",
+    "Strategy",
+    "__version__",
+    "evaluate_teachers",
+    "join",
+]
 
 
 def __getattr__(name: str) -> object:

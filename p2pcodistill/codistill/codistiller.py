@@ -30,12 +30,11 @@ from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.codistill.exchanger import NO_STATE, Exchanger
+from p2pcodistill.codistill.selection import Predictions, select_strategies
 from p2pcodistill.codistill.training_log import Number, TrainingLog, to_float
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.strategies.distillation import Distillation
-from p2pcodistill.strategies.shared_examples import SharedPredictions
-from p2pcodistill.strategies.table_gate import TableJudge
+from p2pcodistill.strategies.base import Batch, Context, Strategy, Teaching
 from p2pcodistill.teachers.bank import Forward, TeacherBank, forward_stateless
 from p2pcodistill.teachers.criterion import Criterion
 from p2pcodistill.teachers.gate import Gate
@@ -66,7 +65,8 @@ class Codistiller:
     published stays on the model's device (see `config.FramesConfig.device`). `run` is the name of the run that the teachers'
     versions belong to. With `published="trained"`, only what needs a gradient travels; with `shared`, only predictions on
     shared examples. `teacher_models` has a model of its own kind for each teacher whose definition differs from the
-    student's. `make_teacher` builds a model like the student's, if that cannot be copied.
+    student's. `make_teacher` builds a model like the student's, if that cannot be copied. `strategies` are called after
+    those that `config` and `shared` select.
 
     Memory: one copy of the model per teacher, smaller with a lower `teacher_precision`; with `published_average_decay`, one
     for the average on rank 0. On the host, the exchange also keeps the fp16 reference of each chain.
@@ -87,43 +87,46 @@ class Codistiller:
         snapshots_on_device: bool = False,
         run: str = "",
         published: Published = "all",
-        shared: SharedPredictions | None = None,
+        shared: Predictions | None = None,
         teacher_models: Mapping[str, nn.Module | ModelPart] = MappingProxyType({}),
         make_teacher: Callable[[], nn.Module] | None = None,
+        strategies: Sequence[Strategy] = (),
     ) -> None:
         has_ranks = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
         if process_group is None and exchange is not None and has_ranks:
             process_group = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT)
-        if shared is not None:
-            config.require_no_weights()
-        self._shared = shared
+        self._strategies = strategies = select_strategies(config, shared, strategies)
+        self._teaching = next((each for each in strategies if isinstance(each, Teaching)), Teaching())
+        stand_in = next((each.stand_in for each in strategies if each.stand_in is not None), None)
+        self._exchanges_weights = stand_in is None
+        mixes_weights = any(each.tries_weights for each in strategies)
         schedule = [dict(table) for table in teachers] if exchange else []
         if not all(0 < weight < float("inf") for table in schedule for weight in table.values()):
             raise ValueError("the weights of teachers must be positive and finite")
         names = list(dict.fromkeys(name for table in schedule for name in table))
         if exchange is not None:
-            _check_teacher_models(teacher_models, names, has_predictions=shared is not None)
-        averages = bool(names) and config.averaging_share > 0
+            _check_teacher_models(teacher_models, names, has_predictions=stand_in is not None)
+        tries_means = bool(names) and mixes_weights
         self._agreement = Agreement(
-            names, process_group, num_columns=NUM_COLUMNS, num_rows=len(names) + averages
+            names, process_group, num_columns=NUM_COLUMNS, num_rows=len(names) + tries_means
         )
-        part = shared.part if shared is not None else ModelPart.of(model, published)
-        if shared is None and make_teacher is not None:
+        part = ModelPart.of(model, published) if stand_in is None else stand_in.part
+        if stand_in is None and make_teacher is not None:
             part = replace(part, make_copy=make_teacher)
         # Ranks may join before DDP has given them all the same weights.
         part = part.with_digest_of(self._agreement.repeat)
-        self._model = part.module if shared is None else shared.student
+        self._model = part.module if stand_in is None else stand_in.student
         if exchange is not None and has_shards(self._model):
-            _check_for_shards(config, has_predictions=shared is not None)
+            _check_for_shards(config, has_predictions=stand_in is not None)
         self._config = config
         self._run, self._clock = run, clock
         self._exchange = exchange
         self._bank = TeacherBank(
             part,
             names,
-            forward_stateless if shared is not None or forward is None else forward,
+            forward_stateless if stand_in is not None or forward is None else forward,
             precision=config.teacher_precision,
-            tries_means=averages,
+            tries_means=tries_means,
             models={name: ModelPart.of(other, published) for name, other in teacher_models.items()},
         )
         self._gate = Gate(
@@ -132,32 +135,40 @@ class Codistiller:
             self._bank.device,
             criterion=criterion,
             loss=config.loss,
-            tries_means=averages,
+            tries_means=tries_means,
         )
         self._ages = AgeClock(clock)
         self._limits = Limits(config)
-        table_judge = None if shared is None else TableJudge(shared, self._bank, config.gate_margin)
-        parts = (self._bank, self._gate, self._limits, table_judge)
-        self._distillation = Distillation(self._model, config, schedule, *parts)
         self._exchanger: Exchanger | None = None
         if exchange is not None:
             self._exchanger = Exchanger(
                 exchange,
-                *(config, schedule, self._agreement, self._bank, self._gate, self._ages, self._limits),
-                shared=shared,
-                table_judge=table_judge,
-                clock=clock,
+                *(config, strategies, self._agreement, self._bank, self._gate, self._ages, self._limits),
                 has_students=num_students > 0,
                 snapshots_on_device=snapshots_on_device,
-                tells_start=shared is None and (published == "trained" or config.averaging_share > 0),
+                tells_start=stand_in is None and (published == "trained" or mixes_weights),
             )
-        if shared is not None:
-            shared.seed(self._agreement.place[0])
         self._num_steps = 0
         self._log = TrainingLog(self._model, self.report, clock=clock)
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
         teachers."""
+        context = Context(
+            model=self._model,
+            config=config,
+            schedule=schedule,
+            teachers=self._bank,
+            gate=self._gate,
+            limits=self._limits,
+            ranks=self._agreement,
+            link=self._exchanger,
+            clock=clock,
+            report=self.report,
+        )
+        for strategy in strategies:
+            strategy.setup(context)
+        self._unfinished = [strategy for strategy in strategies if strategy.has_ending]
+        self._has_ending_changed = False
 
     def __deepcopy__(self, memo: Any) -> Codistiller:
         """A module may hold its codistiller and be copied: a copy is not trained, and an exchange cannot be copied."""
@@ -198,7 +209,7 @@ class Codistiller:
         """The teachers whose checkpoint has been loaded, as models in eval mode. You may call them, but not change them.
 
         With shared examples, there are none: only their predictions are here."""
-        if self._shared is not None:
+        if not self._exchanges_weights:
             return {}
         return {name: self._bank.teachers[name].module for name in self._bank.versions}
 
@@ -208,20 +219,22 @@ class Codistiller:
 
         This leaves aside burn-in, the ramp, and teachers that the gate keeps out of a single batch.
         """
-        return self._distillation.teacher_weights(self._num_steps)
+        return self._teaching.teacher_weights(self._num_steps)
 
     @property
     def num_running_teachers(self) -> int:
         """How many teachers' forward passes the next update computes; hardly any during burn-in. The same on every rank."""
-        return len(self._distillation.running(self._num_steps))
+        return len(self._teaching.running(self._num_steps))
 
     @property
     def last_distillation_loss(self) -> Tensor | None:
         """The psi of the last batch, unweighted and detached; None during burn-in and without teachers."""
-        return self._distillation.last
+        return self._teaching.last_loss
 
     def loss(self, logits: Tensor, inputs: Any, targets: Any = None, *, mask: Tensor | None = None) -> Tensor:
         """The term to add to the loss of this batch: weight * psi (Anil et al. 2018, Algorithm 1), a float32 scalar.
+
+        The terms of strategies that were given to `join` are added to it.
 
         `logits` are the student's, with classes last; `inputs` are what `forward` takes. The teachers run here, under the
         current autocast. The term is 0 during burn-in and while there is no teacher. All positions count equally, unless a
@@ -244,14 +257,20 @@ class Codistiller:
             )
         if not torch.is_grad_enabled():
             return logits.new_zeros((), dtype=torch.float32)
-        if self._shared is not None:
-            return self._distillation.shared_loss(self._shared, self._num_steps)
-        return self._distillation.loss(whole(logits), inputs, targets, mask, self._num_steps)
+        batch = Batch(whole(logits), inputs, targets, mask)
+        terms = [
+            term
+            for strategy in self._strategies
+            if (term := strategy.loss(batch, self._num_steps)) is not None
+        ]
+        return sum(terms[1:], terms[0]) if terms else logits.new_zeros((), dtype=torch.float32)
 
     def step(self) -> None:
         """Call this after every update, on every rank. When it is time, it publishes a snapshot, votes, and swaps
         teachers."""
         self._num_steps += 1
+        for strategy in self._strategies:
+            strategy.after_update(self._num_steps)
         if self._exchanger is not None:
             self.exchange_s += self._exchanger.step(self._num_steps)
 
@@ -263,7 +282,7 @@ class Codistiller:
         checkpoint has arrived yet; then try again, unless `stop_requested`. Does not wait. The caller has to take care of
         the optimizer, and of anything else that depends on the weights.
         """
-        if self._shared is not None:
+        if not self._exchanges_weights:
             raise ConfigError(
                 "a student with shared examples has no neighbour's weights to start from: train it from its own"
             )
@@ -306,7 +325,7 @@ class Codistiller:
     @property
     def may_take_final_mean(self) -> bool:
         """Whether `try_final_mean` may still change the student."""
-        return self._exchanger is not None and self._exchanger.may_take_final_mean
+        return bool(self._unfinished) and not self.stop_requested
 
     def try_final_mean(self, evaluate: Callable[[], float]) -> bool | None:
         """After the last update and `publish`, on every rank: give the student the mean of its own and its teachers' last
@@ -316,7 +335,14 @@ class Codistiller:
         now has the mean. Does nothing without an `averaging_share`, or if training was stopped early. `evaluate` returns the
         held-out loss of the model as it is then; the value on rank 0 counts.
         """
-        return self._exchanger is not None and self._exchanger.try_final_mean(self._num_steps, evaluate)
+        while self.may_take_final_mean:
+            has_changed = self._unfinished[0].finish(evaluate, self._num_steps)
+            if has_changed is None:
+                return None
+            del self._unfinished[0]
+            self._has_ending_changed |= has_changed
+        has_changed, self._has_ending_changed = self._has_ending_changed, False
+        return has_changed
 
     def report(self, event: Event) -> None:
         """Add an event to the site's log. Does nothing on ranks other than 0 and without a node."""
@@ -342,7 +368,7 @@ class Codistiller:
             self._log.add(
                 self._num_steps,
                 loss=loss,
-                distillation_loss=self._distillation.last,
+                distillation_loss=self._teaching.last_loss,
                 exchange_s=self.exchange_s,
                 val_loss=val_loss,
                 metrics=metrics,
@@ -350,7 +376,7 @@ class Codistiller:
 
     def state_dict(self) -> dict[str, Any]:
         """This rank's part of a training checkpoint: the steps, the teachers' versions, carried states and ages, which of
-        them are gated, and the average.
+        them are gated, the average, and the states of the strategies.
 
         It is plain data and tensors, some of which are still in use. The teachers' weights are not included: the node's
         store has them.
@@ -366,7 +392,7 @@ class Codistiller:
             "gate": self._gate.state_dict(),
             "held_out_loss": self._gate.held_out_loss,
             **(NO_STATE if self._exchanger is None else self._exchanger.state_dict()),
-            **({} if self._shared is None else {"shared": self._shared.state_dict()}),
+            **{each.name: state for each in self._strategies if (state := each.state_dict()) is not None},
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -392,9 +418,8 @@ class Codistiller:
         self.exchange_s = state["exchange_s"]
         self._count_from(state["num_steps"])
         # In another run, the versions of other sites start again.
-        teachers, ages = (
-            (state["teachers"], state["ages"]) if state.get("run", self._run) == self._run else ({}, {})
-        )
+        is_same_run = state.get("run", self._run) == self._run
+        teachers, ages = (state["teachers"], state["ages"]) if is_same_run else ({}, {})
         self._bank.load_state_dict(teachers)
         if state.get("teacher_batch_share", 1.0) != self._config.teacher_batch_share:
             self.reset_state()  # carried states are for as many rows as teachers ran on
@@ -402,10 +427,15 @@ class Codistiller:
         self._ages.load_state_dict(ages)
         self._gate.load_state_dict(state["gate"])
         self._gate.held_out_loss = state["held_out_loss"]
-        if self._shared is not None and (shared := state.get("shared")) is not None:
-            self._shared.load_state_dict(shared)
+        for strategy in self._strategies:
+            if (saved := state.get(strategy.name)) is not None and (
+                is_same_run or not strategy.is_tied_to_run
+            ):
+                strategy.load_state_dict(saved)
         if self._exchanger is not None:
             self._exchanger.load_state_dict(state, had_teachers=bool(teachers))
+        for strategy in self._strategies:
+            strategy.restart(self._num_steps, teacher=None)
 
     def close(self) -> None:
         """Deliver what was published and end the exchange. Safe to call twice.

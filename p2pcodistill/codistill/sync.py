@@ -5,24 +5,19 @@ A round begins at one step boundary and is concluded at the next, with the same 
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+
 from p2pcodistill.checkpoint.ages import AgeClock
 from p2pcodistill.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.codistill.candidates import Candidate, Candidates
 from p2pcodistill.codistill.consensus import Ages, Agreement, Decision, Vote
 from p2pcodistill.codistill.exchange import Exchange, Inbox
 from p2pcodistill.errors import RefusedError
-from p2pcodistill.strategies.averaging_trials import MeanTrials
-from p2pcodistill.strategies.table_gate import TableJudge
+from p2pcodistill.strategies.base import Strategy
 from p2pcodistill.teachers.bank import TeacherBank
-from p2pcodistill.teachers.gate import Gate, Verdict
+from p2pcodistill.teachers.gate import Gate
 from p2pcodistill.teachers.staleness import Freshness, Limits, staleness_steps
-from p2pcodistill.telemetry.training_events import (
-    TeacherExpired,
-    TeacherGated,
-    TeacherReadmitted,
-    TeacherRefused,
-    TeacherSwapped,
-)
+from p2pcodistill.telemetry.training_events import TeacherExpired, TeacherRefused, TeacherSwapped
 
 SLOW_STEP_S = 2.0
 """Steps that take longer are each followed by a round. Otherwise it could take too long to agree to stop."""
@@ -31,8 +26,7 @@ SLOW_STEP_S = 2.0
 class Rounds:
     """Updates `bank`, `gate` and `limits` as the ranks agree. Rank 0, which `is_lead`, reads the inbox of `exchange`.
 
-    With `trials`, the student also learns from the teachers' weights. With a `table_judge`, teachers are tables of
-    predictions.
+    It tells the `strategies` of each teacher that it loads, and of the end of each round.
 
     Every `step` passed in is the number of completed updates, which is also what events report.
     """
@@ -45,18 +39,19 @@ class Rounds:
         gate: Gate,
         ages: AgeClock,
         limits: Limits,
+        strategies: Sequence[Strategy],
         *,
         is_lead: bool,
-        trials: MeanTrials | None = None,
-        table_judge: TableJudge | None = None,
     ) -> None:
-        self._trials, self._table_judge = trials, table_judge
+        self._strategies = strategies
         self._loaded: set[str] = set()  # in the round that is being concluded
         self._exchange, self._agreement = exchange, agreement
         self._bank, self._gate, self._ages, self._limits = bank, gate, ages, limits
         self.is_lead = is_lead
         """Whether this is rank 0."""
         self._candidates = Candidates(bank.check)
+        self.newest: Mapping[str, Version] = {}
+        """The newest version of each teacher, as the last round knew it."""
         self.stop_requested = False
         """Whether the ranks have agreed to stop."""
         self.held_out_loss: float | None = None
@@ -70,8 +65,6 @@ class Rounds:
     def restart(self, step: int) -> None:
         """The next update is the first after `step`, whatever was agreed before."""
         self.is_impatient, self._begun = True, (step, self._ages.now_s)
-        if self._trials is not None:
-            self._trials.stop()
 
     @property
     def may_swap(self) -> bool:
@@ -93,12 +86,6 @@ class Rounds:
             for name in inbox.finished
             if name not in newest or self._candidates.has_settled(name, newest[name])
         )
-
-    def stop_averaging(self) -> None:
-        """From now on, only load what arrives."""
-        if self._trials is not None:
-            self._trials.stop()
-            self._trials = None
 
     @property
     def has_news(self) -> bool:
@@ -143,9 +130,9 @@ class Rounds:
             self._settle(candidate, vote, step)
         self._candidates.take_up(decision.inbox.offers, self._exchange)
         self._apply_limits(decision, step)
-        if self._trials is not None:
-            self._trials.averaging.hear(decision.inbox.newest, step)
-            self._trials.advance(step, self._limits.expired)
+        self.newest = decision.inbox.newest
+        for strategy in self._strategies:
+            strategy.after_sync(step)
         self.stop_requested = self.stop_requested or decision.inbox.stop_requested
 
     def run(self, step: int) -> None:
@@ -169,22 +156,7 @@ class Rounds:
     def _judge(self, decision: Decision, step: int) -> None:
         """Gate and readmit teachers, judging by how they did until the round began."""
         for verdict in self._gate.judge(decision.tally):
-            self._tell(verdict, step)
-
-    def judge_tables(self, step: int) -> None:
-        """The student's own table has been renewed: judge those of its teachers by it."""
-        assert self._table_judge is not None, "there are tables"
-        for name in self._bank.versions:
-            if (verdict := self._table_judge.judge(name)) is not None:
-                self._tell(verdict, step)
-
-    def _tell(self, verdict: Verdict, step: int) -> None:
-        name, losses = verdict.teacher, (verdict.loss, verdict.student_loss)
-        version = self._bank.versions.get(name, Version(0, 0))
-        if verdict.is_gated:
-            self._exchange.report(TeacherGated(step, name, *version, *losses, verdict.why))
-        else:
-            self._exchange.report(TeacherReadmitted(step, name, *version, *losses))
+            self._exchange.report(self._bank.event_of(verdict, step))
 
     def _apply_limits(self, decision: Decision, step: int) -> None:
         """Note how fresh the teachers are, and which of them exceed a limit."""
@@ -219,5 +191,5 @@ class Rounds:
         if offer.teacher in self._gate.gated:
             self._bank.forget_state(offer.teacher)
         self._exchange.report(TeacherSwapped(step, offer.teacher, offer.incarnation, offer.step))
-        if self._table_judge is not None and (verdict := self._table_judge.judge(offer.teacher)) is not None:
-            self._tell(verdict, step)
+        for strategy in self._strategies:
+            strategy.after_load(offer.teacher, step)

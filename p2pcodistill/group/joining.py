@@ -23,6 +23,7 @@ from p2pcodistill.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
 from p2pcodistill.group.job.attach import attach, told_in_one_line
 from p2pcodistill.group.job.key import is_in_job, read_job
 from p2pcodistill.group.orphans import die_with_parent
+from p2pcodistill.strategies.base import Strategy
 from p2pcodistill.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.teachers.bank import Forward
 from p2pcodistill.teachers.criterion import Criterion
@@ -44,6 +45,7 @@ def join(
     make_teacher: Callable[[], nn.Module] | None = None,
     classes: Sequence[str] | None = None,
     vocabulary: Mapping[str, int] | None = None,
+    strategies: Sequence[Strategy] = (),
 ) -> Codistiller:
     """Create this rank's `Codistiller` for the model that it trains. Call it once, on every rank, at the same point.
 
@@ -69,6 +71,8 @@ def join(
     Given the names of the `classes`, or a tokenizer's `vocabulary` (its `get_vocab()`), weights are only taken from sites
     that were given the same.
 
+    `strategies` are ways of learning of your own (see `Strategy`), besides those that the site's file selects.
+
     A script that you launch yourself attaches to the node that P2PCODISTILL_NODE names, with the key in the file
     P2PCODISTILL_JOB_KEY. Without these, and if no node has started it, it runs alone: the same loop, without teachers.
 
@@ -87,6 +91,7 @@ def join(
             published=published,
             shared=predictions_of(model, shared, forward),
             make_teacher=make_teacher,
+            strategies=strategies,
         )
     if launch is not None:
         prepare_launch(launch)
@@ -122,6 +127,7 @@ def join(
         shared=predictions,
         teacher_models=others,
         make_teacher=make_teacher,
+        strategies=strategies,
     )
 
 

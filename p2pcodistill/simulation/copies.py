@@ -45,6 +45,7 @@ from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.simulation.virtual.run import Shapes, VirtualRun
 from p2pcodistill.simulation.virtual.surroundings import OnEvent, VirtualSettings
 from p2pcodistill.simulation.virtual.wiring import VirtualExchange
+from p2pcodistill.strategies.base import Strategy
 from p2pcodistill.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.teachers.bank import Forward
 from p2pcodistill.teachers.criterion import Criterion
@@ -285,6 +286,7 @@ class _TrainingRanks:
         published: Published = "all",
         shared: Shared | None = None,
         teacher_models: Mapping[str, nn.Module] = MappingProxyType({}),
+        strategies: Sequence[Strategy] = (),
     ) -> Codistiller:
         name = self._site.name
         self._device = _device_of(model)
@@ -300,6 +302,7 @@ class _TrainingRanks:
             published=published,
             shared=predictions_of(model, shared, forward),
             teacher_models=teacher_models,
+            strategies=strategies,
         )
         return self._codistiller
 

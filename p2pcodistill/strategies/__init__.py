@@ -1,1 +1,1 @@
-"""The ways in which a site learns from the others."""
+"""The ways in which a site learns from the others. Each is a `base.Strategy`, which the codistiller calls."""

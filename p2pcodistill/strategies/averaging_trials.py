@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from p2pcodistill.checkpoint.manifest import Version
-from p2pcodistill.strategies.averaging import Move, WeightAveraging, floats_of
+from p2pcodistill.strategies.averaging_moves import Move, WeightAveraging, floats_of
 from p2pcodistill.teachers.bank import TeacherBank
 from p2pcodistill.teachers.gate import Gate
 from p2pcodistill.telemetry.event import Event
@@ -95,7 +95,6 @@ class MeanTrials:
 
     def skip_present(self) -> None:
         """The student has begun anew with a teacher's weights: only newer versions count."""
-        self.stop()
         for name, version in self._bank.versions.items():
             self.averaging.settle(name, version)
 

@@ -1,28 +1,26 @@
-"""The distillation loss of one batch: who teaches in this update, what they predict, and how far the student is from it.
+"""Codistillation, also known as online distillation (Anil et al. 2018, Algorithm 1).
+
+    loss += weight * psi(mean over teachers j of p_j(x), p_i(x))    for x in the student's own batch
 
 The teachers in an update are those whose turn it is in the schedule, provided that their checkpoints have arrived, are
-within the limits on staleness and age (`freshness`), and are not gated (`gate`).
+within the limits on staleness and age (`teachers.staleness`), and are not gated (`teachers.gate`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.strategies.base import Batch, Context, Teaching
 from p2pcodistill.strategies.dry_run import rehearse
-from p2pcodistill.strategies.shared_examples import SharedPredictions
-from p2pcodistill.strategies.table_gate import TableJudge
-from p2pcodistill.teachers.bank import TeacherBank, map_tensors
+from p2pcodistill.teachers.bank import map_tensors
 from p2pcodistill.teachers.batch_checks import keep_sound
-from p2pcodistill.teachers.gate import Gate
 from p2pcodistill.teachers.losses import blank_out, distillation_loss
 from p2pcodistill.teachers.schedule import distillation_weight, teachers_due
-from p2pcodistill.teachers.staleness import Limits, weigh_by_age
+from p2pcodistill.teachers.staleness import weigh_by_age
 
 
 def first_rows(inputs: Any, num_taken: int, *, of: int) -> Any:
@@ -80,97 +78,77 @@ class _Batch(NamedTuple):
         return cls(logits, inputs, targets, mask, uncut)
 
 
-class Distillation:
-    """The loss term of `student`. `schedule` is that of its teachers (see `codistiller.Codistiller`).
+class Distillation(Teaching):
+    """The student learns from its teachers' predictions on its own batches. This also runs weights that are on trial."""
 
-    Every `num_steps` passed in is the number of completed updates.
-    """
+    name = "distillation"
 
-    def __init__(
-        self,
-        student: nn.Module,
-        config: CodistillationConfig,
-        schedule: Sequence[Mapping[str, float]],
-        bank: TeacherBank,
-        gate: Gate,
-        limits: Limits,
-        table_judge: TableJudge | None = None,
-    ) -> None:
-        self._student, self._config, self._schedule = student, config, schedule
-        self._bank, self._gate, self._limits = bank, gate, limits
-        self._table_judge = table_judge
-        self._is_rehearsed = not bank.teachers
-        self.last: Tensor | None = None
-        """The psi of the last batch, unweighted and detached; None if nobody taught."""
+    def setup(self, context: Context) -> None:
+        self._student, self._config, self._schedule = context.model, context.config, context.schedule
+        self._bank, self._gate, self._limits = context.teachers, context.gate, context.limits
+        self._is_rehearsed = not context.teachers.teachers
 
-    def teacher_weights(self, num_steps: int) -> dict[str, float]:
+    def teacher_weights(self, step: int) -> dict[str, float]:
         """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank.
 
         This leaves aside burn-in, the ramp, and teachers that the gate keeps out of a single batch.
         """
-        return self._weigh(self._eligible(num_steps))
+        return self._weigh(self._eligible(step))
 
-    def running(self, num_steps: int) -> set[str]:
+    def running(self, step: int) -> set[str]:
         """The teachers that teach, those that are probed, and the mean of weights that is on trial, if there is one."""
-        return self._cast(num_steps)[1]
+        return self._cast(step)[1]
 
-    def _cast(self, num_steps: int) -> tuple[dict[str, float], set[str]]:
+    def _cast(self, step: int) -> tuple[dict[str, float], set[str]]:
         """The weights of those who teach in the next update, and all who run in it."""
-        eligible = self._eligible(num_steps) if distillation_weight(self._config, num_steps) > 0 else {}
+        eligible = self._eligible(step) if distillation_weight(self._config, step) > 0 else {}
         weights = self._weigh(eligible)
         return weights, {*weights, *self._gate.probed.intersection(eligible), *self._gate.on_trial}
 
-    def _eligible(self, num_steps: int) -> dict[str, float]:
+    def _eligible(self, step: int) -> dict[str, float]:
         """The teachers whose turn it is, and whose checkpoint has been loaded and is within the limits, gated or not; with
         their weights in the schedule."""
         expired = self._limits.expired
         return {
             name: weight
-            for name, weight in teachers_due(self._config, self._schedule, num_steps).items()
-            if self._bank.teachers[name].version is not None
-            and name not in expired
-            and (self._table_judge is None or self._table_judge.admits(name))
+            for name, weight in teachers_due(self._config, self._schedule, step).items()
+            if self._bank.teachers[name].version is not None and name not in expired and self._admits(name)
         }
+
+    def _admits(self, teacher: str) -> bool:
+        """For subclasses that judge teachers before the gate does."""
+        return True
 
     def _weigh(self, eligible: Mapping[str, float]) -> dict[str, float]:
         gated = self._gate.gated
         ages_s = {name: self._limits.age_s(name) for name in eligible if name not in gated}
         return weigh_by_age(eligible, ages_s, self._config.age_half_life_s)
 
-    def shared_loss(self, shared: SharedPredictions, num_steps: int) -> Tensor:
-        """The weighted psi of a batch of shared examples, on which the student only runs if somebody teaches."""
-        if self._is_rehearsed and not self.running(num_steps):
-            self.last = None
-            return torch.zeros((), device=self._bank.device)
-        rows = shared.draw()
-        return self.loss(shared.predict(rows), rows, None, None, num_steps)
-
-    def loss(self, logits: Tensor, inputs: Any, targets: Any, mask: Tensor | None, num_steps: int) -> Tensor:
+    def loss(self, batch: Batch, step: int) -> Tensor | None:
         """The weighted psi of this batch; see `Codistiller.loss`."""
+        logits, inputs, targets, mask = batch
         if mask is not None and mask.shape != logits.shape[:-1]:
             raise ValueError(
                 f"the mask has the shape {tuple(mask.shape)}, but logits of the shape {tuple(logits.shape)} need "
                 f"{tuple(logits.shape[:-1])}"
             )
-        weight = distillation_weight(self._config, num_steps)
+        weight = distillation_weight(self._config, step)
         is_due = bool(self._bank.teachers and (weight > 0 or self._gate.on_trial))
         psi = None
         if is_due or not self._is_rehearsed:
-            batch = _Batch.of(logits, inputs, targets, mask, self._config.teacher_batch_share)
+            rows = _Batch.of(logits, inputs, targets, mask, self._config.teacher_batch_share)
             if not self._is_rehearsed:
                 parts = (self._student, self._bank, self._gate, self._config)
-                rehearse(
-                    *parts, logits=batch.logits, inputs=batch.inputs, targets=batch.targets, mask=batch.mask
-                )
+                rehearse(*parts, logits=rows.logits, inputs=rows.inputs, targets=rows.targets, mask=rows.mask)
                 self._is_rehearsed = True
             if is_due:
-                psi = self._distil(batch, num_steps)
-        self.last = None if psi is None else psi.detach()
-        return logits.new_zeros((), dtype=torch.float32) if psi is None else weight * psi
+                psi = self._distil(rows, step)
+        self.last_loss = None if psi is None else psi.detach()
+        return None if psi is None else weight * psi
 
-    def _distil(self, batch: _Batch, num_steps: int) -> Tensor | None:
+    def _distil(self, batch: _Batch, step: int) -> Tensor | None:
         """The psi of this batch; None if nobody teaches. Also runs the teachers that are being probed."""
-        weights, running = self._cast(num_steps)
+        weights, running = self._cast(step)
         predicted = self._bank.predict(batch.inputs, running)
         if batch.mask is not None:
             predicted = {name: blank_out(theirs, batch.mask) for name, theirs in predicted.items()}

@@ -11,40 +11,28 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from p2pcodistill.codistill.consensus import Agreement
-from p2pcodistill.codistill.sync import Rounds
-from p2pcodistill.strategies.averaging import floats_of
+from p2pcodistill.strategies.averaging_moves import floats_of
 from p2pcodistill.strategies.averaging_trials import MeanTrials
-from p2pcodistill.teachers.bank import TeacherBank
+from p2pcodistill.strategies.base import Context
 from p2pcodistill.teachers.copying import in_training_mode
 from p2pcodistill.telemetry.training_events import FinalMeanAwaited, FinalMeanTried
 
 
 class FinalMean:
-    """Tries a mean of the weights of a student, after `num_steps` updates, and of its teachers in `bank`.
+    """Tries a mean of the weights of a student, after `num_steps` updates, and of its teachers.
 
-    Every rank has to make the same calls. Waits at most `wait_s` by `clock` for teachers that have made fewer steps
-    and have not finished, and passes on to `report` for whom.
+    Every rank has to make the same calls. Waits at most `final_average_wait_s` for teachers that have made fewer steps and
+    have not finished, and reports for whom.
     """
 
-    def __init__(
-        self,
-        bank: TeacherBank,
-        rounds: Rounds,
-        trials: MeanTrials,
-        agreement: Agreement,
-        *,
-        num_steps: int,
-        wait_s: float,
-        clock: Callable[[], float],
-        report: Callable[[FinalMeanAwaited], None],
-    ) -> None:
-        self._student, self._bank, self._rounds, self._trials = bank.student, bank, rounds, trials
-        self._agreement, self._num_steps, self._clock = agreement, num_steps, clock
-        self._deadline_s = clock() + wait_s
-        self._wait_s, self._report, self._has_reported = wait_s, report, False
-        rounds.stop_averaging()
-        rounds.conclude(num_steps)
+    def __init__(self, context: Context, trials: MeanTrials, *, num_steps: int) -> None:
+        assert context.link is not None, "there are teachers"
+        self._student, self._bank, self._trials = context.teachers.student, context.teachers, trials
+        self._link, self._limits, self._ranks = context.link, context.limits, context.ranks
+        self._num_steps, self._clock = num_steps, context.clock
+        self._wait_s, self._report = context.config.final_average_wait_s, context.report
+        self._deadline_s = context.clock() + self._wait_s
+        self._has_reported = False
 
     def poll(self, evaluate: Callable[[], float]) -> FinalMeanTried | None:
         """Look for the teachers' last weights. Returns the result once all have come, or time is up; then do not call it
@@ -53,16 +41,16 @@ class FinalMean:
         `evaluate` returns the student's loss on held-out data, as it is then; the value on rank 0 counts. If the mean is no
         better, the student keeps its own weights.
         """
-        self._rounds.run(self._num_steps)
+        self._link.sync(self._num_steps)
         awaited = self._awaited()  # shortest on rank 0, which alone knows who has finished
-        _, is_over = self._agreement.range_of(not awaited or self._clock() >= self._deadline_s)
-        if not is_over and not self._rounds.stop_requested:
+        _, is_over = self._ranks.range_of(not awaited or self._clock() >= self._deadline_s)
+        if not is_over and not self._link.stop_requested:
             if not self._has_reported:
                 self._has_reported = True
                 self._report(FinalMeanAwaited(awaited, self._wait_s))
             return None
         # Weights of a site that has been away for long are close to the start.
-        names = self._trials.averageable(self._rounds.expired, self._num_steps // 2)
+        names = self._trials.averageable(self._limits.expired, self._num_steps // 2)
         if not names:
             return FinalMeanTried(self._num_steps, [], None, None, False)
         own_loss = evaluate()
@@ -70,14 +58,14 @@ class FinalMean:
             own = {name: tensor.clone() for name, tensor in floats_of(self._student).items()}
         self._set(self._mean_with(names, own))
         loss = evaluate()
-        _, is_better = self._agreement.range_of(self._rounds.is_lead and loss < own_loss)
+        _, is_better = self._ranks.range_of(self._ranks.place[0] == 0 and loss < own_loss)
         if not is_better:
             self._set(own)
         return FinalMeanTried(self._num_steps, names, loss, own_loss, bool(is_better))
 
     def _awaited(self) -> list[str]:
-        like = self._trials.averageable(self._rounds.expired, 0)
-        versions, finished = self._bank.versions, self._rounds.finished
+        like = self._trials.averageable(self._limits.expired, 0)
+        versions, finished = self._bank.versions, self._link.finished
         return [
             name
             for name in self._bank.teachers

@@ -12,7 +12,7 @@ Axes of tensors: N shared examples, B of a batch, C classes.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 import torch
@@ -20,8 +20,8 @@ from torch import Tensor, nn
 
 from p2pcodistill.checkpoint.codec.reference import raw_bytes
 from p2pcodistill.checkpoint.snapshot import PREDICTIONS, unwrap
-from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.strategies.base import Ranks
 from p2pcodistill.strategies.dry_run import are_probabilities
 from p2pcodistill.teachers.bank import Forward, forward_stateless, map_tensors
 from p2pcodistill.teachers.copying import in_eval_mode
@@ -179,16 +179,16 @@ class SharedPredictions:
         logits_BC, _ = self._forward(self.student, inputs, None)
         return torch.maximum(logits_BC, logits_BC.detach().amax(-1, keepdim=True) + _LOWEST_LOGIT)
 
-    def renew(self, agreement: Agreement, clock: Callable[[], float]) -> bool:
+    def renew(self, ranks: Ranks, clock: Callable[[], float]) -> bool:
         """Fill the table with what the model predicts now, in eval mode. Each rank computes a part of it.
 
         Does nothing and returns False if that would take more than `MAX_RENEWAL_SHARE` of the time, judging by the last one.
         """
         start_s = clock()
         is_due = self._took_s <= MAX_RENEWAL_SHARE * (start_s - self._renewed_s)
-        if agreement.range_of(is_due)[0] == 0:
+        if ranks.range_of(is_due)[0] == 0:
             return False
-        self._fill(*agreement.place, agreement.add_up)
+        self._fill(*ranks.place, ranks.add_up)
         self._renewed_s = clock()
         self._took_s = self._renewed_s - start_s
         return True
@@ -234,7 +234,7 @@ class SharedPredictions:
             "generator": self._generator.get_state(),
         }
 
-    def load_state_dict(self, saved: dict[str, Any]) -> None:
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Continue from what `state_dict` returned, unless the examples are others."""
         self._generator.set_state(saved["generator"])
         logits_NC, is_same = saved["logits"], saved.get("examples") == self.examples.digest
@@ -246,5 +246,5 @@ class SharedPredictions:
 def predictions_of(
     model: nn.Module, shared: Shared | None, forward: Forward | None
 ) -> SharedPredictions | None:
-    """The model's side of `shared_examples`, if there are such examples."""
+    """The model's side of `shared`, if there are such examples."""
     return None if shared is None else SharedPredictions(model, shared, forward)

@@ -23,9 +23,10 @@ from p2pcodistill.checkpoint.shards import own_part, whole
 from p2pcodistill.checkpoint.snapshot import START, Schema
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.teachers.copying import in_training_mode
-from p2pcodistill.teachers.gate import MEAN
+from p2pcodistill.teachers.gate import MEAN, Verdict
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.teachers.precision import PackedTensor, Precision, copy_packed
+from p2pcodistill.telemetry.training_events import TeacherGated, TeacherReadmitted
 
 State: TypeAlias = Any
 """What a model carries from one batch to the next: tensors in (named) tuples, lists and dicts, or None."""
@@ -272,6 +273,14 @@ class TeacherBank:
             else:
                 teacher.state = None
         return logits
+
+    def event_of(self, verdict: Verdict, step: int) -> TeacherGated | TeacherReadmitted:
+        """What reports a verdict on the version of a teacher that is in use after `step` updates."""
+        name, losses = verdict.teacher, (verdict.loss, verdict.student_loss)
+        version = self.versions.get(name, Version(0, 0))
+        if verdict.is_gated:
+            return TeacherGated(step, name, *version, *losses, verdict.why)
+        return TeacherReadmitted(step, name, *version, *losses)
 
     def forget_state(self, name: str) -> None:
         """Drop a teacher's carried state, which may be as ruined as its weights were."""

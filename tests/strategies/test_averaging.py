@@ -18,7 +18,7 @@ from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import SchemaMismatchError
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.processes.shaping import LinkShape
-from p2pcodistill.strategies.averaging import WeightAveraging
+from p2pcodistill.strategies.averaging_moves import WeightAveraging
 from p2pcodistill.teachers.criterion import Criterion
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.event import Event

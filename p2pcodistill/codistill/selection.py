@@ -1,0 +1,49 @@
+"""Which strategies a student has: the only place in this package that names one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypeAlias
+
+from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.strategies.averaging import Averaging
+from p2pcodistill.strategies.base import Strategy
+from p2pcodistill.strategies.distillation import Distillation
+from p2pcodistill.strategies.shared_distillation import SharedDistillation
+from p2pcodistill.strategies.shared_examples import SharedPredictions
+
+Predictions: TypeAlias = SharedPredictions
+"""What `Codistiller` takes as `shared`, and passes on unopened."""
+
+_OWN_KEYS = frozenset(
+    {"run", "num_steps", "exchange_s", "teachers", "counters", "ages", "teacher_batch_share", "gate"}
+    | {"held_out_loss", "noted_held_out_loss", "average", "start"}
+)
+"""What the codistiller saves beside the states of its strategies."""
+
+
+def select_strategies(
+    config: CodistillationConfig, shared: Predictions | None, added: Sequence[Strategy]
+) -> list[Strategy]:
+    """The strategies that the settings ask for, then the `added` ones, in the order in which they are called.
+
+    Raises ConfigError for settings that do not go together, and for what cannot be added.
+    """
+    strategies: list[Strategy] = []
+    if shared is not None:
+        config.require_no_weights()
+    strategies.append(Distillation() if shared is None else SharedDistillation(shared))
+    if config.averaging_share > 0:
+        strategies.append(Averaging())
+    if not isinstance(added, Sequence):
+        raise ConfigError(f"strategies= takes a list: write strategies=[{type(added).__name__}(...)]")
+    for strategy in added:
+        if not isinstance(strategy, Strategy):
+            raise ConfigError(f"strategies= takes instances of p2pcodistill.Strategy, not {strategy!r}")
+        if strategy.name in _OWN_KEYS or any(strategy.name == other.name for other in strategies):
+            raise ConfigError(
+                f"the name {strategy.name!r} is taken, and states are saved by name: give that strategy another `name`"
+            )
+        strategies.append(strategy)
+    return strategies

@@ -1,0 +1,204 @@
+"""The seam for ways of learning: what a strategy is given, and when it is called.
+
+    class Decay(Strategy):
+        def setup(self, context):
+            self.model = context.model
+
+        def loss(self, batch, step):
+            return 1e-4 * sum(weight.square().sum() for weight in self.model.parameters())
+
+    codistiller = p2pcodistill.join(model, strategies=[Decay()])
+
+The codistiller publishes, loads teachers and keeps the ranks in agreement. What the student makes of its teachers is up to
+its strategies. Every `step` is the number of completed updates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol
+
+from torch import Tensor, nn
+
+from p2pcodistill.checkpoint.initial_weights import Start
+from p2pcodistill.checkpoint.manifest import Version
+from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.teachers.bank import TeacherBank
+from p2pcodistill.teachers.gate import Gate
+from p2pcodistill.teachers.part import ModelPart
+from p2pcodistill.teachers.staleness import Limits
+from p2pcodistill.telemetry.event import Event
+
+
+class Batch(NamedTuple):
+    """What the training loop has passed to `Codistiller.loss`. The `logits` need a gradient, and are not sharded."""
+
+    logits: Tensor
+    inputs: Any
+    targets: Any
+    mask: Tensor | None
+
+
+class Ranks(Protocol):
+    """The ranks of a site. Each method waits for all of them, and takes tensors on the CPU."""
+
+    @property
+    def place(self) -> tuple[int, int]:
+        """This rank, and the number of ranks."""
+
+    def repeat(self, numbers: Tensor) -> None:
+        """Replace the numbers by those of rank 0."""
+
+    def add_up(self, numbers: Tensor) -> None:
+        """Replace the numbers by their sums over all ranks."""
+
+    def range_of(self, number: int) -> tuple[int, int]:
+        """The lowest and highest of the ranks' numbers."""
+
+
+class Link(Protocol):
+    """A student's side of the exchange with its neighbours."""
+
+    @property
+    def start(self) -> Start:
+        """The weights that the student began with."""
+
+    @property
+    def newest(self) -> Mapping[str, Version]:
+        """The newest version that each teacher had announced at the last sync; the same on every rank."""
+
+    @property
+    def finished(self) -> frozenset[str]:
+        """On rank 0: the teachers that have finished, and whose last checkpoint has been loaded or refused."""
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether the ranks have agreed to stop."""
+
+    def sync(self, step: int) -> None:
+        """On every rank: agree on what has arrived, and load what is ready. Does not wait for the network."""
+
+    def note_move(self, amounts: Mapping[str, Tensor]) -> None:
+        """A strategy has added these amounts to the student's tensors: a published moving average follows at once."""
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """What a strategy works with. Versions, the gate's verdicts and the limits are the same on every rank."""
+
+    model: nn.Module
+    """The student, without wrappers such as DDP."""
+    config: CodistillationConfig
+    schedule: Sequence[Mapping[str, float]]
+    """The teachers and their weights, in one table for each exchange interval. Empty without teachers."""
+    teachers: TeacherBank
+    """The neighbours' models, of which there may be none. Its `student` is the part of the model that travels."""
+    gate: Gate
+    limits: Limits
+    ranks: Ranks
+    link: Link | None
+    """None for a student on its own."""
+    clock: Callable[[], float]
+    """Monotonic seconds, which are virtual in simulations. Ranks read different times."""
+    report: Callable[[Event], None]
+    """Adds an event to the site's log. Does nothing on ranks other than 0."""
+
+    def trusted_teachers(self) -> dict[str, nn.Module]:
+        """The loaded teachers with the student's definition that are not gated, expired or revoked. Do not change them."""
+        bank, left_out = self.teachers, self.gate.gated | self.limits.expired
+        if bank.student.module is not self.model:
+            return {}  # something else than weights travels
+        return {
+            name: bank.teachers[name].module
+            for name in bank.versions
+            if name not in left_out and bank.is_like_student(name)
+        }
+
+
+class StandIn(NamedTuple):
+    """A `part` that travels in place of the weights of a `student`. Teachers are then copies of that part."""
+
+    student: nn.Module
+    part: ModelPart
+
+
+class Strategy:
+    """A way of learning from other sites. Subclass it, and pass an instance to `join`; every method does nothing by default.
+
+    Each rank has an instance of its own. Except for `loss` and `before_last_publish`, all ranks make the same calls at the
+    same steps. Whatever changes the student's weights has to do the same on all of them.
+    """
+
+    tries_weights = False
+    """Whether it mixes the teachers' weights into the student's. Frames are then more exact and tell the student's start,
+    and there is a spare model for the gate to try weights in."""
+    stand_in: StandIn | None = None
+    """What travels, if not the student's weights."""
+    is_tied_to_run = False
+    """Whether its state is about the versions of other sites, and so is not loaded in a run of another name."""
+
+    @property
+    def name(self) -> str:
+        """Its key in the codistiller's `state_dict`; by default, the name of its class."""
+        return type(self).__name__
+
+    def setup(self, context: Context) -> None:
+        """Called once, before anything else."""
+
+    def loss(self, batch: Batch, step: int) -> Tensor | None:
+        """A scalar to add to the loss of this batch, or None. Not called while gradients are disabled."""
+        return None
+
+    def after_update(self, step: int) -> None:
+        """Called after each update, before anything is loaded or published."""
+
+    def before_publish(self, step: int) -> bool:
+        """Called when an exchange is due, also if nobody learns from this site. Return False to skip it."""
+        return True
+
+    def before_last_publish(self, step: int) -> None:
+        """Called before the student is published at the end of training, perhaps on rank 0 alone."""
+
+    def after_load(self, teacher: str, step: int) -> None:
+        """A newer checkpoint of `teacher` has just been loaded. The gate has not judged it yet."""
+
+    def after_sync(self, step: int) -> None:
+        """The ranks have agreed on which teachers are loaded, gated and expired. This happens every few steps."""
+
+    def restart(self, step: int, *, teacher: str | None) -> None:
+        """Training goes on from `step`: with the weights of `teacher` or, if that is None, from a training checkpoint."""
+
+    @property
+    def has_ending(self) -> bool:
+        """Whether `finish` is to be called; by default, if a subclass defines it."""
+        return type(self).finish is not Strategy.finish
+
+    def finish(self, evaluate: Callable[[], float], step: int) -> bool | None:
+        """After the last update and publication: return whether this has changed the student, or None to be called again.
+
+        `evaluate` returns the student's loss on validation data as it is then; the value on rank 0 counts.
+        """
+        return False
+
+    def state_dict(self) -> dict[str, Any] | None:
+        """Plain data and tensors for this rank's training checkpoint; None if there is nothing to save."""
+        return None
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from what `state_dict` returned. Teachers are loaded afterwards."""
+
+
+class Teaching(Strategy):
+    """A strategy that runs teachers in the updates. The codistiller shows what the first of these does."""
+
+    last_loss: Tensor | None = None
+    """The distillation loss of the last batch, unweighted and detached; None if nobody taught."""
+
+    def teacher_weights(self, step: int) -> dict[str, float]:
+        """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank."""
+        return {}
+
+    def running(self, step: int) -> Collection[str]:
+        """The models besides the student that run in the next update; the same on every rank."""
+        return ()
