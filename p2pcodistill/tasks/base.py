@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks import TaskConfig
+from p2pcodistill.tasks.fine_tuning.hub import kept_commit
 from p2pcodistill.tasks.folder import offered
 from p2pcodistill.teachers.bank import State
 
@@ -101,10 +102,14 @@ class FineTuning:
 
 
 def load_task(spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> Task:
-    """Create the task that `spec` names, for one rank.
+    """Create the task that `spec` names, for one rank. A pretrained model stays at the commit of the run's first start.
 
     Raises DataError if its data is missing or too small, and ConfigError if a user's own task is not valid.
     """
+    if (pretrained := getattr(spec.task, "pretrained", None)) is not None:
+        revision = getattr(spec.task, "revision", "main")
+        commit = kept_commit(pretrained, revision, spec.training_folder, may_write=rank == 0)
+        spec = spec.model_copy(update={"task": spec.task.model_copy(update={"revision": commit or revision})})
     make = offered(spec.task.name, "task", "make_task")
     task: Task = make(spec, rank=rank, num_ranks=num_ranks, device=device)
     return task

@@ -1,45 +1,96 @@
-"""What the folder of a fine-tuned model tells about itself: its base, and the lines that load it."""
+"""What the folder of a fine-tuned model tells about itself: its base, and the lines that load it.
+
+The card is made to be passed on, so it names no path of the site.
+"""
 
 from __future__ import annotations
 
-_CARD = """---
-base_model: {base}
-library_name: {library}
----
-
-# Fine-tuned from {base}
-
-By p2pcodistill, together with other sites. To use the model:
-
-```python
-{code}
-```
-"""
-_ADAPTED_CLASSIFIER = """from peft import AutoPeftModelForSequenceClassification
-from transformers import AutoConfig, AutoTokenizer, pipeline
-
-folder = "model"  # the path of this folder
-classes = AutoConfig.from_pretrained(folder).id2label
-# The library first reports the classifier's weights as missing: they come with the adapters.
-model = AutoPeftModelForSequenceClassification.from_pretrained(folder, id2label=classes).merge_and_unload()
-classify = pipeline("text-classification", model, tokenizer=AutoTokenizer.from_pretrained(folder))
-print(classify("A text."))"""
-_ADAPTED_LANGUAGE_MODEL = """from peft import AutoPeftModelForCausalLM
-from transformers import AutoTokenizer, pipeline
-
-folder = "model"  # the path of this folder
-model = AutoPeftModelForCausalLM.from_pretrained(folder).merge_and_unload()
-write = pipeline("text-generation", model, tokenizer=AutoTokenizer.from_pretrained(folder))
-print(write("Once upon a time", max_new_tokens=20))"""
-_WHOLE = """from transformers import pipeline
-
-use = pipeline("{task}", "model")  # the path of this folder
-print(use("A text."))"""
+import json
+from dataclasses import dataclass
 
 
-def model_card(base: str, *, is_classifier: bool, has_adapters: bool) -> str:
-    """The text of the folder's `README.md`."""
-    code = _ADAPTED_CLASSIFIER if is_classifier else _ADAPTED_LANGUAGE_MODEL
+@dataclass(frozen=True, slots=True)
+class _Usage:
+    """How a kind of model is used: its pipeline, PEFT's class for it, and the code of a call."""
+
+    pipeline: str
+    peft_class: str
+    verb: str
+    call: str
+    has_classes: bool = True
+
+
+_USAGES = {
+    "text-classification": _Usage(
+        "text-classification", "AutoPeftModelForSequenceClassification", "classify", '"A text."'
+    ),
+    "token-classification": _Usage(
+        "token-classification",
+        "AutoPeftModelForTokenClassification",
+        "find",
+        '"A text.", aggregation_strategy="first"',
+    ),
+    "images": _Usage("image-classification", "AutoPeftModel", "classify", '"picture.png"'),
+    "language-model": _Usage(
+        "text-generation", "AutoPeftModelForCausalLM", "write", '"Once upon a time", max_new_tokens=20', False
+    ),
+    "chat": _Usage(
+        "text-generation",
+        "AutoPeftModelForCausalLM",
+        "answer",
+        '[{"role": "user", "content": "A question."}], max_new_tokens=20',
+        False,
+    ),
+}
+
+
+def model_card(task: str, base: str | None, commit: str | None, *, has_adapters: bool) -> str:
+    """The text of the `README.md` of a model of the task named `task`. `base` is the name of the pretrained model on the
+    hub; None if it came from a folder."""
+    usage = _USAGES[task]
+    facts = {"library_name": "peft" if has_adapters else "transformers", "pipeline_tag": usage.pipeline}
+    origin = "a model in a local folder"
+    if base is not None:
+        facts["base_model"] = base
+        origin = f"`{base}`" + (f", commit `{commit}`" if commit else "")
+    elif has_adapters:
+        origin += ", which `base_model_name_or_path` in `adapter_config.json` has to name"
+    header = "\n".join(f"{key}: {json.dumps(value)}" for key, value in facts.items())
+    code = "\n".join([*_loading(usage, has_adapters), f"print({usage.verb}({usage.call}))"])
+    return (
+        f"---\n{header}\n---\n\n# A fine-tuned model\n\nTrained by p2pcodistill, together with other sites, from {origin}. "
+        f"To use it:\n\n```python\n{code}\n```\n"
+    )
+
+
+def _loading(usage: _Usage, has_adapters: bool) -> list[str]:
+    """The lines that make the pipeline."""
+    folder = 'folder = "model"  # the path of this folder'
     if not has_adapters:
-        code = _WHOLE.format(task="text-classification" if is_classifier else "text-generation")
-    return _CARD.format(base=base, library="peft" if has_adapters else "transformers", code=code)
+        return [
+            "from transformers import pipeline",
+            "",
+            folder,
+            f'{usage.verb} = pipeline("{usage.pipeline}", folder)',
+        ]
+    is_visual = usage.pipeline == "image-classification"
+    keyword, reader = (
+        ("image_processor", "AutoImageProcessor") if is_visual else ("tokenizer", "AutoTokenizer")
+    )
+    imported, head, options = reader, [], ""
+    if usage.has_classes:
+        imported, options = f"AutoConfig, {reader}", ", **head"
+        head = [
+            "config = AutoConfig.from_pretrained(folder)",
+            "head = dict(id2label=config.id2label, problem_type=config.problem_type, ignore_mismatched_sizes=True)",
+            "# The library first reports the classifier's weights as missing: they come with the adapters.",
+        ]
+    return [
+        f"from peft import {usage.peft_class}",
+        f"from transformers import {imported}, pipeline",
+        "",
+        folder,
+        *head,
+        f"model = {usage.peft_class}.from_pretrained(folder{options}).merge_and_unload()",
+        f'{usage.verb} = pipeline("{usage.pipeline}", model, {keyword}={reader}.from_pretrained(folder))',
+    ]

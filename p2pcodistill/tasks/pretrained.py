@@ -10,45 +10,47 @@ import hashlib
 import json
 import math
 import warnings
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
 
-from p2pcodistill.data.hub import first_line, is_outage
-from p2pcodistill.errors import ConfigError, MachineError
+from p2pcodistill.data.hub import first_line
+from p2pcodistill.errors import ConfigError, UserError
+from p2pcodistill.tasks.fine_tuning.hub import (
+    WEIGHTS,
+    MissingFileError,
+    has_file,
+    import_transformers,
+    load_from_hub,
+)
 from p2pcodistill.tasks.language_model.hugging_face import refuse_foreign_code
 from p2pcodistill.tasks.model_card import model_card
 
-_Loaded = TypeVar("_Loaded")
+_TOKENIZER_FILES = (
+    *("tokenizer_config.json", "tokenizer.json", "special_tokens_map.json", "added_tokens.json"),
+    *("chat_template.jinja", "vocab.txt", "vocab.json", "merges.txt", "tokenizer.model", "spiece.model"),
+)
 _PROBE = "Él  said: “It's 3.14 km²\n\tto ÅRHUS”, didn’t he? 東京 😀"
 """Tokenizers with the same pieces may still differ in how they treat case, accents, spaces and digits."""
 _MODEL_CARD = "README.md"
 
 
-def import_transformers() -> Any:
-    """The `transformers` library, told to keep its progress and reports to itself. Raises ConfigError if it is missing."""
-    try:
-        import transformers
-    except ImportError:
-        raise ConfigError(
-            "pretrained models need more libraries: pip install '.[fine-tuning]' in the clone of p2pcodistill"
-        ) from None
-    transformers.utils.logging.set_verbosity_error()
-    transformers.utils.logging.disable_progress_bar()
-    return transformers
-
-
-def load_tokenizer(name: str, revision: str) -> Any:
+def load_tokenizer(name: str, revision: str, **options: Any) -> Any:
     """The tokenizer of the model `name`. Raises ConfigError, or MachineError if the hub cannot be reached."""
     auto = import_transformers().AutoTokenizer
-    tokenizer = _load("tokenizer", name, revision, lambda: auto.from_pretrained(name, revision=revision))
-    if len(tokenizer) <= len(
-        tokenizer.all_special_tokens
-    ):  # the library makes an empty one if files are missing
-        raise ConfigError(f"{name} has no tokenizer: copy all its files, or choose another model")
+
+    def load(commit: str | None) -> Any:
+        tokenizer = auto.from_pretrained(name, revision=commit, trust_remote_code=False, **options)
+        if len(tokenizer) <= len(
+            tokenizer.all_special_tokens
+        ):  # the library makes an empty one without files
+            raise MissingFileError(f"{name} has no tokenizer: copy all its files, or choose another model")
+        return tokenizer
+
+    tokenizer = load_from_hub("tokenizer", name, revision, _TOKENIZER_FILES, load)
     if tokenizer.pad_token_id is None:
         if tokenizer.eos_token_id is None:
             raise ConfigError(
@@ -68,10 +70,25 @@ _PADDED_POSITIONS = ("roberta", "camembert", "mpnet", "data2vec-text")
 """Kinds of models whose positions begin after that of the padding token."""
 
 
+def load_config(name: str, revision: str) -> Any:
+    """The configuration of the model `name`. Raises ConfigError, or MachineError if the hub cannot be reached."""
+    transformers = import_transformers()
+
+    def load(commit: str | None) -> Any:
+        described, _ = transformers.PreTrainedConfig.get_config_dict(name, revision=commit)
+        if not described.get("model_type"):
+            raise ConfigError(
+                f"{name} does not say what model it is: name a whole model, not adapters or a part"
+            )
+        refuse_foreign_code(described, f"the model {name}")
+        return transformers.AutoConfig.from_pretrained(name, revision=commit, trust_remote_code=False)
+
+    return load_from_hub("model", name, revision, (), load)
+
+
 def max_tokens_of(name: str, revision: str, tokenizer: Any) -> int:
     """The longest text that the model `name` can read, in tokens."""
-    auto = import_transformers().AutoConfig
-    config = _load("model", name, revision, lambda: auto.from_pretrained(name, revision=revision))
+    config = load_config(name, revision)
     num_positions = getattr(config, "max_position_embeddings", None) or math.inf
     if any(kind in config.model_type for kind in _PADDED_POSITIONS):
         num_positions -= config.pad_token_id + 1
@@ -79,63 +96,58 @@ def max_tokens_of(name: str, revision: str, tokenizer: Any) -> int:
 
 
 def load_network(name: str, revision: str, kind: str, **options: Any) -> tuple[Any, tuple[str, ...]]:
-    """Load the model `name` as `kind`, such as `AutoModelForCausalLM`, in float32.
+    """Load the model `name` as `kind`, such as `AutoModelForCausalLM`, in float32. Its `base_commit` says where it is from.
 
     Also returns the paths of modules that the pretrained model lacks: torch's random state has initialised them. Raises
     ConfigError, or MachineError if the hub cannot be reached.
     """
-    transformers = import_transformers()
-    described, _ = _load(
-        "model",
-        name,
-        revision,
-        lambda: transformers.PreTrainedConfig.get_config_dict(name, revision=revision),
-    )
-    if not described.get("model_type"):
-        raise ConfigError(f"{name} does not say what model it is: name a whole model, not adapters or a part")
-    refuse_foreign_code(described, f"the model {name}")
-    network, report = _load(
-        "model",
-        name,
-        revision,
-        lambda: getattr(transformers, kind).from_pretrained(
+    load_config(name, revision)
+
+    def load(commit: str | None) -> Any:
+        if not any(has_file(name, commit, file) for file in WEIGHTS):
+            raise MissingFileError(
+                f"{name} has no weights as safetensors, and others can run code: choose another model or a task.revision "
+                "that has them, or if you trust it, load it, write it with save_pretrained, and name that folder"
+            )
+        # With a commit instead of a branch, the library never asks a service of the hub to convert weights.
+        network, report = getattr(import_transformers(), kind).from_pretrained(
             name,
-            revision=revision,
+            revision=commit,
             dtype=torch.float32,
             use_safetensors=True,
             ignore_mismatched_sizes=True,
             output_loading_info=True,
             trust_remote_code=False,
             **options,
-        ),
-    )
+        )
+        network.base_commit = commit
+        return network, report
+
+    network, report = load_from_hub("weights", name, revision, WEIGHTS, load)
     missing = [*report["missing_keys"], *(key for key, *_ in report["mismatched_keys"])]
     return network, tuple(sorted({key.rpartition(".")[0] for key in missing}))
 
 
-def add_adapters(network: Any, rank: int, new: Sequence[str], task_type: str) -> Any:
-    """Freeze `network` except for its `new` modules, and add adapters of this rank (LoRA) to all its linear layers.
+def add_adapters(
+    network: Any, rank: int, new: Sequence[str], task_type: str | None, layers: str | list[str] = "all-linear"
+) -> Any:
+    """Freeze `network` except for its `new` modules, and add adapters of this rank (LoRA) to its `layers`.
 
     Raises ConfigError if the model has none, or if the library is missing.
     """
-    try:
-        import peft
-    except ImportError:
-        raise ConfigError(
-            "adapters need the peft library: pip install '.[fine-tuning]' in the clone of p2pcodistill"
-        ) from None
+    peft = _import_peft()
     settings = peft.LoraConfig(
         r=rank,
         lora_alpha=2 * rank,
         lora_dropout=0.05,
-        target_modules="all-linear",
+        target_modules=layers,
         modules_to_save=list(new) or None,
         task_type=task_type,
     )
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "fan_in_fan_out")  # it sets what suits GPT-2's layers by itself
         try:
-            return peft.get_peft_model(network, settings)
+            return peft.get_peft_model(network, settings, revision=getattr(network, "base_commit", None))
         except ValueError as error:
             raise ConfigError(
                 f"this model cannot have adapters ({first_line(error)}): set task.adapter_rank = 0 to train all its weights"
@@ -154,10 +166,13 @@ def mark(model: nn.Module, kind: str, digest: str) -> None:
     next(trained).register_buffer(f"{kind}_{digest[:16]}", buffer)
 
 
-def save_network(network: Any, tokenizer: Any, folder: Path, marks: Iterable[str]) -> None:
-    """Write a model that `from_pretrained` loads: with its tokenizer, and as PEFT's adapters if it has any.
+def save_network(
+    network: Any, tokenizer: Any, folder: Path, marks: Iterable[str], task: str | None = None
+) -> None:
+    """Write a model that `from_pretrained` loads: with its tokenizer or image processor, as PEFT's adapters if it has any.
 
-    `marks` are the kinds of digests that `mark` has added, which are left out.
+    `marks` are the kinds of digests that `mark` has added, which are left out. `task` names the task, if the model's
+    class does not tell it.
     """
     kinds = tuple(f"{kind}_" for kind in marks)
     state = {
@@ -175,8 +190,38 @@ def save_network(network: Any, tokenizer: Any, folder: Path, marks: Iterable[str
         network.save_pretrained(folder, state_dict=state)
     tokenizer.save_pretrained(folder)
     is_classifier = type(base).__name__.endswith("ForSequenceClassification")
-    card = model_card(base.name_or_path, is_classifier=is_classifier, has_adapters=has_adapters)
+    task = task or ("text-classification" if is_classifier else "language-model")
+    commit = getattr(base, "base_commit", None)
+    card = model_card(task, commit and base.name_or_path, commit, has_adapters=has_adapters)
     (folder / _MODEL_CARD).write_text(card, encoding="utf-8")
+
+
+def load_saved_network(folder: Path, kind: str, name: str, revision: str) -> Any:
+    """The model that `save_network` has written, in eval mode. Adapters are merged into the pretrained model `name`, at the
+    commit that they record, or else at `revision`. Raises ConfigError, or MachineError if the hub cannot be reached."""
+    if not (folder / "adapter_config.json").is_file():
+        return load_network(str(folder), revision, kind)[0].eval()
+    if not (folder / "adapter_model.safetensors").is_file():  # PEFT would look for a pickle, and on the hub
+        raise ConfigError(f"{folder} lacks adapter_model.safetensors: copy all its files")
+    peft, saved = _import_peft(), load_config(str(folder), revision)
+    head = {
+        key: getattr(saved, key, None) for key in ("id2label", "label2id", "problem_type", "pad_token_id")
+    }
+    try:
+        settings = peft.PeftConfig.from_pretrained(str(folder))
+        network, _ = load_network(
+            name, settings.revision or revision, kind, **{k: v for k, v in head.items() if v is not None}
+        )
+        return (
+            peft.PeftModel.from_pretrained(network, str(folder), torch_device="cpu").merge_and_unload().eval()
+        )
+    except UserError:
+        raise
+    except Exception as error:  # the libraries pass on errors of everything that they use
+        raise ConfigError(
+            f"the adapters in {folder} are corrupted or do not fit {name} ({first_line(error)}): copy all their files "
+            "again, or correct task.pretrained"
+        ) from None
 
 
 def describe_base(name: str, revision: str) -> str:
@@ -194,15 +239,11 @@ def describe_base(name: str, revision: str) -> str:
     return f"pretrained model: {name}, licence: {licence or 'not declared in its card'}"
 
 
-def _load(what: str, name: str, revision: str, load: Callable[[], _Loaded]) -> _Loaded:
+def _import_peft() -> Any:
     try:
-        return load()
-    except Exception as error:  # the libraries pass on errors of everything that they use
-        if is_outage(error):
-            raise MachineError(
-                f"cannot get the {what} of {name} from the Hugging Face hub ({first_line(error)}): is the network up?"
-            ) from None
-        at = "" if Path(name).is_dir() else f", revision {revision}"
+        import peft
+    except ImportError:
         raise ConfigError(
-            f"cannot load the {what} of {name}{at} ({first_line(error)}): correct task.pretrained or task.revision"
+            "adapters need the peft library: pip install '.[fine-tuning]' in the clone of p2pcodistill"
         ) from None
+    return peft

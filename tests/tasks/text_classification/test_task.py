@@ -231,7 +231,7 @@ def test_models_that_cannot_be_had_are_one_line(notes: Path, tmp_path: Path) -> 
     with pytest.raises(ConfigError, match="'attn_implementation', which could download and run code"):
         load_network(str(tmp_path), "main", "AutoModelForSequenceClassification")
     with pytest.raises(
-        ConfigError, match=r"cannot load the tokenizer of .*: correct task\.pretrained"
+        ConfigError, match=r"gone is neither a folder nor .*: correct task\.pretrained"
     ) as refusal:
         make_task(configure(notes, pretrained=str(tmp_path / "gone")))
     assert "\n" not in str(refusal.value)

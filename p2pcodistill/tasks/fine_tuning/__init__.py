@@ -1,0 +1,1 @@
+"""What the tasks that start from a pretrained model have in common."""
