@@ -187,6 +187,12 @@ class UnresolvedError(RefusedError):
     reason = "unresolved"
 
 
+class ProxyError(RefusedError):
+    """This site's proxy cannot be reached, or refuses to connect it to a peer."""
+
+    reason = "proxy"
+
+
 class UnknownPeerError(RefusedError):
     """A key is not on the allow-list, or a message is about a site that is not a neighbour."""
 

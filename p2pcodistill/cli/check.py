@@ -39,7 +39,7 @@ def check_site(config: NodeConfig, plan: SitePlan) -> Iterator[str]:
         _require_free_port(config.listen)
         if config.job.listen is not None:
             _require_free_port(config.job.listen)
-    is_own = config.has_own_training
+    is_own = not config.uses_task
     if not is_own and config.task.starts_alike:
         yield f"loading {getattr(config.task, 'pretrained', 'the model')} and the data, which takes a while ..."
     data, training = ([], "") if is_own else _check_workers(config, plan, is_running=is_running)
@@ -60,12 +60,19 @@ def check_site(config: NodeConfig, plan: SitePlan) -> Iterator[str]:
         yield f"launches nothing, and waits for a job at {config.job.listen}; --job-key writes the key that this needs"
     if not is_own and plan.task.exchanges_predictions:
         yield "only predictions on the shared examples leave this site, and no weights"
-    yield f"learns from: {', '.join(plan.teachers) or 'nobody'}; teaches: {', '.join(plan.students) or 'nobody'}"
+    if config.only_relays:
+        yield f"trains nothing, and passes on the checkpoints of {', '.join(plan.neighbours)}, which it can read"
+    else:
+        yield f"learns from: {', '.join(plan.teachers) or 'nobody'}; teaches: {', '.join(plan.students) or 'nobody'}"
+    if plan.relays:
+        yield f"relays, which can read the checkpoints that they pass on: {', '.join(plan.relays)}"
+    if plan.proxy is not None:
+        yield f"dials through the proxy {plan.proxy}"
     if plan.burn_in_warning is not None:
         yield f"warning: {plan.burn_in_warning}"
     if unknown := [peer.name for peer in config.peers if peer.identity is None]:
         yield f"public identities still to be filled in: {', '.join(unknown)}"
-    if mute := [name for name in config.relays if plan.endpoints[name].address is None]:
+    if mute := [name for name in plan.relays if plan.endpoints[name].address is None]:
         yield f"relays without an address, to which this site cannot connect: {', '.join(mute)}"
     yield from plan.out_of_reach.values()
 

@@ -319,7 +319,7 @@ def _node(options: argparse.Namespace) -> int:
     config, base_folder = _node_config(options)
     if options.job_key is not None:
         return _write_job_key(config, base_folder, options.job_key)
-    if not config.has_own_training:
+    if config.uses_task:
         run_folder = run_folder_of(config, base_folder)
         with blame_machine_if_trained(run_folder):
             require_data(

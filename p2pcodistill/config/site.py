@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
+from p2pcodistill.config.proxy import check_proxy, check_rule
 from p2pcodistill.config.strict import (
     NonNegativeFloat,
     NonNegativeInt,
@@ -285,6 +286,8 @@ class PeerConfig(StrictModel):
     task: dict[str, Any] | None = None
     """What this peer's model has other than this site's: keys of its `[task]`, such as `{ hidden_size = 512 }`. Each site
     that learns from the other needs this."""
+    only_relays: bool = False
+    """Whether the peer trains nothing, and only passes checkpoints on. It has no place in the topology."""
 
     @property
     def identity(self) -> PublicIdentity | None:
@@ -310,11 +313,22 @@ class NodeConfig(StrictModel):
     peers: tuple[PeerConfig, ...] = ()
     """The other members, one `[[peers]]` table each; empty for a site on its own."""
     members: tuple[SiteName, ...] = ()
-    """All sites, in the order in which named topologies place them; the same at every site. Empty: sorted by name."""
+    """Sites that train, in the order in which named topologies place them; the same everywhere. Empty: sorted by name."""
     relays: tuple[SiteName, ...] = ()
     """Members to connect to besides the neighbours, so that they can relay checkpoints (between two sites behind NAT)."""
     is_relay: bool = True
     """Whether this site relays checkpoints between members that cannot connect to each other."""
+    only_relays: bool = False
+    """Train nothing, and only pass checkpoints on between sites that dial this one. It needs neither data nor PyTorch. All
+    others set the same key in their `[[peers]]` table of it."""
+    proxy: Annotated[str, read_by(check_proxy)] | None = None
+    """Dial peers through this proxy: `http://HOST:PORT`, `https://HOST:PORT` or `socks5://HOST:PORT`, with `USER@` before
+    the host if it needs a login; or `environment`, for what the variables `https_proxy` and `no_proxy` say; none: dial
+    directly."""
+    proxy_password_file: Path | None = None
+    """A file that holds the password for the proxy. It is read again for each connection."""
+    no_proxy: tuple[Annotated[str, read_by(check_rule)], ...] = ()
+    """Hosts, domains and networks that are dialled without the proxy, such as `["lab.example", "10.0.0.0/8"]`."""
     revoked: tuple[SiteName, ...] = ()
     """Members whose keys are no longer trusted: they are refused, and nobody waits for them. Takes effect on reload."""
     max_frame_bytes: PositiveInt = 4 << 30
@@ -349,6 +363,31 @@ class NodeConfig(StrictModel):
                 )
         return self
 
+    @model_validator(mode="after")
+    def _check_relay(self) -> Self:
+        if self.only_relays and self.has_own_training:
+            raise ConfigError("with only_relays, nothing trains here: remove group.script and job.listen")
+        if self.only_relays and not self.is_relay:
+            raise ConfigError("with only_relays and is_relay = false, this site would do nothing: remove one")
+        return self
+
+    @property
+    def uses_task(self) -> bool:
+        """Whether the reference loop trains `task` here."""
+        return not (self.has_own_training or self.only_relays)
+
+    @property
+    def relay_members(self) -> tuple[str, ...]:
+        """The members that only relay, by name; this site may be one."""
+        others = [peer.name for peer in self.peers if peer.only_relays]
+        return tuple(sorted([self.name, *others] if self.only_relays else others))
+
+    @property
+    def training_members(self) -> tuple[str, ...]:
+        """The members that train, in the order in which topologies place them. Raises ConfigError."""
+        relays = self.relay_members
+        return tuple(name for name in self.ordered_members if name not in relays)
+
     @property
     def has_own_training(self) -> bool:
         """Whether the user's code trains, as a script or a job: then `task` and `training` do not apply."""
@@ -362,7 +401,7 @@ class NodeConfig(StrictModel):
 
     @property
     def ordered_members(self) -> tuple[str, ...]:
-        """All members, this site included, in the order that all nodes agree on. Raises ConfigError."""
+        """All members, this site included, in the order that all nodes agree on: relays come last. Raises ConfigError."""
         names = [peer.name for peer in self.peers]
         if self.name in names:
             raise ConfigError(f"the peer {self.name!r} has this site's own name: list only the other members")
@@ -385,12 +424,18 @@ class NodeConfig(StrictModel):
                 raise ConfigError(
                     f"the revoked member {name!r} is not one of this site's peers ({', '.join(names) or 'it has none'})"
                 )
-        everyone = sorted([self.name, *names])
-        if self.members and sorted(self.members) != everyone:
+        relays = self.relay_members
+        everyone = sorted(name for name in (self.name, *names) if name not in relays)
+        listed = [name for name in self.members if name not in relays]
+        if relays and len(everyone) < 2:
+            raise ConfigError(
+                f"{relays[0]} only relays, which takes at least two sites that train: list them in [[peers]]"
+            )
+        if self.members and sorted(listed) != everyone:
             raise ConfigError(
                 f"members ({', '.join(self.members)}) must list this site and its peers ({', '.join(everyone)}), each once"
             )
-        return self.members or tuple(everyone)
+        return (*(listed or everyone), *relays)
 
 
 class ExchangeSpec(StrictModel):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.config.proxy import choose_proxy
 from p2pcodistill.config.site import (
     CodistillationConfig,
     ExchangeSpec,
@@ -61,7 +63,7 @@ class RunDescription(StrictModel):
     run: str
     name: str
     members: tuple[str, ...]
-    """Without their keys, which can be replaced."""
+    """Those that train, without their keys, which can be replaced."""
     topology: str
     """Digest of the topology."""
     task: TaskConfig
@@ -81,7 +83,9 @@ class SitePlan:
         self._config, self._base_folder = config, base_folder
         self.identity = Identity.load(identity_file_of(config, base_folder))
         members = config.ordered_members
-        self.topology = build_topology(config.topology, members, base_folder=base_folder)
+        self.training_members = config.training_members
+        """The members of the topology: all but those that only relay."""
+        self.topology = build_topology(config.topology, self.training_members, base_folder=base_folder)
         listed = {peer.name: peer.identity or PublicIdentity.of_nobody() for peer in config.peers}
         self.check_identities(config)
         if config.job.listen is not None:
@@ -91,22 +95,28 @@ class SitePlan:
         keys = listed | {config.name: self.identity.public}
         self.keys: dict[str, PublicIdentity] = {member: keys[member] for member in members}
         """The keys of all members, this site included, in member order. Those of peers can be replaced during the run."""
-        self.teachers = self.topology.teachers_of(config.name)
-        self.students = self.topology.students_of(config.name)
-        self.neighbours = self.topology.neighbours_of(config.name)
+        self.students_of = {name: self.topology.students_of(name) for name in self.training_members}
+        """For each member that trains, those that may fetch its frames, also through others."""
+        trains = not config.only_relays
+        self.teachers = self.topology.teachers_of(config.name) if trains else ()
+        self.students = self.students_of.get(config.name, ())
+        self.neighbours = self.topology.neighbours_of(config.name) if trains else self.training_members
+        self.relays = tuple(dict.fromkeys((*config.relays, *config.relay_members))) if trains else ()
         # Any member may connect to this site to use it as a relay, but it only dials its neighbours and its own relays.
-        self.dialled = (*self.neighbours, *config.relays)
+        self.dialled = (*self.neighbours, *self.relays)
+        password_file = config.proxy_password_file and (base_folder / config.proxy_password_file).absolute()
+        self.proxy = choose_proxy(config.proxy, password_file, config.no_proxy, os.environ)
         self.endpoints = {
             peer.name: PeerEndpoint(keys[peer.name], peer.address if peer.name in self.dialled else None)
             for peer in config.peers
         }
         self.run_folder = run_folder_of(config, base_folder)
-        place = members.index(config.name)
-        self.task = config.task.located_in(base_folder).of_member(place, len(members))
+        place = members.index(config.name) if trains else 0
+        self.task = config.task.located_in(base_folder).of_member(place, len(self.training_members))
         """This site's task, with absolute paths."""
         self.script = config.group.script and (base_folder / config.group.script).absolute()
         """The user's own training script, if there is one."""
-        self.model_digest = UNKNOWN_MODEL if config.has_own_training else digest_model(self.task)
+        self.model_digest = digest_model(self.task) if config.uses_task else UNKNOWN_MODEL
         """Of the settings that decide the model, which should be the same at all sites."""
         self.teacher_tasks = {
             peer.name: self._task_of(peer)
@@ -119,7 +129,7 @@ class SitePlan:
     @property
     def out_of_reach(self) -> dict[str, str]:
         """The neighbours with which this site can never connect, as far as the addresses show, and what to do."""
-        if not is_loopback(self._config.listen):
+        if not is_loopback(self._config.listen) or any(self.endpoints[name].address for name in self.relays):
             return {}
         _, port = split_address(self._config.listen)
         return {
@@ -194,7 +204,7 @@ class SitePlan:
         return RunDescription(
             run=config.run,
             name=config.name,
-            members=tuple(self.keys),
+            members=self.training_members,
             topology=self.topology.digest.hex(),
             task=config.task,
             training=config.training,

@@ -38,6 +38,7 @@ from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.reload import Reload, compare
 from p2pcodistill.node.site import TICK_S, Site
 from p2pcodistill.node.workers import NodeHooks, RankNews, workers_of
+from p2pcodistill.node.workers.absent import NoWorkers
 from p2pcodistill.node.workers.supervise import StopSwitch, first_of
 from p2pcodistill.node.world import Role, World
 from p2pcodistill.runfolder import is_full_disk
@@ -80,7 +81,12 @@ class Node:
         self._config, self._base_folder = config, base_folder
         self._plan = plan = SitePlan(config, base_folder=base_folder)
         self._transport = ZeroMQTransport(
-            plan.identity, config.listen, plan.endpoints, denied=config.distrusted, run=config.run
+            plan.identity,
+            config.listen,
+            plan.endpoints,
+            denied=config.distrusted,
+            run=config.run,
+            proxy=plan.proxy,
         )
         self._folder = plan.open_run_folder()
         # A chain may take almost twice the size of its keyframe, and the next keyframe comes before it is dropped.
@@ -101,7 +107,11 @@ class Node:
         )
         self._stop = StopSwitch(self._events)
         hooks = NodeHooks(self._begin_launch, self._welcome, self._hear)
-        self._workers = workers_of(config, plan, self._folder, self._events, self._stop, hooks)
+        self._workers = (
+            NoWorkers(self._stop, self._is_needed_as_relay)
+            if config.only_relays
+            else workers_of(config, plan, self._folder, self._events, self._stop, hooks)
+        )
         role = Role(
             name=config.name,
             run=config.run,
@@ -109,7 +119,7 @@ class Node:
             members=plan.keys,
             teachers=plan.teachers,
             students=plan.students,
-            students_of={member: plan.topology.students_of(member) for member in plan.keys},
+            students_of=plan.students_of,
             topology_digest=plan.topology.digest,
             caps=UploadCaps.of(config),
             max_frame_bytes=config.max_frame_bytes,
@@ -160,6 +170,7 @@ class Node:
                         teachers=list(self._plan.teachers),
                         students=list(self._plan.students),
                         burn_in_steps=self._config.codistillation.burn_in_steps,
+                        only_relays=self._config.only_relays,
                     )
                 )
                 for name, why in self._config.distrusted.items():
@@ -229,6 +240,10 @@ class Node:
         if self._stop.requested.is_set():
             return Outcome("stopped", 128 + self._stop.signal)
         return Outcome("finished", UserError.exit_status if ending_of(self.state).is_fault else 0)
+
+    def _is_needed_as_relay(self) -> bool:
+        """Until all sites have finished and left, also in earlier lives of this node."""
+        return not self.state.finished_peers.union(self._config.revoked).issuperset(self._plan.neighbours)
 
     async def _begin_launch(self) -> None:
         await self._site.begin_launch()

@@ -12,6 +12,7 @@ from p2pcodistill.telemetry.event import Event
 class NodeStarted(Event):
     """The node listens. `neighbours` are the members that this site exchanges with: its `teachers` and its `students`, which
     logs of older versions and simulations without nodes do not tell apart. It learns from the former after `burn_in_steps`.
+    The neighbours of a member that `only_relays` are all sites that train.
     """
 
     name: ClassVar[str] = "node-started"
@@ -24,6 +25,7 @@ class NodeStarted(Event):
     teachers: list[str] = field(default_factory=list)
     students: list[str] = field(default_factory=list)
     burn_in_steps: int = 0
+    only_relays: bool = False
 
 
 @dataclass(frozen=True, slots=True)

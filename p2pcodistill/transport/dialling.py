@@ -1,7 +1,8 @@
 """Dialling: keeps a channel to every peer whose address is known, one dial after the other.
 
 A dial is two DEALER sockets, one for each lane, so that bulk has a TCP connection of its own. CURVE proves that we have
-reached the key that we expect, and libzmq's monitors tell what becomes of the connections.
+reached the key that we expect, and libzmq's monitors tell what becomes of the connections. Behind a proxy, each lane has a
+tunnel of its own.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import itertools
 import random
 import time
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass
 
 import zmq
@@ -19,7 +20,7 @@ import zmq.asyncio
 from zmq.utils import z85
 from zmq.utils.monitor import parse_monitor_message
 
-from p2pcodistill.errors import OversizedError, UnansweredError, UnknownPeerError, UnresolvedError
+from p2pcodistill.errors import OversizedError, ProxyError, UnansweredError, UnknownPeerError, UnresolvedError
 from p2pcodistill.files import limits as open_files
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport.backoff import Backoff
@@ -35,6 +36,7 @@ from p2pcodistill.transport.sockets import (
     monitor_socket,
     resolve_address,
 )
+from p2pcodistill.transport.tunnels import Tunnels
 
 LAST_WORDS_S = 0.05
 """How long to read what arrived before both connections broke; extended while there is more."""
@@ -74,8 +76,10 @@ class Dialler:
         lanes: Lanes,
         timing: Timing,
         rng: random.Random,
+        tunnels: Tunnels | None = None,
     ) -> None:
-        """`rng` draws how long to wait between dials."""
+        """`rng` draws how long to wait between dials. `tunnels` lead through the site's proxy, if it has one."""
+        self._tunnels = tunnels
         self._identity, self._endpoints = identity, endpoints
         self._lanes = lanes
         self._timing, self._rng = timing, rng
@@ -95,16 +99,19 @@ class Dialler:
             while (address := self._endpoints[peer].address) is None or peer in self._lanes.denied:
                 self._change[peer].clear()
                 await self._change[peer].wait()
-            target = await resolve_address(address, attempt)
             is_complete = is_steady = False
-            reason = UnresolvedError.reason
-            refusal: str | None = _unresolved(peer, address)
-            if target is not None:
-                reason = UnknownPeerError.reason
-                dialled_s = time.monotonic()
-                is_complete, refusal = await self._dial(context, peer, address, target)
-                # Otherwise a link that breaks at once would be dialled without a pause, and look like an attack.
-                is_steady = is_complete and time.monotonic() - dialled_s >= self._timing.steady_s
+            reason, refusal, silence = UnknownPeerError.reason, None, _unanswered(peer, address)
+            try:
+                async with AsyncExitStack() as tunnels:
+                    targets = await self._find_targets(tunnels, peer, address, attempt)
+                    dialled_s = time.monotonic()
+                    is_complete, refusal = await self._dial(context, peer, address, targets)
+                    # Otherwise a link that breaks at once would be dialled without a pause, and look like an attack.
+                    is_steady = is_complete and time.monotonic() - dialled_s >= self._timing.steady_s
+            except (ProxyError, UnresolvedError) as error:
+                reason, refusal = error.reason, str(error)
+            except UnansweredError as error:
+                silence = str(error)
             # Reported the second time: a peer that is just shutting down is not refusing us. Attempts that nobody answers in
             # between do not count: a name may have several addresses, of which the peer listens on one.
             if refusal is not None:
@@ -117,14 +124,28 @@ class Dialler:
             if is_steady or refusal is not None or self._lanes.peers[peer].in_use is not None:
                 silent_s = time.monotonic()
             elif silent_s is not None and time.monotonic() - silent_s >= self._timing.unanswered_s:
-                self._lanes.refuse(peer, UnansweredError.reason, _unanswered(peer, address))
+                self._lanes.refuse(peer, UnansweredError.reason, f"{silence} Still trying")
                 silent_s = None
             if is_steady:
                 backoff.reset()
             await asyncio.sleep(backoff.next_s())
 
+    def _tunnels_to(self, address: str) -> Tunnels | None:
+        return self._tunnels if self._tunnels is not None and self._tunnels.is_for(address) else None
+
+    async def _find_targets(
+        self, opened: AsyncExitStack, peer: str, address: str, attempt: int
+    ) -> dict[Lane, str]:
+        """What libzmq has to connect to for each lane. Raises UnresolvedError, or what `Tunnels.open` does."""
+        if (tunnels := self._tunnels_to(address)) is not None:
+            return {lane: await opened.enter_async_context(tunnels.open(peer, address)) for lane in Lane}
+        target = await resolve_address(address, attempt)
+        if target is None:
+            raise UnresolvedError(_unresolved(peer, address))
+        return dict.fromkeys(Lane, target)
+
     async def _dial(
-        self, context: zmq.asyncio.Context, peer: str, address: str, target: str
+        self, context: zmq.asyncio.Context, peer: str, address: str, targets: Mapping[Lane, str]
     ) -> tuple[bool, str | None]:
         """Dial both lanes and serve them until the channel is dropped. Returns whether it was complete, and any refusal."""
         if peer in self._lanes.denied:  # since the name was looked up
@@ -134,7 +155,7 @@ class Dialler:
             async with asyncio.TaskGroup() as tasks:
                 try:
                     workers = [tasks.create_task(self._outlive(dial))]
-                    for lane in Lane:
+                    for lane, target in targets.items():
                         dealer = make_socket(
                             resources, context, zmq.DEALER, self._identity, self._timing, target
                         )
@@ -180,9 +201,14 @@ class Dialler:
                     )
                     self._lanes.lose(channel, dial.refusal)
                 case zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
+                    others = (
+                        ", and so does a proxy that only lets TLS pass"
+                        if self._tunnels_to(dial.address)
+                        else ""
+                    )
                     dial.refusal = (
                         f"{dial.address} hangs up at once: is {peer} running there, and is the public identity listed here "
-                        f"for {peer} the one that it uses? (A node that is frozen seems to hang up, too.)"
+                        f"for {peer} the one that it uses? (A node that is frozen seems to hang up, too{others}.)"
                     )
                     self._lanes.lose(channel, dial.refusal)
                 case zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
@@ -210,7 +236,7 @@ class Dialler:
 
 
 def _unanswered(peer: str, address: str) -> str:
-    return f"nobody answers at {address}: is {peer} running, and does its firewall let this site in? Still trying"
+    return f"nobody answers at {address}: is {peer} running, and does its firewall let this site in?"
 
 
 def _unresolved(peer: str, address: str) -> str:

@@ -45,6 +45,10 @@ class Timing:
     """After a connection that lasted this long, the back-off starts again from its minimum."""
     refusal_interval_s: float = 1.0
     flush_s: float = 0.25
+    proxy_timeout_s: float = 10.0
+    """How long a proxy may take to answer, and as long again to reach the peer."""
+    password_pause_s: float = 15.0
+    """The first pause before a password that a proxy has refused is tried again."""
 
 
 class Route(NamedTuple):

@@ -21,6 +21,7 @@ import zmq
 import zmq.asyncio
 from zmq.utils import z85
 
+from p2pcodistill.config.proxy import Proxy
 from p2pcodistill.errors import AddressError, MalformedError, QuarantinedError, RevokedError, UnknownPeerError
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport.bandwidth import Lane
@@ -39,6 +40,7 @@ from p2pcodistill.transport.sockets import (
     open_zap,
     scramble_routing_ids,
 )
+from p2pcodistill.transport.tunnels import Tunnels
 
 __all__ = ["MAX_INBOX_BYTES", "PeerEndpoint", "ZeroMQTransport"]
 
@@ -79,9 +81,10 @@ class ZeroMQTransport:
         rng: random.Random | None = None,
         denied: Collection[str] = (),
         run: str = "",
+        proxy: Proxy | None = None,
     ) -> None:
         """`rng` draws how long to wait between dials. `denied` are the peers to `deny` from the start. If `run` is given, a
-        peer's process in another run cannot take the place of its process in this one."""
+        peer's process in another run cannot take the place of its process in this one. Peers are dialled through `proxy`."""
         check_addresses(listen, peers)
         self.listen_address = listen
         self._identity = identity
@@ -91,7 +94,11 @@ class ZeroMQTransport:
         self._refusals = RefusalLog(self._inbox.put, self._timing.refusal_interval_s)
         keys = {name: peer.public for name, peer in peers.items()}
         self._lanes = Lanes(identity, keys, self._inbox, self._refusals, denied=denied, run=run)
-        self._dialler = Dialler(identity, self._endpoints, self._lanes, self._timing, rng or random.Random())
+        self.tunnels = None if proxy is None else Tunnels(proxy, self._timing)
+        """What leads through the proxy."""
+        self._dialler = Dialler(
+            identity, self._endpoints, self._lanes, self._timing, rng or random.Random(), self.tunnels
+        )
         self._admissions: defaultdict[str, TokenBucket] = defaultdict(
             lambda: TokenBucket(MAX_CONNECTIONS_PER_S, MAX_BURST_CONNECTIONS)
         )

@@ -31,6 +31,7 @@ _STATE_STYLES: dict[State, str] = {
     "evaluating": "green",
     "averaging": "green",
     "serving": "green",
+    "relaying": "green",
     "simulating": "green",
     "finished": "bold green",
     "restarting": "bold yellow",

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from p2pcodistill.errors import (
     HelloMismatchError,
+    ProxyError,
     ReplayedError,
     RevokedError,
     UnansweredError,
@@ -20,6 +21,7 @@ _OVER_ONCE_CONNECTED = frozenset(
         UnknownPeerError,
         UnresolvedError,
         UnansweredError,
+        ProxyError,
         RevokedError,
         HelloMismatchError,
         ReplayedError,

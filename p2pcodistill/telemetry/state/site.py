@@ -68,6 +68,7 @@ State: TypeAlias = Literal[
     "restarting",
     "stopping",
     "serving",
+    "relaying",
     "simulating",
     "finished",
     "stopped",
@@ -204,7 +205,9 @@ class SiteState:
             case Evaluated():
                 self.val_loss = event.val_loss
             case NodeStarted():
-                self.state = "starting"
+                if event.only_relays and self.state == "finished":  # it is started for sites that go on
+                    self.finished_peers.clear()
+                self.state = "relaying" if event.only_relays else "starting"
                 self.site, self.pid = event.site, event.pid
                 self.neighbours = tuple(event.neighbours)
                 self.teachers, self.students = tuple(event.teachers), tuple(event.students)
