@@ -55,7 +55,7 @@ def show(number: float) -> str:
     return f"{number:.2e}" if 0 < abs(number) < 0.0005 else f"{number:.3f}"
 
 
-def proportion(num_hits: int, num_rows: int) -> Estimate:
+def proportion(num_hits: float, num_rows: int) -> Estimate:
     """A share such as an accuracy, with Wilson's score interval, which also holds for few rows and near 0 or 1."""
     share, spread = num_hits / num_rows, Z_95**2 / num_rows
     centre = (share + spread / 2) / (1 + spread)

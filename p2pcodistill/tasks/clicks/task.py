@@ -16,7 +16,6 @@ from typing import Any, TypeAlias
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -25,6 +24,7 @@ from p2pcodistill.config.tasks import ClicksConfig
 from p2pcodistill.data.examples import ExampleOrder, split_examples, spread_evenly
 from p2pcodistill.errors import DataError
 from p2pcodistill.group.device import to_device
+from p2pcodistill.metrics.auc import area_under_curve
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.tasks.clicks.files import (
@@ -211,7 +211,7 @@ class ClicksTask:
             return Evaluation(loss, self._row_counts)
         metrics = self._row_counts | {"log_loss": loss}
         if 0 < labels_N.sum() < len(labels_N):
-            metrics["auc"] = _area_under_curve(log_probabilities_N2[:, 1].numpy(), labels_N)
+            metrics["auc"] = area_under_curve(log_probabilities_N2[:, 1].numpy(), labels_N == 1)
         if self._held_out.truth_N is not None:
             click_N = torch.from_numpy(self._held_out.truth_N)
             truth_N2 = torch.stack([1 - click_N, click_N], dim=1)
@@ -243,15 +243,6 @@ class ClicksTask:
             buckets_BK = torch.from_numpy(clicks.buckets_NK[chosen]).to(self._device)
             parts.append(model(dense_BD, buckets_BK).double().log_softmax(dim=1).cpu())
         return torch.cat(parts)
-
-
-def _area_under_curve(scores_N: NDArray[np.float64], labels_N: NDArray[np.uint8]) -> float:
-    """The area under the ROC curve, computed from ranks. Equal scores share their mean rank (Mann and Whitney 1947)."""
-    _, places_N, counts = np.unique(scores_N, return_inverse=True, return_counts=True)
-    ranks_N = (np.cumsum(counts) - (counts - 1) / 2)[places_N]
-    num_clicks = int(labels_N.sum())
-    num_pairs_in_order = float(ranks_N[labels_N == 1].sum()) - num_clicks * (num_clicks + 1) / 2
-    return num_pairs_in_order / (num_clicks * (len(labels_N) - num_clicks))
 
 
 make_task = ClicksTask

@@ -18,9 +18,9 @@ from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks import TextClassificationConfig
 from p2pcodistill.data.examples import ExampleOrder, spread_evenly
 from p2pcodistill.group.device import to_device
+from p2pcodistill.metrics.calibration import calibration_error
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, FineTuning, Predictions
-from p2pcodistill.tasks.calibration import calibration_error
 from p2pcodistill.tasks.pretrained import (
     add_adapters,
     describe_base,
