@@ -32,9 +32,9 @@ from p2pcodistill.gossip.messages import (
     Terms,
     Want,
 )
-from p2pcodistill.gossip.protocol import (
+from p2pcodistill.gossip.protocol import DEFAULT_STALL_TIMEOUT_S
+from p2pcodistill.gossip.sessions import (
     BROKEN_MEMORY_S,
-    DEFAULT_STALL_TIMEOUT_S,
     FIRST_QUARANTINE_S,
     MAX_BROKEN_CHAINS,
     MAX_BURST_MESSAGES,

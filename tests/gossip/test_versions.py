@@ -32,7 +32,7 @@ from p2pcodistill.gossip.messages import (
     Unfollow,
     Want,
 )
-from p2pcodistill.gossip.protocol import TERMS_TIMEOUT_S
+from p2pcodistill.gossip.sessions import TERMS_TIMEOUT_S
 from p2pcodistill.transport import wire
 
 RECORDED = json.loads((Path(__file__).parent / "golden/version-6.json").read_text(encoding="utf-8"))

@@ -12,7 +12,7 @@ from patience import GENEROUS_S
 
 from p2pcodistill.checkpoint.manifest import SignedManifest, Version, sign_manifest
 from p2pcodistill.gossip.messages import CatchUp, Lane
-from p2pcodistill.gossip.protocol import MAX_REFUSALS
+from p2pcodistill.gossip.sessions import MAX_REFUSALS
 from p2pcodistill.identity import Identity
 from p2pcodistill.transport.base import Closed, Rejected
 
