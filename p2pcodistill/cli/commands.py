@@ -271,7 +271,7 @@ class _Version(argparse.Action):
         import p2pcodistill
         from p2pcodistill.gossip.messages import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
 
-        spoken = " and ".join(map(str, range(PROTOCOL_VERSION, OLDEST_PROTOCOL_VERSION - 1, -1)))
+        spoken = f"{OLDEST_PROTOCOL_VERSION} to {PROTOCOL_VERSION}"
         print(f"p2pcodistill {p2pcodistill.__version__} (speaks versions {spoken} of the protocol)")
         parser.exit()
 

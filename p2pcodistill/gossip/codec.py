@@ -1,8 +1,8 @@
 """Messages as bytes, and back.
 
 A message travels as a payload of one or two parts. The first is a msgpack array `[type code, fields…]` of at
-most 16 KiB; the second, of `Announce`, `Chunk` and `Ballast` only, is their bulk, so that it is never copied
-into or out of a packed array.
+most 16 KiB; the second, which only some have, is their bulk, so that it is never copied into or out of a
+packed array.
 
     code  message   first part                                                              second part
     1     Hello     version, run, members digest, topology digest, incarnation, your incarnation
@@ -21,6 +21,8 @@ into or out of a packed array.
     13    Ping      nonce
     14    Pong      nonce
     15    Ballast   -                                                                        the bytes
+    16    Statement topic, signer, serial number, signature                                 its body
+    17    Subscribe topic                                                                   [[signer, serial], ...]
 
 The code and the version of a Hello keep their places in every version of the protocol, so that nodes of
 different versions can tell each other what is wrong. Terms have the form of a Gone for a frame that nobody
@@ -54,6 +56,8 @@ from p2pcodistill.gossip.messages import (
     HELLO_VERSION,
     MAX_HAVE_BYTES,
     MAX_REASON_CHARS,
+    MAX_SIGNERS,
+    MAX_STATEMENT_BYTES,
     MAX_WANT_INDICES,
     MAX_WHY_CHARS,
     MODEL_DIGEST_BYTES,
@@ -72,6 +76,8 @@ from p2pcodistill.gossip.messages import (
     Ping,
     Pong,
     Refusal,
+    Statement,
+    Subscribe,
     Terms,
     Unfollow,
     Want,
@@ -82,6 +88,7 @@ from p2pcodistill.transport.bandwidth import Lane
 MAX_HEADER_BYTES = 16 << 10
 _T = TypeVar("_T")
 _FINISHED_DOMAIN = b"p2pcodistill finished 1\0"
+_STATEMENT_DOMAIN = b"p2pcodistill statement 1\0"
 _PACKER = msgpack.Packer()
 _TERMS_MARK = b"p2pcodistill"
 _TERMS = struct.Struct(f">{len(_TERMS_MARK)}sHH{MODEL_DIGEST_BYTES}s")
@@ -104,6 +111,8 @@ class _Code(IntEnum):
     PING = 13
     PONG = 14
     BALLAST = 15
+    STATEMENT = 16
+    SUBSCRIBE = 17
 
 
 def lane_of(message: Message) -> Lane:
@@ -152,6 +161,10 @@ def encode_message(message: Message) -> Payload:
             return _pack(_Code.FOLLOW, origin, *_split(held), known_incarnation)
         case Unfollow(origin):
             return _pack(_Code.UNFOLLOW, origin)
+        case Statement(topic, signer, serial, body, signature):
+            return *_pack(_Code.STATEMENT, topic, signer, serial, signature), body
+        case Subscribe(topic, serials):
+            return *_pack(_Code.SUBSCRIBE, topic), _PACKER.pack(serials)
 
 
 def decode_message(payload: Sequence[bytes]) -> Message:
@@ -198,6 +211,17 @@ def terms_in(payload: Payload) -> Terms | None:
 def is_about_session(payload: Payload) -> bool:
     """Whether this may be a `Hello` or `Refusal`, by its second byte. In a refused session, only those are decoded."""
     return len(payload) == 1 and payload[0][1:2] in _SESSION_CODES
+
+
+def is_about_statements(payload: Payload) -> bool:
+    """Whether this may be a `Statement` or `Subscribe`, which a session that is refused for its members still carries."""
+    return len(payload) == 2 and payload[0][1:2] in _STATEMENT_CODES
+
+
+def statement_text(run: str, topic: str, signer: str, serial: int, body: bytes) -> bytes:
+    """What the signature of a `Statement` covers."""
+    packed: bytes = msgpack.packb((run, topic, signer, serial, body))
+    return _STATEMENT_DOMAIN + packed
 
 
 def finished_text(run: str, member: str, incarnation: int) -> bytes:
@@ -317,6 +341,22 @@ def _reason(value: object) -> str:
     return reason
 
 
+def _topic(value: object) -> str:
+    return _text(value, MAX_NAME_CHARS, "topic")
+
+
+def _serials(packed: bytes) -> tuple[tuple[str, int], ...]:
+    try:
+        pairs = msgpack.unpackb(
+            packed, max_array_len=MAX_SIGNERS, max_str_len=4 * MAX_NAME_CHARS, max_map_len=0, max_ext_len=0
+        )
+    except (ValueError, msgpack.UnpackException) as error:
+        raise MalformedError(f"a subscription does not parse: {str(error) or type(error).__name__}") from None
+    if type(pairs) is not list or any(type(pair) is not list or len(pair) != 2 for pair in pairs):
+        raise MalformedError("a subscription must list pairs of a signer and a serial number")
+    return tuple((_origin(signer), _number(serial, "serial number")) for signer, serial in pairs)
+
+
 def _gone_or_terms(value: object) -> Gone | Terms:
     frame_id = _raw(value, DIGEST_BYTES, "frame id")
     mark, oldest, newest, model = _TERMS.unpack(frame_id)
@@ -338,6 +378,7 @@ class _Form(NamedTuple):
 
 _HELLO = int(_Code.HELLO)
 _SESSION_CODES = bytes((_Code.HELLO,)), bytes((_Code.REFUSAL,))
+_STATEMENT_CODES = bytes((_Code.STATEMENT,)), bytes((_Code.SUBSCRIBE,))
 _FORMS: dict[int, _Form] = {
     _Code.HELLO: _Form(
         6,
@@ -398,4 +439,18 @@ _FORMS: dict[int, _Form] = {
     _Code.PING: _Form(1, lambda nonce: Ping(_number(nonce, "nonce"))),
     _Code.PONG: _Form(1, lambda nonce: Pong(_number(nonce, "nonce"))),
     _Code.BALLAST: _Form(0, Ballast, MAX_CHUNK_BYTES),
+    _Code.STATEMENT: _Form(
+        4,
+        lambda topic, signer, serial, signature, body: Statement(
+            _topic(topic),
+            _origin(signer),
+            _number(serial, "serial number"),
+            body,
+            _raw(signature, SIGNATURE_BYTES, "signature"),
+        ),
+        MAX_STATEMENT_BYTES,
+    ),
+    _Code.SUBSCRIBE: _Form(
+        1, lambda topic, serials: Subscribe(_topic(topic), _serials(serials)), MAX_STATEMENT_BYTES
+    ),
 }

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from p2pcodistill.checkpoint.manifest import SignedManifest, Version
-from p2pcodistill.gossip.messages import Lane, Payload
+from p2pcodistill.gossip.messages import Lane, Payload, Statement
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.telemetry.event import Event as TelemetryEvent
 
@@ -145,6 +145,21 @@ class MemberRekeyed:
 
 
 @dataclass(frozen=True, slots=True)
+class Declared:
+    """This site has something new to say on one of its topics. It is signed, kept, and passed on to all members."""
+
+    topic: str
+    body: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class StatementFound:
+    """A statement, which is not verified yet, has reached this site in another way than through a peer."""
+
+    statement: Statement
+
+
+@dataclass(frozen=True, slots=True)
 class Ticked:
     """Time has passed; fed about once a second, so that stalled requests are noticed."""
 
@@ -166,6 +181,8 @@ Event: TypeAlias = (
     | MemberRevoked
     | MemberRestored
     | MemberRekeyed
+    | Declared
+    | StatementFound
     | Ticked
 )
 
@@ -269,6 +286,13 @@ class OfferFrame:
 
 
 @dataclass(frozen=True, slots=True)
+class KeepStatement:
+    """This statement is verified, and the newest of its signer on its topic: keep it in place of the one before."""
+
+    statement: Statement
+
+
+@dataclass(frozen=True, slots=True)
 class Report:
     """Tell telemetry."""
 
@@ -287,5 +311,6 @@ Action: TypeAlias = (
     | RequestKeyframe
     | DropChain
     | OfferFrame
+    | KeepStatement
     | Report
 )

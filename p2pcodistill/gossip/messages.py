@@ -11,10 +11,12 @@ from typing import TypeAlias
 from p2pcodistill.checkpoint.manifest import DIGEST_BYTES, MAX_MANIFEST_BYTES, Version
 from p2pcodistill.transport.bandwidth import Lane as Lane
 
-PROTOCOL_VERSION = 7
+PROTOCOL_VERSION = 8
 """The newest version of the protocol that this release speaks."""
 OLDEST_PROTOCOL_VERSION = 6
-"""The oldest one, so that sites can be updated one at a time. Each release also speaks the version before its newest."""
+"""The oldest one, so that sites can be updated one at a time. Each release speaks at least the version before its newest."""
+STATEMENTS_VERSION = 8
+"""The first one that has `Statement` and `Subscribe`."""
 HELLO_VERSION = 6
 """What every `Hello` says first. Nodes that only speak version 6 insist on it; newer ones add `Terms`."""
 MODEL_DIGEST_BYTES = 16
@@ -23,6 +25,10 @@ MAX_HAVE_BYTES = MAX_MANIFEST_BYTES // DIGEST_BYTES // 8 + 1
 """A bit for every chunk that a manifest can name."""
 MAX_REASON_CHARS = 32
 MAX_WHY_CHARS = 1000
+MAX_STATEMENT_BYTES = 128 << 10
+"""Of the body of any statement. Its topic may allow less."""
+MAX_SIGNERS = 1024
+"""Of one topic."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,6 +195,31 @@ class Ballast:
     data: bytes
 
 
+@dataclass(frozen=True, slots=True)
+class Statement:
+    """What `signer` says on a topic; see `statements`. Of two, the higher `serial` (from 1) counts. Since version 8.
+
+    The sender need not be the signer. `signature` (64 bytes) is not verified yet; see `codec.statement_text`.
+    """
+
+    topic: str
+    signer: str
+    serial: int
+    body: bytes
+    signature: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Subscribe:
+    """The sender asks for all statements on a topic that are newer than those it holds, now and later. Since version 8.
+
+    `serials` are pairs of a signer and the serial number of its statement.
+    """
+
+    topic: str
+    serials: tuple[tuple[str, int], ...]
+
+
 Message: TypeAlias = (
     Hello
     | Terms
@@ -206,5 +237,7 @@ Message: TypeAlias = (
     | Ping
     | Pong
     | Ballast
+    | Statement
+    | Subscribe
 )
 Payload: TypeAlias = tuple[bytes, ...]

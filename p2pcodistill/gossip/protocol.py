@@ -4,9 +4,9 @@ No I/O, no clock, no randomness: the same events at the same times give the same
 from links in memory or from a simulation in virtual time. Nothing that a peer sends makes it raise: what is not acceptable
 is refused, reported and forgotten.
 
-This module hands each event to whoever keeps the state that it concerns: `sessions` who may speak, `announcements` and
-`finishing` what others have signed, `fetching` and `serving` which chunks are under way, and `publishing` and `relaying`
-who is told of frames.
+This module hands each event to whoever keeps the state that it concerns: `sessions` who may speak, `announcements`,
+`finishing` and `statements` what others have signed, `fetching` and `serving` which chunks are under way, and `publishing`
+and `relaying` who is told of frames.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ from p2pcodistill.gossip.publishing import Publishing
 from p2pcodistill.gossip.relaying import Sharing
 from p2pcodistill.gossip.serving import Serving
 from p2pcodistill.gossip.sessions import BLAMED, SessionHooks, Sessions
+from p2pcodistill.gossip.statements import Statements, Topic
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.telemetry import node_events
 from p2pcodistill.transport.bandwidth import LinkEstimate
@@ -69,6 +70,7 @@ class Gossip:
     origin help each other. A teacher without a session for `relay_after_s` is asked for through others; `relay` says whether
     this site does the same for them. A peer that is silent for `ping_interval_s` is pinged. `sign` signs with this site's
     identity, `verify` checks every manifest. `model_digest` is what peers are told of this site's model (see `Terms`).
+    `topics` are those on which it exchanges statements, and `statements` the ones that the store holds.
     """
 
     def __init__(
@@ -95,6 +97,8 @@ class Gossip:
         ping_interval_s: float = DEFAULT_PING_INTERVAL_S,
         verify: Verify = verify_manifest,
         model_digest: bytes = bytes(messages.MODEL_DIGEST_BYTES),
+        topics: Mapping[str, Topic] | None = None,
+        statements: Collection[messages.Statement] = (),
     ) -> None:
         neighbours = (*teachers, *students)
         if site not in members or site in neighbours or any(peer not in members for peer in neighbours):
@@ -120,8 +124,12 @@ class Gossip:
             window_bytes=window_bytes,
             stall_timeout_s=stall_timeout_s,
         )
+        self.statements = Statements(site, run, members, topics or {}, statements, sign=sign)
+        """To be read only: events change it."""
         hooks = SessionHooks(self._hello_to, self._enter, self._obey, self._leave)
-        self._sessions = Sessions(self._membership, self._transfers, hooks, ping_interval_s=ping_interval_s)
+        self._sessions = Sessions(
+            self._membership, self._transfers, self.statements, hooks, ping_interval_s=ping_interval_s
+        )
         self._ready, self._revoked = self._sessions.ready, self._sessions.revoked
         is_student = frozenset(students)
         students = [member for member in members if member in is_student]
@@ -247,6 +255,10 @@ class Gossip:
                 return self._publishing.finish()
             case events.IncarnationRaised(incarnation):
                 self._publishing.incarnation = max(self.incarnation, incarnation)
+            case events.Declared(topic, body):
+                return self.statements.declare(topic, body)
+            case events.StatementFound(statement):
+                return self.statements.add(statement)
             case events.MemberRevoked(member, why):
                 return self._sessions.revoke(member, why, now_s) + self._sharing.revoke(member)
             case events.MemberRestored(member):

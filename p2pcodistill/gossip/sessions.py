@@ -4,7 +4,8 @@
 counts once its second half (`Terms`) is there; releases that only speak version 6 send something else instead, or nothing.
 A session that one side has refused stays silent until the transport opens a new one. Only the side that refused can end
 this, with another hello, which the other side answers with its own. If both have refused, the hello of the side that
-relents first is kept until the other one relents too.
+relents first is kept until the other one relents too. A session that is refused only for its members or topology still
+carries `statements`, one of which may be a newer list of members.
 
 **Trust.** A peer that keeps sending what is refused is ignored for a while, and for twice as long each further time. That
 takes many refusals within a short time: two sites that disagree, or a machine that has lost its memory, cause one now and
@@ -35,11 +36,12 @@ from p2pcodistill.errors import (
     RevokedError,
 )
 from p2pcodistill.gossip import messages
-from p2pcodistill.gossip.codec import decode_message, is_about_session, send, terms_in
+from p2pcodistill.gossip.codec import decode_message, is_about_session, is_about_statements, send, terms_in
 from p2pcodistill.gossip.events import Action, Report
 from p2pcodistill.gossip.fetching import Transfers
-from p2pcodistill.gossip.membership import Membership
+from p2pcodistill.gossip.membership import Membership, common_version
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
+from p2pcodistill.gossip.statements import Statements
 from p2pcodistill.telemetry import node_events
 from p2pcodistill.transport.rate_limit import TokenBucket
 
@@ -131,10 +133,16 @@ class Sessions:
     """All sessions of one site. A peer that is silent for `ping_interval_s` is pinged; `transfers` learn how it answers."""
 
     def __init__(
-        self, membership: Membership, transfers: Transfers, hooks: SessionHooks, *, ping_interval_s: float
+        self,
+        membership: Membership,
+        transfers: Transfers,
+        statements: Statements,
+        hooks: SessionHooks,
+        *,
+        ping_interval_s: float,
     ) -> None:
         self._membership, self._transfers, self._hooks = membership, transfers, hooks
-        self._ping_interval_s = ping_interval_s
+        self._statements, self._ping_interval_s = statements, ping_interval_s
         self.ready: dict[str, _Ready] = {}
         """The peers whose hello was accepted in the current session, in the order of their hellos."""
         self.revoked: dict[str, str] = {}
@@ -155,6 +163,8 @@ class Sessions:
         actions: list[Action] = []
         try:
             if session is None:
+                if self._statements.is_open(peer) and is_about_statements(payload):
+                    return self._obey(peer, decode_message(payload), now_s)
                 return self._await_hello(peer, payload, now_s)
             message = decode_message(payload)
             if session.is_suspect:
@@ -179,6 +189,8 @@ class Sessions:
                 elif not 0 < nonce <= self._nonce:  # otherwise it had been given up
                     raise MalformedError(f"{peer} answered a ping that was never sent")
                 return []
+            case messages.Statement() | messages.Subscribe():
+                return self._statements.receive(peer, message, now_s)
             case messages.Refusal(reason, why):
                 why = f"{peer} refuses us: {why}"
                 self._states[peer] = _State.REFUSED_BY_PEER
@@ -251,13 +263,20 @@ class Sessions:
         try:
             self._membership.check(peer, hello)
         except HelloMismatchError as error:
-            return self._shut_out(peer, error, now_s)
+            return self._shut_out(peer, error, now_s) + self._open_statements(peer, hello, agrees=False)
         self._states[peer], self.ready[peer] = _State.READY, _Ready(heard_s=now_s)
         return [
             Report(node_events.PeerConnected(peer)),
             *([] if self._ping_interval_s == math.inf else [self._ping(peer, now_s)]),
             *self._hooks.enter(peer, hello, now_s),
+            *self._open_statements(peer, hello, agrees=True),
         ]
+
+    def _open_statements(self, peer: str, hello: Hello, *, agrees: bool) -> list[Action]:
+        version = common_version(self._membership.terms, hello.terms) or 0
+        if version < messages.STATEMENTS_VERSION or hello.run != self._membership.run:
+            return []
+        return self._statements.open(peer, agrees=agrees)
 
     def _greet_again(self, peer: str, now_s: float) -> list[Action]:
         """The side that refused the session no longer does: begin it again."""
@@ -269,6 +288,7 @@ class Sessions:
 
     def _leave(self, peer: str, why: str, now_s: float) -> list[Action]:
         """If `peer` was ready, it no longer is."""
+        self._statements.close(peer)
         return [] if self.ready.pop(peer, None) is None else self._hooks.leave(peer, why, now_s)
 
     def _shut_out(self, peer: str, error: RefusedError, now_s: float) -> list[Action]:
@@ -298,6 +318,7 @@ class Sessions:
     def revoke(self, member: str, why: str, now_s: float) -> list[Action]:
         """`member` stays out until it is restored."""
         self.revoked[member] = why
+        self._statements.revoke(member)
         actions: list[Action] = [Report(node_events.MemberTrustChanged(member, False, why))]
         if self._states.get(member) in (_State.AWAITING_HELLO, _State.READY):
             actions += self._shut_out_if_distrusted(member, now_s)
@@ -306,6 +327,7 @@ class Sessions:
     def restore(self, member: str, now_s: float) -> list[Action]:
         """`member` may come back, and nothing is held against it."""
         self.revoked.pop(member, None)
+        self._statements.restore(member)
         self._records.pop(member, None)
         return self._greet_again(member, now_s)
 

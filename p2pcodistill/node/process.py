@@ -20,9 +20,11 @@ from typing import Any, ParamSpec, TypeVar
 
 from p2pcodistill.checkpoint.store.store import DEFAULT_MAX_STORE_BYTES, FrameStore
 from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.errors import MachineError, RunFolderError, UnansweredError, UserError
 from p2pcodistill.files import limits as open_files
 from p2pcodistill.gossip import events as gossip
+from p2pcodistill.gossip.statements import Topic
 from p2pcodistill.group.link_messages import (
     ChainBroken,
     EventHappened,
@@ -129,7 +131,8 @@ class Node:
         world = World(
             time.monotonic, on_thread, self._store, self._transport, self._workers, self._events.write
         )
-        self._site = Site(role, world)
+        topics: dict[str, Topic] = {}
+        self._site = Site(role, world, topics=topics, kept=StatementStore(self._folder.store))
         self._metrics: MetricsServer | None = None
         self._reload = reload
         self._reload_requested = asyncio.Event()

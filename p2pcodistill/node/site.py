@@ -14,13 +14,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import assert_never
 
 from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES, Version
+from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.errors import NoRoomError, RefusedError
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.protocol import Gossip
+from p2pcodistill.gossip.statements import Topic
 from p2pcodistill.group.link_messages import (
     ChainBroken,
     FrameOffered,
@@ -56,8 +58,16 @@ class Site:
     ranks' frames to the `signer`. Nothing that a peer sends makes it raise; a failure of its own store raises OSError.
     """
 
-    def __init__(self, role: Role, world: World) -> None:
-        self._role, self._world = role, world
+    def __init__(
+        self,
+        role: Role,
+        world: World,
+        *,
+        topics: Mapping[str, Topic] | None = None,
+        kept: StatementStore | None = None,
+    ) -> None:
+        """The site exchanges signed statements on these `topics`, and the newest ones are `kept` there."""
+        self._role, self._world, self._kept = role, world, kept
         self._store = store = world.store
         self.gossip = Gossip(
             site=role.name,
@@ -81,6 +91,8 @@ class Site:
             relay=role.is_relay,
             verify=world.verify,
             model_digest=role.model_digest,
+            topics=topics,
+            statements=kept.load() if kept and topics else (),
         )
         self._lock = asyncio.Lock()  # held while gossip is fed, and while frames become complete or go
         self.moved = asyncio.Event()
@@ -217,6 +229,9 @@ class Site:
             case gossip.DropChain(origin):
                 self.offers.withdraw(origin)
                 store.drop(origin)
+            case gossip.KeepStatement(statement):
+                if self._kept is not None:
+                    await world.aside(self._kept.keep, statement)
             case gossip.SendPayload(peer, lane, payload):
                 world.transport.send(peer, lane, payload)
             case _:

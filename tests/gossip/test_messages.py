@@ -31,6 +31,8 @@ from p2pcodistill.gossip.messages import (
     Ping,
     Pong,
     Refusal,
+    Statement,
+    Subscribe,
     Terms,
     Unfollow,
     Want,
@@ -71,6 +73,8 @@ messages = st.one_of(
         Want, frame_ids, st.sets(numbers, min_size=1, max_size=20).map(lambda indices: tuple(sorted(indices)))
     ),
     st.builds(Chunk, frame_ids, numbers, st.binary(max_size=300)),
+    st.builds(Statement, names, names, numbers, st.binary(max_size=300), st.binary(min_size=64, max_size=64)),
+    st.builds(Subscribe, names, st.lists(st.tuples(names, numbers), max_size=5).map(tuple)),
     st.builds(Gone, frame_ids),
     st.builds(Finished, names, numbers, st.binary(min_size=64, max_size=64)),
     st.builds(
@@ -106,7 +110,11 @@ def test_a_message_survives_the_wire(message: Message) -> None:
 
     assert decode_message(payload) == message
     assert len(payload[0]) <= MAX_HEADER_BYTES
-    assert len(payload) == 2 if isinstance(message, Announce | Ballast | Chunk) else len(payload) == 1
+    assert (
+        len(payload) == 2
+        if isinstance(message, Announce | Ballast | Chunk | Statement | Subscribe)
+        else len(payload) == 1
+    )
 
 
 def test_the_largest_messages_survive_the_wire() -> None:
@@ -130,7 +138,7 @@ def test_arbitrary_bytes_are_refused_or_are_a_message(payload: tuple[bytes, ...]
     assert message is None or refused_or_message(encode_message(message)) == message
 
 
-@given(st.integers(0, 15), st.lists(values, max_size=7), st.lists(st.binary(max_size=20), max_size=2))
+@given(st.integers(0, 17), st.lists(values, max_size=7), st.lists(st.binary(max_size=20), max_size=2))
 def test_arbitrary_fields_are_refused_or_are_a_message(
     code: int, fields: list[object], bulk: list[bytes]
 ) -> None:
