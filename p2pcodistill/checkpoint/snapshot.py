@@ -28,6 +28,9 @@ START = "p2pcodistill.start"
 schema."""
 MAX_TOLD_SAMPLES = 4
 """Values of each tensor that travel in it."""
+NOTE = "p2pcodistill.note"
+"""Name of the bytes that describe a contribution to a global model. They are no part of the schema either."""
+MAX_NOTE_BYTES = 1 << 18
 FROZEN = "p2pcodistill.frozen."
 """Begins the name of an empty tensor. The rest is the digest of the frozen weights, which do not travel."""
 PREDICTIONS = "shared_predictions_"
@@ -65,9 +68,12 @@ class Schema:
         aliases: Mapping[str, str],
         note: BaseNote | None = None,
     ) -> Schema:
-        """The schema of tensors with these names, dtypes and shapes. Raises SchemaMismatchError for a `START` that no site
-        could have."""
+        """The schema of tensors with these names, dtypes and shapes. Raises SchemaMismatchError for a `START` or `NOTE`
+        that no site could have."""
         tensors = {name: (dtype, shape) for name, dtype, shape in specs}
+        said = tensors.pop(NOTE, None)
+        if said is not None and (said[0] != "uint8" or math.prod(said[1]) > MAX_NOTE_BYTES):
+            raise SchemaMismatchError(f"the tensor {NOTE!r} is no note of a contribution")
         told = tensors.pop(START, None)
         if told is not None and (
             told[0] != "float32" or math.prod(told[1]) > MAX_TOLD_SAMPLES * len(tensors)

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
+from p2pcodistill.config.global_model import MAX_MEMBERS, GlobalModelConfig
 from p2pcodistill.config.proxy import check_proxy, check_rule
 from p2pcodistill.config.strict import (
     NonNegativeFloat,
@@ -348,8 +349,37 @@ class NodeConfig(StrictModel):
     training: TrainingConfig = TrainingConfig()
     codistillation: CodistillationConfig = CodistillationConfig()
     frames: FramesConfig = FramesConfig()
+    global_model: GlobalModelConfig | None = None
 
     _take_suggestions = model_validator(mode="after")(take_suggestions)
+
+    @model_validator(mode="after")
+    def _check_global_model(self) -> Self:
+        if self.global_model is None:
+            return self
+        if len(self.peers) >= MAX_MEMBERS:
+            raise ConfigError(
+                f"a global model can have at most {MAX_MEMBERS} members, since each holds the contributions of all: for "
+                "more sites, remove [global_model], and let neighbours codistil or average"
+            )
+        unfit = {
+            "task.shared": self.uses_task and self.task.exchanges_predictions,
+            "training.average_decay": self.uses_task and self.training.average_decay > 0,
+            "codistillation.published_average_decay": self.codistillation.published_average_decay > 0,
+            "the task of a peer": any(peer.task is not None for peer in self.peers),
+        }
+        for key, is_set in unfit.items():
+            if is_set:
+                raise ConfigError(
+                    f"{key} is for sites that keep models of their own, but with [global_model], all have the same: remove "
+                    "one of the two"
+                )
+        return self
+
+    @property
+    def starts_alike(self) -> bool:
+        """Whether all sites derive the same initial weights from `training.seed`."""
+        return self.task.starts_alike or self.global_model is not None
 
     @model_validator(mode="after")
     def _check_job(self) -> Self:
@@ -450,6 +480,8 @@ class ExchangeSpec(StrictModel):
     """How many sites learn from this one; if none do, nothing is published."""
     codistillation: CodistillationConfig
     frames: FramesConfig
+    global_model: GlobalModelConfig | None = None
+    """If given, `teachers` names the other members of the global model."""
 
 
 class GroupSpec(ExchangeSpec):

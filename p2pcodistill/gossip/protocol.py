@@ -71,6 +71,7 @@ class Gossip:
     this site does the same for them. A peer that is silent for `ping_interval_s` is pinged. `sign` signs with this site's
     identity, `verify` checks every manifest. `model_digest` is what peers are told of this site's model (see `Terms`).
     `topics` are those on which it exchanges statements, and `statements` the ones that the store holds.
+    With `neighbours_of` each member, the frames of all teachers are flooded (see `Sharing`).
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class Gossip:
         model_digest: bytes = bytes(messages.MODEL_DIGEST_BYTES),
         topics: Mapping[str, Topic] | None = None,
         statements: Collection[messages.Statement] = (),
+        neighbours_of: Mapping[str, Collection[str]] | None = None,
     ) -> None:
         neighbours = (*teachers, *students)
         if site not in members or site in neighbours or any(peer not in members for peer in neighbours):
@@ -133,7 +135,15 @@ class Gossip:
         self._ready, self._revoked = self._sessions.ready, self._sessions.revoked
         is_student = frozenset(students)
         students = [member for member in members if member in is_student]
-        self._publishing = Publishing(site, run, students, own_frames, incarnation=incarnation, sign=sign)
+        self._publishing = Publishing(
+            site,
+            run,
+            students,
+            own_frames,
+            incarnation=incarnation,
+            sign=sign,
+            keeps_chain=neighbours_of is not None,
+        )
         self._serving = Serving(self._transfers.downloads, chains or {}, window_bytes=window_bytes)
         self._serving.hold(site, self._publishing.kept, now_s=0.0)
         self._sharing = Sharing(
@@ -148,6 +158,7 @@ class Gossip:
             finishing=self._finishing,
             relays=relay,
             relay_after_s=relay_after_s,
+            neighbours_of=neighbours_of,
         )
 
     @property

@@ -5,6 +5,7 @@ Peers are told of a frame by its manifest, and of a path if they are behind. The
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 
 from p2pcodistill.checkpoint.chain import cheapest_path, worth_keeping
@@ -61,8 +62,11 @@ class Publishing:
         *,
         incarnation: int,
         sign: Callable[[bytes], bytes],
+        keeps_chain: bool = False,
     ) -> None:
-        """`frames` are all frames of this site in its store. `sign` signs with its identity."""
+        """`frames` are all frames of this site in its store. `sign` signs with its identity. With `keeps_chain`, the whole
+        chain stays on offer and the ranks are never asked for a keyframe: they begin new chains by themselves."""
+        self._keeps_chain = keeps_chain
         self._site, self._run, self._sign = site, run, sign
         self.students = tuple(students)
         self.incarnation = incarnation
@@ -151,7 +155,8 @@ class Publishing:
         keyframe = max((s for s in frames if s.base is None), key=lambda s: s.version, default=None)
         if keyframe is not None:
             self._keyframe_bytes = keyframe.num_bytes
-        self._set_kept(worth_keeping(frames, keyframe_bytes=self._keyframe_bytes))
+        max_bytes = sys.maxsize if self._keeps_chain else self._keyframe_bytes
+        self._set_kept(worth_keeping(frames, keyframe_bytes=max_bytes))
 
     def _set_kept(self, frames: list[SignedManifest]) -> None:
         self.kept = frames
@@ -206,7 +211,7 @@ class Publishing:
         if newest is None or newest.version.incarnation < known_incarnation:
             return None
         path = cheapest_path(self.kept, request.held)
-        if path is None or at_any_price:
+        if path is None or at_any_price or self._keeps_chain:
             return path
         if request.afresh:
             keyframes = (s for s in self.kept if s.version == newest.version and s.base is None)

@@ -80,6 +80,9 @@ class Sharing:
     peer that has a session with the teacher agrees, and becomes a *relay*: it follows the teacher itself, fetches its
     frames, and passes them on. Either side may end that at any time (`Unfollow`). A member may only follow its own teachers.
     There can be no loops, because a relay follows only the origin itself, and only while it has a session with it.
+
+    For a global model, every member needs the frames of all others, which are then *flooded*: each frame that is stored here
+    is announced to the peers that are no neighbours of its origin, and so is the news that a member has finished.
     """
 
     def __init__(
@@ -96,12 +99,14 @@ class Sharing:
         finishing: Finishing,
         relays: bool,
         relay_after_s: float,
+        neighbours_of: Mapping[str, Collection[str]] | None = None,
     ) -> None:
         """`ready` are the ready peers, and change outside. The rest is as in `Gossip`."""
         self._site, self._members, self._ready = site, members, ready
         self._teachers, self._students_of, self._relays = dict.fromkeys(teachers), students_of, relays
         self._announcements, self._transfers = announcements, transfers
         self._serving, self._finishing = serving, finishing
+        self._neighbours_of = neighbours_of
         self._orphans = _Orphans(teachers, relay_after_s=relay_after_s)
         self._chains = serving.chains
         self.relayed: dict[str, _Relayed] = {}
@@ -131,7 +136,21 @@ class Sharing:
 
     def open(self, peer: str) -> list[Action]:
         """`peer` became ready."""
-        return [*self._dismiss_relay(peer), *self._introduce(peer, self._teachers)]
+        actions = [*self._dismiss_relay(peer), *self._introduce(peer, self._teachers)]
+        for member in self._teachers:
+            statement = self._finishing.statement_of(member) if self._floods(member) else None
+            if statement is not None and peer != member:
+                actions.append(send(peer, statement))
+        return actions
+
+    def _floods(self, origin: str) -> bool:
+        return self._neighbours_of is not None and origin in self._teachers
+
+    def _beyond(self, origin: str) -> list[str]:
+        """The listeners that depend on flooding to hear of `origin`."""
+        if self._neighbours_of is None or not self._floods(origin):
+            return []
+        return [peer for peer in self._listeners.get(origin, ()) if peer not in self._neighbours_of[origin]]
 
     def close(self, peer: str, now_s: float) -> list[Action]:
         """The session with `peer` is over: its frames can no longer be relayed here, and it no longer follows anybody."""
@@ -260,7 +279,9 @@ class Sharing:
         followed = [
             origin for origin, peers in self._followers.items() if member in peers and origin in self._ready
         ]
-        told = dict.fromkeys((*followed, *self._followers.get(member, ())))
+        is_far = self._floods(member) and member not in self._ready
+        flooded = self._listeners.get(member, ()) if is_far else self._beyond(member)
+        told = dict.fromkeys((*followed, *self._followers.get(member, ()), *flooded))
         return [send(other, statement) for other in told if other != peer]
 
     def _relay_for(self, peer: str, request: Follow) -> list[Action]:
@@ -321,6 +342,8 @@ class Sharing:
             actions.append(Report(node_events.TeacherRelayed(origin, peer)))
         if self._num_versions_to_rest.get(origin):
             self._num_versions_to_rest[origin] -= 1
+        if self._floods(origin):
+            return actions  # only what is stored here is announced, so that a path to it can always be told
         return actions + self._tell(self._followers.get(origin, ()), accepted.frames[-1], has_all=False)
 
     def hear(self, peer: str, signed: SignedManifest, *, has_all: bool) -> None:
@@ -336,6 +359,8 @@ class Sharing:
     def tell_newest(self, peer: str, origin: str) -> list[Action]:
         """Tell `peer` of the newest frame that was announced of `origin`, unless it knows."""
         newest = self._announcements.newest.get(origin)
+        if self._floods(origin):
+            newest = next(reversed(self._chains.get(origin, ())), None)
         if newest is None:
             return []
         has_all = any(held.frame_id == newest.frame_id for held in self._chains.get(origin, ()))
@@ -383,7 +408,7 @@ class Sharing:
         peers = self._listeners.get(origin, {})
         if peers and download.num_chunks == 1 and origin in self._ready:
             self._untold[origin] = None
-            peers = self._followers.get(origin, {})
+            peers = self._followers.get(origin, {}) | dict.fromkeys(self._beyond(origin))
         return actions + self._tell(peers, signed, has_all=True)
 
     def abandon(self, frame_id: str) -> list[Action]:
@@ -404,7 +429,7 @@ class Sharing:
             raise UnknownPeerError(f"{peer} asked for a path of {origin!r}, which does not teach it")
         if path := self._find_path(peer, request, origin):
             return self._tell_path(peer, path, has_all=True)
-        if peer not in self._followers.get(origin, ()):
+        if peer not in self._followers.get(origin, ()) or self._floods(origin):
             return [send(peer, NoPath(origin))]
         is_first = not self._waiting.get(origin)
         if origin not in self._teachers:

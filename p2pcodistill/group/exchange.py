@@ -203,6 +203,8 @@ class GroupExchange(RankExchange):
     ) -> None:
         self.spec: ExchangeSpec = node if isinstance(node, GroupSpec) else node.spec
         """What the node has told the ranks."""
+        # For a global model, rank 0 alone decodes, checks the schema itself, and keeps everything on the host.
+        is_global = self.spec.global_model is not None
         self._pid = os.getpid()
         self._told_s = -math.inf
         self._link: RankLink | JobLink | None = None
@@ -212,14 +214,21 @@ class GroupExchange(RankExchange):
             self._link = RankLink(node.link_address, node.link_token, self.obey) if is_lead else None
         else:
             self._outbox = Path(tempfile.mkdtemp(prefix="p2pcodistill-outbox-") if is_lead else os.devnull)
-            self._link, self._courier = node.link, Courier(node.group, node.link, max_frame_bytes)
+            self._link = node.link
+            self._courier = Courier(None if is_global else node.group, node.link, max_frame_bytes)
         send = self._link.send if self._link else None
         receiver = FrameReceiver(
-            self._outbox, max_frame_bytes, send, schema, schemas, pin_memory=pin_memory, source=self._courier
+            self._outbox,
+            max_frame_bytes,
+            send,
+            None if is_global else schema,
+            schemas,
+            pin_memory=pin_memory and not is_global,
+            shortens_chains=not is_global,
+            source=self._courier,
         )
-        super().__init__(
-            FrameSender(self._outbox, self.spec.frames, send) if send else None, receiver, time.monotonic
-        )
+        sender = FrameSender(self._outbox, self.spec.frames, send, is_passed_on=is_global) if send else None
+        super().__init__(sender, receiver, time.monotonic)
         if isinstance(self._link, RankLink):
             try:
                 self.greet(self._link.connect(CONNECT_TIMEOUT_S))

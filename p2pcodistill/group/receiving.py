@@ -106,7 +106,8 @@ class FrameReceiver:
 
     With the `schema` of the student, frames of any other model are refused before they are decoded. Teachers in `schemas`
     have one of their own. With `pin_memory`, references are copies in pinned memory, which no frame moves. Frames come
-    from `source`, by default from the node's store.
+    from `source`, by default from the node's store. Without `shortens_chains`, the node keeps them as their origins signed
+    them.
     """
 
     def __init__(
@@ -118,12 +119,14 @@ class FrameReceiver:
         schemas: Mapping[str, Schema] = MappingProxyType({}),
         *,
         pin_memory: bool = False,
+        shortens_chains: bool = True,
         source: FrameSource | None = None,
         machine: Machine = THIS_MACHINE,
     ) -> None:
         self._outbox, self._max_frame_bytes, self._send = outbox, max_frame_bytes, send
         self._schema, self._schemas, self._pin_memory = schema, schemas, pin_memory
         self._source, self._machine = source or StoredFrames(max_frame_bytes), machine
+        self._shortens_chains = shortens_chains
         # Only the decoding thread uses these.
         self._followers: dict[str, ChainFollower] = {}
         self._unreadable: set[str] = set()
@@ -158,7 +161,7 @@ class FrameReceiver:
             raise
         self._unreadable.discard(offer.teacher)
         self._missing.pop(offer.teacher, None)
-        if self._send is not None and self._is_long(follower, offer):
+        if self._send is not None and self._shortens_chains and self._is_long(follower, offer):
             self._thread.put(lambda: self._replace_chain(offer.teacher))
         if not self._pin_memory:
             return follower.reference

@@ -31,6 +31,9 @@ from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.training_events import SnapshotSkipped
 from p2pcodistill.transport.rate_limit import MAX_FRAMES_PER_S, publishing_allowance
 
+MAX_PASSED_ON_DELTAS = 24
+"""A chain that other members pass on begins anew after this many delta frames. They can only hand out what its origin has
+signed, so a newcomer needs all of it."""
 _SLOW_DISK_BYTES_PER_S = 20e6
 
 _logger = logging.getLogger("p2pcodistill")
@@ -38,7 +41,7 @@ _logger = logging.getLogger("p2pcodistill")
 
 class FrameSender:
     """Publishes rank 0's checkpoints and reports its events, in order. Any thread may call it. `send` passes a message to
-    the node."""
+    the node. With `is_passed_on`, other members hold the whole chain for each other, as they do for a global model."""
 
     def __init__(
         self,
@@ -46,8 +49,11 @@ class FrameSender:
         config: FramesConfig,
         send: Callable[[FrameReady | EventHappened], None],
         machine: Machine = THIS_MACHINE,
+        *,
+        is_passed_on: bool = False,
     ) -> None:
         self._outbox, self._send, self._machine = outbox, send, machine
+        self._is_passed_on = is_passed_on
         self._lock = threading.Lock()
         self._waiting: Snapshot | None = None
         self._budget = LinkBudget()
@@ -134,6 +140,8 @@ class FrameSender:
     def _encode(self, snapshot: Snapshot) -> None:
         if (limit_bytes := self._budget.num_bytes) is not None:
             self._encoder.limit(limit_bytes)
+        if self._is_passed_on and self._encoder.num_deltas >= MAX_PASSED_ON_DELTAS:
+            self._encoder.restart()
         path = self._outbox / f"step-{snapshot.step:08d}.frame"
         try:
             with self._machine.create(path) as file, self._beside_training(snapshot.tensors):
@@ -223,5 +231,5 @@ class FrameSender:
                 skipped, self._waiting = self._waiting, None
             if skipped is not None:
                 self._skip(skipped.step, "busy", f"the node did not take step {self._untaken.step} in time")
-        if self._encoder.wants_final_keyframe:
+        if self._encoder.wants_final_keyframe and not self._is_passed_on:
             self._encode_keyframe()  # after this, nobody could write one for a student

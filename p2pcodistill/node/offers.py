@@ -19,7 +19,9 @@ _MAX_VERSIONS_KNOWN = 32
 
 
 class Offers:
-    """Begins with what `store` has of `teachers`. Other origins, whose frames are only relayed, are ignored."""
+    """Begins with what `store` has of `teachers`. Other origins, whose frames are only relayed, are ignored.
+
+    For a global model, the site itself is among the `teachers`: its ranks read what they have published."""
 
     def __init__(self, teachers: Collection[str], store: AnyStore, clock: Callable[[], float]) -> None:
         self._store = store

@@ -23,6 +23,7 @@ from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model
 from p2pcodistill.runfolder import RunFolder, RunPaths, require_same_run
 from p2pcodistill.topology.build import build_topology
+from p2pcodistill.topology.flooded import FloodedTopology
 from p2pcodistill.transport.base import check_address, is_loopback, split_address
 from p2pcodistill.transport.zeromq import PeerEndpoint
 
@@ -66,6 +67,8 @@ class RunDescription(StrictModel):
     """Those that train, without their keys, which can be replaced."""
     topology: str
     """Digest of the topology."""
+    global_model: bool
+    """Whether the site's file has that table. Its keys may change."""
     task: TaskConfig
     training: TrainingConfig
     codistillation: CodistillationConfig
@@ -85,7 +88,8 @@ class SitePlan:
         members = config.ordered_members
         self.training_members = config.training_members
         """The members of the topology: all but those that only relay."""
-        self.topology = build_topology(config.topology, self.training_members, base_folder=base_folder)
+        self._graph = build_topology(config.topology, self.training_members, base_folder=base_folder)
+        self.topology = self._graph if config.global_model is None else FloodedTopology(self._graph)
         listed = {peer.name: peer.identity or PublicIdentity.of_nobody() for peer in config.peers}
         self.check_identities(config)
         if config.job.listen is not None:
@@ -145,7 +149,7 @@ class SitePlan:
         """What to do if the site would finish before it may learn from its teachers. A script does not tell its steps."""
         config = self._config
         num_steps, burn_in_steps = config.training.num_steps, config.codistillation.burn_in_steps
-        if config.has_own_training or not self.teachers or num_steps > burn_in_steps:
+        if config.has_own_training or config.global_model or not self.teachers or num_steps > burn_in_steps:
             return None
         return (
             f"{config.name} will learn from nobody: all of its {num_steps} steps are burn-in; raise training.num_steps, or "
@@ -195,7 +199,8 @@ class SitePlan:
     def _tolerance(self) -> dict[str, Any]:
         tables = ("task", "training", "codistillation", "frames", "group")
         return {
-            "defaults": {table: defaults_of(getattr(self._config, table)) for table in tables},
+            "defaults": {table: defaults_of(getattr(self._config, table)) for table in tables}
+            | {"global_model": False},
             "may_change": ["codistillation", *(f"training.{key}" for key in _INTERVALS)],
         }
 
@@ -205,7 +210,8 @@ class SitePlan:
             run=config.run,
             name=config.name,
             members=self.training_members,
-            topology=self.topology.digest.hex(),
+            topology=self._graph.digest.hex(),
+            global_model=config.global_model is not None,
             task=config.task,
             training=config.training,
             codistillation=config.codistillation,
@@ -227,6 +233,7 @@ class SitePlan:
             num_students=len(self.students),
             codistillation=config.codistillation,
             frames=config.frames,
+            global_model=config.global_model,
         )
 
     def group_spec(self, folder: RunPaths, *, link_address: str, link_token: str) -> GroupSpec:
@@ -242,6 +249,6 @@ class SitePlan:
             error_path=folder.group_error,
             group=self._group,
             task=self.task,
-            training=config.training.of_site(config.name, starts_alike=config.task.starts_alike),
+            training=config.training.of_site(config.name, starts_alike=config.starts_alike),
             teacher_tasks=self.teacher_tasks,
         )

@@ -49,6 +49,7 @@ from p2pcodistill.telemetry.node_events import ConfigReloaded, NodeStarted, Node
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.state.ending import ending_of
 from p2pcodistill.telemetry.state.saving import read_state, saved
+from p2pcodistill.topology.flooded import flooded_neighbours
 from p2pcodistill.transport.buffers import keep_freed_buffers
 from p2pcodistill.transport.shaper import UploadCaps
 from p2pcodistill.transport.sockets import Timing
@@ -127,6 +128,7 @@ class Node:
             max_frame_bytes=config.max_frame_bytes,
             is_relay=config.is_relay,
             model_digest=plan.model_digest,
+            neighbours_of=flooded_neighbours(plan.topology) if plan.teachers else None,
         )
         world = World(
             time.monotonic, on_thread, self._store, self._transport, self._workers, self._events.write

@@ -17,7 +17,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import assert_never
 
-from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES, Version
+from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES, SignedManifest, Version
 from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.errors import NoRoomError, RefusedError
 from p2pcodistill.gossip import events as gossip
@@ -93,12 +93,14 @@ class Site:
             model_digest=role.model_digest,
             topics=topics,
             statements=kept.load() if kept and topics else (),
+            neighbours_of=role.neighbours_of,
         )
         self._lock = asyncio.Lock()  # held while gossip is fed, and while frames become complete or go
         self.moved = asyncio.Event()
         """Set whenever gossip has been fed."""
         self._refusals = RefusalLog(self._report_refusal, REFUSAL_INTERVAL_S)
-        self.offers = Offers(role.teachers, store, world.clock)
+        self._reads_own = role.neighbours_of is not None
+        self.offers = Offers([*role.teachers, *([role.name] if self._reads_own else [])], store, world.clock)
         self.uploads = Uploads(world, role.caps, self._refusals)
         self._links = LinkMeter(
             role.students,
@@ -113,7 +115,7 @@ class Site:
             role,
             world,
             gossip_lock=self._lock,
-            announce=lambda signed: self._feed_locked(gossip.FramePublished(signed)),
+            announce=self._announce,
             chunk_bytes=self._chunk_bytes,
         )
         self._finished_teachers: tuple[str, ...] = ()
@@ -182,7 +184,7 @@ class Site:
 
     async def break_chain(self, broken: ChainBroken) -> None:
         """The ranks could not decode a teacher's checkpoint."""
-        if self.offers.is_broken_by(broken):
+        if broken.origin != self._role.name and self.offers.is_broken_by(broken):
             await self.feed(gossip.ChainBroken(broken.origin))
 
     def flush(self) -> None:
@@ -201,6 +203,12 @@ class Site:
                 else:
                     events += await self.perform(action)
         self.moved.set()
+
+    async def _announce(self, signed: SignedManifest) -> None:
+        """A frame of this site's ranks is in the store."""
+        await self._feed_locked(gossip.FramePublished(signed))
+        if self._reads_own and (offer := self.offers.extend(self._role.name)):
+            await self._world.lead.send(FrameOffered(offer))
 
     async def perform(self, action: gossip.Action) -> Sequence[gossip.Event]:
         """Carry out `action`, and return the events that gossip has to hear of."""

@@ -46,6 +46,8 @@ class Role:
     max_frame_bytes: int = MAX_FRAME_BYTES
     is_relay: bool = True
     model_digest: bytes = bytes(MODEL_DIGEST_BYTES)
+    neighbours_of: Mapping[str, Collection[str]] | None = None
+    """Given for a global model. Then the ranks are also offered the site's own frames."""
 
 
 class Work(Protocol[T_co]):

@@ -209,6 +209,86 @@ class FinalMeanTried(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class GlobalModelJoined(Event):
+    """The site trains a global model with the other `members`, in which it counts with `weight`. Their contributions are
+    then reported as `TeacherSwapped` and `TeacherRefused`."""
+
+    name: ClassVar[str] = "global-model-joined"
+    members: list[str]
+    weight: float
+    tells_class_frequencies: bool
+
+
+@dataclass(frozen=True, slots=True)
+class MembersAwaited(Event):
+    """The site waits at most `wait_s` for these `members`; none: it has stopped waiting. `reason`: `start` (they have not
+    been heard of), `pace` (they are behind) or `end` (they have not finished). Short waits are not reported."""
+
+    name: ClassVar[str] = "members-awaited"
+    step: int
+    members: list[str]
+    reason: str
+    wait_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class MembersGivenUp(Event):
+    """The site has waited `wait_s` for these `members`, and goes on without them. `reason` is as in `MembersAwaited`."""
+
+    name: ClassVar[str] = "members-given-up"
+    step: int
+    members: list[str]
+    reason: str
+    wait_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class ContributionLeftOut(Event):
+    """The training of `member` has diverged. Of another member, the whole contribution is left out of the global model; of
+    this site, at least its last interval."""
+
+    name: ClassVar[str] = "contribution-left-out"
+    step: int
+    member: str
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class GlobalModelFinished(Event):
+    """The site has ended with the global model that has this `digest`.
+
+    `steps` and `weights` are those of each member whose contribution went into it. The `unfinished` members may contribute
+    more. `left_out` and `refused` say why a member's contribution, or its newest version, did not go in. The `confirmed`
+    members have ended with the same model, the `differing` ones with another. `harmful` has, for each member without which
+    the model would be far better at this site, the validation loss with and without it.
+    """
+
+    name: ClassVar[str] = "global-model-finished"
+    step: int
+    digest: str
+    steps: dict[str, int]
+    weights: dict[str, float]
+    unfinished: list[str]
+    left_out: dict[str, str]
+    refused: dict[str, str]
+    confirmed: list[str]
+    differing: list[str]
+    harmful: dict[str, list[float]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class OwnModelCompared(Event):
+    """The validation `loss` and `metrics` of the site's own model, beside the loss of the global one. The own model has the
+    site's last weights, running statistics and class frequencies. It `is_saved` if it is better."""
+
+    name: ClassVar[str] = "own-model-compared"
+    loss: float | None
+    global_loss: float | None
+    is_saved: bool
+    metrics: dict[str, float] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
 class SnapshotSkipped(Event):
     """An exchange was due and nothing was published. `reason`: `busy` (encoder or node), `non-finite` (weights),
     `wrong-schema` (the model has other tensors than before) or `failed`."""

@@ -1,0 +1,36 @@
+"""The table `[global_model]` of a site's file."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import Field
+
+from p2pcodistill.config.strict import NonNegativeFloat, NonNegativeInt, StrictModel
+
+MAX_MEMBERS = 64
+"""Every member fetches and holds the contributions of all others, so traffic and memory grow with their number."""
+MAX_WEIGHT = 1e15
+
+
+class GlobalModelConfig(StrictModel):
+    """All members end with the same model. The table switches this on, even if it is empty; every member needs it."""
+
+    weight: Annotated[float, Field(gt=0, le=MAX_WEIGHT)] | None = None
+    """How much this site counts; the other members see it. none: its number of training examples, rounded to two digits,
+    which built-in tasks and the `Trainer` count and a script passes to `join`."""
+    wait_s: NonNegativeFloat = 600.0
+    """The longest that this site waits for other members: at the start, when it is ahead of them, and at the end. After
+    that, it goes on without them. 0: never wait."""
+    max_lead_intervals: NonNegativeInt = 1
+    """Pause while this site is more than this many exchange intervals ahead of another member. With 0, all train in
+    lockstep, which is slower and slightly more accurate."""
+    corrects_label_shift: bool = True
+    """Whether a classifier trains for the class frequencies of all members instead of this site's. To this end, the site
+    tells the others roughly how frequent each class is in its data."""
+    uses_importance: bool = True
+    """Whether a site's share in each weight also depends on how large its gradients for that weight are. Otherwise, shares
+    go by `weight` alone, as in FedAvg."""
+    distillation_weight: NonNegativeFloat = 1.0
+    """A site that trains after others have finished learns from the predictions of the global model as they left it, so
+    that the model does not forget them. This multiplies that loss; 0: no distillation."""
