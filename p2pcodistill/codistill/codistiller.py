@@ -39,6 +39,7 @@ from p2pcodistill.teachers.bank import Forward, TeacherBank, forward_stateless
 from p2pcodistill.teachers.criterion import Criterion
 from p2pcodistill.teachers.gate import Gate
 from p2pcodistill.teachers.gate_stats import NUM_COLUMNS
+from p2pcodistill.teachers.outputs import OutputKind, Outputs
 from p2pcodistill.teachers.part import ModelPart, Published
 from p2pcodistill.teachers.sharding import has_shards
 from p2pcodistill.teachers.staleness import Limits
@@ -59,7 +60,8 @@ class Codistiller:
     publishes nothing.
 
     `forward` runs the model for stateful teachers (see `teachers.bank.Forward`). `criterion(logits, targets)` is the loss by
-    which the gate compares teachers with the student, by default the cross-entropy of classes. `clock` is monotonic, in
+    which the gate compares teachers with the student, by default the usual one for the `outputs`, which
+    with `class_axis` say what the model predicts (see `teachers.outputs`). `clock` is monotonic, in
     seconds, and measures the age of teachers and the time of steps. `process_group` is a gloo group of all ranks; by
     default, one is created if torch.distributed is initialised with more than one rank. With `snapshots_on_device`, what is
     published stays on the model's device (see `config.FramesConfig.device`). `run` is the name of the run that the teachers'
@@ -82,6 +84,8 @@ class Codistiller:
         num_students: int = 1,
         forward: Forward | None = None,
         criterion: Criterion | None = None,
+        outputs: OutputKind | None = None,
+        class_axis: int = -1,
         clock: Callable[[], float] = time.monotonic,
         process_group: dist.ProcessGroup | None = None,
         snapshots_on_device: bool = False,
@@ -137,6 +141,7 @@ class Codistiller:
             loss=config.loss,
             tries_means=tries_means,
         )
+        self.set_outputs(outputs, class_axis=class_axis)
         self._ages = AgeClock(clock)
         self._limits = Limits(config)
         self._exchanger: Exchanger | None = None
@@ -173,6 +178,32 @@ class Codistiller:
     def __deepcopy__(self, memo: Any) -> Codistiller:
         """A module may hold its codistiller and be copied: a copy is not trained, and an exchange cannot be copied."""
         return self
+
+    def set_outputs(
+        self, outputs: OutputKind | None, *, class_axis: int = -1, criterion: Criterion | None = None
+    ) -> None:
+        """Say what `join` takes under these names, if that is only known at the first batch. Call it before `loss`.
+
+        Raises ConfigError if no way of learning is left with such outputs.
+        """
+        said = Outputs.of(outputs, class_axis)
+        if not self._exchanges_weights:
+            if not said.are_classes or class_axis not in (-1, 1):
+                raise ConfigError(
+                    "shared= is for classifiers, with one class for each example: exchange weights instead"
+                )
+            said = Outputs("classes")
+        if said.kind == "none" and self.distils and len(self._strategies) == 1:
+            raise ConfigError(
+                'with outputs="none", no predictions are compared, so this site would learn nothing from its teachers: set '
+                "averaging_share under [codistillation], or add the table [global_model]"
+            )
+        self._gate.outputs, self._gate.criterion = said, criterion or self._gate.criterion
+
+    @property
+    def distils(self) -> bool:
+        """Whether the site's file has this student learn from the predictions of its teachers."""
+        return self.has_teachers and self._config.weight > 0
 
     @property
     def num_steps(self) -> int:
@@ -236,9 +267,10 @@ class Codistiller:
 
         The terms of strategies that were given to `join` are added to it.
 
-        `logits` are the student's, with classes last; `inputs` are what `forward` takes. The teachers run here, under the
-        current autocast. The term is 0 during burn-in and while there is no teacher. All positions count equally, unless a
-        `mask` (the shape of `logits` without the classes) selects those where it is True or 1: use it to leave out padding.
+        `logits` are the student's outputs, as `join` was told of them; `inputs` are what `forward` takes. The teachers run
+        here, under the current autocast. The term is 0 during burn-in and while there is no teacher. All positions count
+        equally, unless a `mask` (the shape of `logits` without the classes) selects those where it is True or 1: use it to
+        leave out padding. Labels and numbers may also be masked one by one.
 
         With `targets`, which are what the criterion takes, the gate compares each teacher's loss on this batch with the
         student's. Without them, a teacher is only kept out if its predictions are not finite.
@@ -356,13 +388,14 @@ class Codistiller:
         `loss` is the training loss since the last call that had one, `val_loss` the loss on held-out data, and `metrics` are
         other measurements on the same held-out data, by name. Only the values on rank 0 count, and only if there is a node.
         Unless `join` was given a criterion, the gate takes `val_loss` into account, too (see `note_held_out_loss`): it
-        should be the mean cross-entropy per prediction, in nats. Raises ValueError for metrics without `val_loss`.
+        should be the mean cross-entropy per prediction in nats, or for numbers the mean squared error.
+        Raises ValueError for metrics without `val_loss`.
         """
         if metrics and val_loss is None:
             raise ValueError(
                 f"{', '.join(metrics)} can only be logged together with the val_loss measured on the same data"
             )
-        if val_loss is not None and self._gate.compares_classes:
+        if val_loss is not None and self._gate.criterion is None:
             self.note_held_out_loss(val_loss)
         if self._exchanger is not None and self._exchanger.rounds.is_lead:
             self._log.add(

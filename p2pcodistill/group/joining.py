@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import json
 import logging
 import os
@@ -10,7 +11,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch.distributed as dist
 from torch import nn
@@ -27,16 +28,22 @@ from p2pcodistill.strategies.base import Strategy
 from p2pcodistill.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.teachers.bank import Forward
 from p2pcodistill.teachers.criterion import Criterion
+from p2pcodistill.teachers.outputs import OutputKind, Outputs
 from p2pcodistill.teachers.part import ModelPart, Published
 
 _FRAME_SLACK_BYTES = 16 << 20
 
 _logger = logging.getLogger("p2pcodistill")
 
+Join: TypeAlias = Callable[..., Codistiller]
+"""Creates the `Codistiller` of a model, given the keywords of `join`. Simulations have their own."""
+
 
 def join(
     model: nn.Module,
     *,
+    outputs: OutputKind | None = None,
+    class_axis: int = -1,
     forward: Forward | None = None,
     criterion: Criterion | None = None,
     published: Published = "all",
@@ -53,7 +60,11 @@ def join(
     and may be wrapped before or after. `forward(model, inputs, state) -> (logits, state)` runs the model as a teacher; the
     default is `model(inputs)`, or `model(*inputs)` for a tuple. If you pass targets to `Codistiller.loss`,
     `criterion(logits, targets)`, a scalar, is the loss by which the gate compares teachers with the student; the default is
-    the cross-entropy of integer classes.
+    the usual one for the `outputs`.
+
+    `outputs` says what the model predicts: `"classes"` (logits of a softmax over `class_axis`), `"multi-label"` (a sigmoid
+    for each logit, even a single one), `"numbers"`, or `"none"` if sites only learn from weights. Without it, outputs are
+    taken for classes on the last axis, and refused if the first batches speak against that.
 
     With `published="trained"`, only the parameters that need a gradient travel, and the buffers that belong to them: for
     fine-tuning with adapters or frozen layers. Teachers share the frozen weights with `model`, and a site with others is
@@ -79,19 +90,20 @@ def join(
     Raises MachineError if the node does not answer, IdentityError if it does not take the key, GroupError if it has another
     job, or if called before `init_process_group` or twice, and ConfigError if the node's instructions cannot be read.
     """
+    options: dict[str, Any] = {
+        "outputs": outputs,
+        "class_axis": class_axis,
+        "forward": forward,
+        "criterion": criterion,
+        "published": published,
+        "make_teacher": make_teacher,
+        "strategies": strategies,
+    }
     launch = read_group_spec()
     if launch is None and not is_in_job():
         _logger.warning("no p2pcodistill node has started this script: it trains alone, without teachers")
-        return Codistiller(
-            model,
-            CodistillationConfig(),
-            exchange=None,
-            teachers=[],
-            forward=forward,
-            published=published,
-            shared=predictions_of(model, shared, forward),
-            make_teacher=make_teacher,
-            strategies=strategies,
+        return make_codistiller(
+            model, CodistillationConfig(), exchange=None, teachers=[], shared=shared, **options
         )
     if launch is not None:
         prepare_launch(launch)
@@ -101,6 +113,7 @@ def join(
             f"there are {num_ranks} ranks: call torch.distributed.init_process_group before p2pcodistill.join"
         )
     _refuse_flattened(model)
+    Outputs.of(outputs, class_axis)  # raises before the node is involved
     is_lead = not dist.is_initialized() or dist.get_rank() == 0
     predictions = predictions_of(model, shared, forward)
 
@@ -119,16 +132,40 @@ def join(
         exchange=exchange,
         teachers=spec.teachers,
         num_students=spec.num_students,
-        forward=forward,
-        criterion=criterion,
         snapshots_on_device=spec.frames.device == "model",
         run=spec.run,
-        published=published,
         shared=predictions,
         teacher_models=others,
-        make_teacher=make_teacher,
-        strategies=strategies,
+        **options,
     )
+
+
+def make_codistiller(
+    model: nn.Module,
+    config: CodistillationConfig,
+    *,
+    shared: Shared | None = None,
+    classes: Sequence[str] | None = None,
+    vocabulary: Mapping[str, int] | None = None,
+    **options: Any,
+) -> Codistiller:
+    """What `join` does without a node. `options` are its other keywords, and those of `Codistiller` about the exchange."""
+    if shared is not None:
+        return Codistiller(
+            model, config, shared=predictions_of(model, shared, options.get("forward")), **options
+        )
+    part = ModelPart.of(model, options.get("published", "all")).meaning(
+        classes=classes, vocabulary=vocabulary
+    )
+    return Codistiller(part, config, **options)
+
+
+def check_options(options: Mapping[str, Any], caller: str) -> None:
+    """Raise TypeError for keywords that `caller` could not pass on to `join`, and ConfigError for unknown `outputs`."""
+    known = list(inspect.signature(join).parameters)[1:]
+    if unknown := [name for name in options if name not in known]:
+        raise TypeError(f"{caller} has no keyword {unknown[0]!r}: it takes {', '.join(known)}")
+    Outputs.of(options.get("outputs"), options.get("class_axis", -1))
 
 
 def _join_once(spec: GroupSpec) -> None:

@@ -26,7 +26,6 @@ from __future__ import annotations
 import hashlib
 import random
 from collections.abc import Callable, Mapping, Sequence
-from types import MappingProxyType
 from typing import Any, Protocol
 
 import numpy as np
@@ -37,6 +36,7 @@ from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig
 from p2pcodistill.errors import GroupError
+from p2pcodistill.group.joining import Join, make_codistiller
 from p2pcodistill.group.link_messages import NodeOrder, StopRequested
 from p2pcodistill.simulation.faults import absentees, impostor_of
 from p2pcodistill.simulation.scenario.faults import FaultConfig
@@ -45,13 +45,7 @@ from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.simulation.virtual.run import Shapes, VirtualRun
 from p2pcodistill.simulation.virtual.surroundings import OnEvent, VirtualSettings
 from p2pcodistill.simulation.virtual.wiring import VirtualExchange
-from p2pcodistill.strategies.base import Strategy
-from p2pcodistill.strategies.shared_examples import Shared, predictions_of
-from p2pcodistill.teachers.bank import Forward
-from p2pcodistill.teachers.criterion import Criterion
-from p2pcodistill.teachers.part import Published
 from p2pcodistill.topology.graph import Topology
-from p2pcodistill.trainer.loop import Join
 from p2pcodistill.trainer.rng import random_states, restore_random_states
 
 STUCK_S = 3600.0
@@ -277,32 +271,17 @@ class _TrainingRanks:
         if self._exchange is not None:
             self._exchange.ruin = torch.Generator().manual_seed(self._seed)
 
-    def _join(
-        self,
-        model: nn.Module,
-        *,
-        forward: Forward | None = None,
-        criterion: Criterion | None = None,
-        published: Published = "all",
-        shared: Shared | None = None,
-        teacher_models: Mapping[str, nn.Module] = MappingProxyType({}),
-        strategies: Sequence[Strategy] = (),
-    ) -> Codistiller:
+    def _join(self, model: nn.Module, **options: Any) -> Codistiller:
         name = self._site.name
         self._device = _device_of(model)
-        self._codistiller = Codistiller(
+        self._codistiller = make_codistiller(
             model,
             self._codistillation,
             exchange=self._exchange,
             teachers=self._topology.schedule_of(name),
             num_students=len(self._topology.students_of(name)),
-            forward=forward,
-            criterion=criterion,
             clock=lambda: self._clock.now_s,
-            published=published,
-            shared=predictions_of(model, shared, forward),
-            teacher_models=teacher_models,
-            strategies=strategies,
+            **options,
         )
         return self._codistiller
 

@@ -8,6 +8,7 @@ within the limits on staleness and age (`teachers.staleness`), and are not gated
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -16,11 +17,14 @@ from torch import Tensor
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context, Teaching
 from p2pcodistill.strategies.dry_run import rehearse
+from p2pcodistill.strategies.inference import Inference
 from p2pcodistill.teachers.bank import map_tensors
 from p2pcodistill.teachers.batch_checks import keep_sound
-from p2pcodistill.teachers.losses import blank_out, distillation_loss
+from p2pcodistill.teachers.outputs import Outputs
 from p2pcodistill.teachers.schedule import distillation_weight, teachers_due
 from p2pcodistill.teachers.staleness import weigh_by_age
+
+_logger = logging.getLogger("p2pcodistill")
 
 
 def first_rows(inputs: Any, num_taken: int, *, of: int) -> Any:
@@ -45,8 +49,16 @@ def _has_rows(tensor: Tensor, num_rows: int) -> bool:
     return tensor.ndim > 0 and tensor.shape[0] == num_rows
 
 
+def _blank_out(logits: Tensor, mask: Tensor) -> Tensor:
+    """The logits, set to 0 outside of the mask, so that nothing there, not even NaN, affects a gradient."""
+    return logits.masked_fill(~mask, 0.0)
+
+
 class _Batch(NamedTuple):
-    """The rows of a batch on which teachers run. If its `logits` are just the first rows of others, these are `uncut`."""
+    """The rows of a batch on which teachers run. If its `logits` are just the first rows of others, these are `uncut`.
+
+    The `mask` has the axes of the logits.
+    """
 
     logits: Tensor
     inputs: Any
@@ -74,7 +86,7 @@ class _Batch(NamedTuple):
             )
             uncut, logits, mask = logits, logits[:num_taken], None if mask is None else mask[:num_taken]
         if mask is not None:
-            uncut, logits = None, blank_out(logits, mask)
+            uncut, logits = None, _blank_out(logits, mask)
         return cls(logits, inputs, targets, mask, uncut)
 
 
@@ -87,6 +99,7 @@ class Distillation(Teaching):
         self._student, self._config, self._schedule = context.model, context.config, context.schedule
         self._bank, self._gate, self._limits = context.teachers, context.gate, context.limits
         self._is_rehearsed = not context.teachers.teachers
+        self._inference: Inference | None = None
 
     def teacher_weights(self, step: int) -> dict[str, float]:
         """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank.
@@ -101,9 +114,12 @@ class Distillation(Teaching):
 
     def _cast(self, step: int) -> tuple[dict[str, float], set[str]]:
         """The weights of those who teach in the next update, and all who run in it."""
-        eligible = self._eligible(step) if distillation_weight(self._config, step) > 0 else {}
+        eligible = self._eligible(step) if self._weight(step) > 0 else {}
         weights = self._weigh(eligible)
         return weights, {*weights, *self._gate.probed.intersection(eligible), *self._gate.on_trial}
+
+    def _weight(self, step: int) -> float:
+        return 0.0 if self._gate.outputs.kind == "none" else distillation_weight(self._config, step)
 
     def _eligible(self, step: int) -> dict[str, float]:
         """The teachers whose turn it is, and whose checkpoint has been loaded and is within the limits, gated or not; with
@@ -127,31 +143,47 @@ class Distillation(Teaching):
     def loss(self, batch: Batch, step: int) -> Tensor | None:
         """The weighted psi of this batch; see `Codistiller.loss`."""
         logits, inputs, targets, mask = batch
-        if mask is not None and mask.shape != logits.shape[:-1]:
-            raise ValueError(
-                f"the mask has the shape {tuple(mask.shape)}, but logits of the shape {tuple(logits.shape)} need "
-                f"{tuple(logits.shape[:-1])}"
-            )
-        weight = distillation_weight(self._config, step)
+        outputs = self._gate.outputs
+        if not self._is_rehearsed:
+            _require_axis(outputs, logits, self._config.teacher_batch_share)
+        mask = None if mask is None else outputs.spread(mask, logits)
+        if outputs.kind is None and self._bank.teachers and self._config.loss != "squared-error":
+            self._infer(logits, targets, mask)
+        weight = self._weight(step)
         is_due = bool(self._bank.teachers and (weight > 0 or self._gate.on_trial))
         psi = None
         if is_due or not self._is_rehearsed:
-            rows = _Batch.of(logits, inputs, targets, mask, self._config.teacher_batch_share)
+            # What is not compared may be anything, such as the loss of the whole batch.
+            share = 1.0 if self._gate.outputs.kind == "none" else self._config.teacher_batch_share
+            rows = _Batch.of(logits, inputs, targets, mask, share)
             if not self._is_rehearsed:
                 parts = (self._student, self._bank, self._gate, self._config)
-                rehearse(*parts, logits=rows.logits, inputs=rows.inputs, targets=rows.targets, mask=rows.mask)
-                self._is_rehearsed = True
+                rehearse(*parts, logits=rows.logits, inputs=rows.inputs, targets=rows.targets)
+                self._is_rehearsed = self._gate.has_batches = True
             if is_due:
                 psi = self._distil(rows, step)
         self.last_loss = None if psi is None else psi.detach()
         return None if psi is None else weight * psi
+
+    def _infer(self, logits: Tensor, targets: Any, mask: Tensor | None) -> None:
+        """Make sure that outputs of which nothing was said are classes. A site that only averages can do without."""
+        gate, distils = self._gate, self._config.weight > 0
+        self._inference = self._inference or Inference(self._student, gate.criterion, warns=distils)
+        try:
+            self._inference.check(logits, targets, mask)
+        except ConfigError as error:
+            if distils:
+                raise
+            gate.outputs = Outputs("none")
+            if gate.criterion is None and targets is not None:
+                _logger.warning("the gate cannot compare losses, as %s", error)
 
     def _distil(self, batch: _Batch, step: int) -> Tensor | None:
         """The psi of this batch; None if nobody teaches. Also runs the teachers that are being probed."""
         weights, running = self._cast(step)
         predicted = self._bank.predict(batch.inputs, running)
         if batch.mask is not None:
-            predicted = {name: blank_out(theirs, batch.mask) for name, theirs in predicted.items()}
+            predicted = {name: _blank_out(theirs, batch.mask) for name, theirs in predicted.items()}
         watched = self._gate.watch(batch.logits, predicted, batch.targets, batch.mask)
         if not weights:
             return None
@@ -159,14 +191,25 @@ class Distillation(Teaching):
         sound_weights, is_any_sound = keep_sound(
             list(weights.values()), [teacher.is_sound for teacher in teachers]
         )
-        psi = distillation_loss(
+        psi = self._gate.outputs.distillation_loss(
             batch.logits if batch.uncut is None else batch.uncut,
             [teacher.logits for teacher in teachers],
             sound_weights,
-            loss=self._config.loss,
-            aggregation=self._config.aggregation,
-            temperature=self._config.temperature,
+            self._config,
             mask=batch.mask,
             num_rows=None if batch.uncut is None else batch.logits.shape[0],
         )
         return psi * is_any_sound
+
+
+def _require_axis(outputs: Outputs, logits: Tensor, share: float) -> None:
+    """Raise ConfigError if the class axis is none of `logits`, or is the one that a `share` is cut from."""
+    axis = outputs.class_axis
+    if axis != -1 and not -logits.ndim <= axis < logits.ndim:
+        raise ConfigError(
+            f"class_axis={axis} is no axis of outputs of the shape {tuple(logits.shape)}: correct it"
+        )
+    if share < 1 and logits.ndim > 1 and axis % logits.ndim == 0:
+        raise ConfigError(
+            "codistillation.teacher_batch_share needs the batch on the first axis: remove the key"
+        )

@@ -14,9 +14,10 @@ from torch import Tensor, nn
 
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.strategies.inference import WHERE
 from p2pcodistill.teachers.bank import TeacherBank, map_tensors
 from p2pcodistill.teachers.gate import Gate
-from p2pcodistill.teachers.losses import distillation_loss
+from p2pcodistill.teachers.outputs import Outputs
 
 _logger = logging.getLogger("p2pcodistill")
 _PASSING = (torch.OutOfMemoryError, torch.AcceleratorError, MemoryError)
@@ -27,6 +28,7 @@ _PASSING_TEXTS = (
     "CUDNN",
     "unable to find an engine",
 )  # also without memory for a workspace
+_REARRANGING = ("View", "Squeeze", "Select", "Slice", "Permute", "MaskedFill", "ToCopy")
 
 
 def rehearse(
@@ -38,7 +40,6 @@ def rehearse(
     logits: Tensor,
     inputs: Any,
     targets: Any,
-    mask: Tensor | None,
 ) -> None:
     """Run a teacher of each kind on this batch, whatever its weights are. Raises ConfigError, which tells what to change."""
     # Between its two passes, a sharded student has other parameters than its own, and its state must not be read.
@@ -48,8 +49,8 @@ def rehearse(
             "the model has changed since p2pcodistill.join: call join after moving, casting, resizing or adapting the "
             "model, and register buffers that change their shape with persistent=False"
         )
-    if config.loss != "squared-error":
-        _require_distributions(logits, targets, mask)
+    if not gate.outputs.are_squared(config.loss):
+        _require_logits(gate.outputs, logits)
     own = {id(parameter) for parameter in student.parameters()}
     given = _tensors_in(inputs)
     behind = _weights_behind(logits, given)
@@ -61,20 +62,27 @@ def rehearse(
             "the model was replaced since, for example by loading it, call join after that"
         )
     for name in bank.kinds:
-        _run_teacher(bank, name, config, logits=logits, inputs=inputs, own=own)
+        _run_teacher(bank, name, config, gate.outputs, logits=logits, inputs=inputs, own=own)
     try:
         gate.measure(logits, targets)
     except Exception as error:
         if _may_pass(error):
             raise
         raise ConfigError(
-            f"the gate cannot compute a loss from the logits and targets given to loss ({_in_one_line(error)}): "
-            "give p2pcodistill.join a criterion= that takes exactly these two, or leave out the targets"
+            f"the gate cannot compute a loss from the logits and targets ({_in_one_line(error)}): pass the outputs= that "
+            f"they mean, or a criterion= that takes exactly these two, {WHERE}"
         ) from error
 
 
 def _run_teacher(
-    bank: TeacherBank, name: str, config: CodistillationConfig, *, logits: Tensor, inputs: Any, own: set[int]
+    bank: TeacherBank,
+    name: str,
+    config: CodistillationConfig,
+    outputs: Outputs,
+    *,
+    logits: Tensor,
+    inputs: Any,
+    own: set[int],
 ) -> None:
     """Run the teacher `name`. `own` are the ids of the student's parameters."""
     given = _tensors_in(inputs)
@@ -82,12 +90,12 @@ def _run_teacher(
     try:
         with torch.no_grad():
             theirs = bank.rehearse(inputs, name)
-        # With its gradient, because the memory for it must not be missing only after burn-in.
-        student_logits = logits.detach().requires_grad_()
-        psi = distillation_loss(
-            student_logits, [theirs], [1.0], loss=config.loss, aggregation=config.aggregation
-        )
-        psi.backward()  # type: ignore[no-untyped-call]
+        if outputs.kind != "none":
+            # With its gradient, because the memory for it must not be missing only after burn-in.
+            psi = outputs.distillation_loss(logits.detach().requires_grad_(), [theirs], [1.0], config)
+            psi.backward()  # type: ignore[no-untyped-call]
+        elif theirs.shape != logits.shape:
+            raise ValueError(f"it returns the shape {tuple(theirs.shape)}, the student {tuple(logits.shape)}")
     except Exception as error:  # whatever it is, the message quotes it
         if _may_pass(error):
             raise
@@ -100,7 +108,11 @@ def _run_teacher(
             f"the model cannot be run as a teacher on this batch ({_in_one_line(error)}): give p2pcodistill.join a forward= "
             "that gets the student's logits from the inputs given to loss"
         ) from error
-    if config.loss != "squared-error" and are_probabilities(theirs):
+    if (
+        outputs.are_classes
+        and config.loss != "squared-error"
+        and are_probabilities(outputs.classes_last(theirs))
+    ):
         raise ConfigError(
             "teachers run in eval mode, in which the model returns probabilities: give p2pcodistill.join a forward= that "
             "returns logits"
@@ -146,30 +158,21 @@ def _version_of(tensor: Tensor) -> int:
     return 0 if tensor.is_inference() else tensor._version
 
 
-def _require_distributions(logits: Tensor, targets: Any, mask: Tensor | None) -> None:
-    """Raise ConfigError if logits do not have classes on the last axis, as far as the targets show."""
-    numbers = (
-        'set loss = "squared-error" under [codistillation] for models that predict numbers or several labels'
-    )
-    if logits.ndim < 2 or logits.shape[-1] < 2:
-        raise ConfigError(f"logits of the shape {tuple(logits.shape)} have no axis of classes: {numbers}")
-    if not isinstance(targets, Tensor) or targets.shape == logits.shape[:-1]:
-        return
-    if logits.ndim > 2 and targets.shape == logits.shape[:1] + logits.shape[2:]:
+def _require_logits(outputs: Outputs, logits: Tensor) -> None:
+    """Raise ConfigError if the outputs cannot be what they are said to be."""
+    if outputs.kind == "classes" and (logits.ndim < 2 or logits.shape[outputs.class_axis] < 2):
         raise ConfigError(
-            f"logits of the shape {tuple(logits.shape)} have their classes on axis 1: pass logits.movedim(1, -1) to loss, "
-            "and give p2pcodistill.join a forward= that does the same"
+            f"outputs of the shape {tuple(logits.shape)} have no two classes on axis {outputs.class_axis}: correct "
+            'class_axis=, or pass outputs="multi-label" for a single logit with a sigmoid'
         )
-    if targets.shape == logits.shape and not _are_distributions(
-        targets if mask is None else targets[mask.bool()]
-    ):
-        raise ConfigError(f"the targets are neither classes nor distributions over them: {numbers}")
-
-
-def _are_distributions(targets: Tensor) -> bool:
-    """Whether the classes at each position add up to 1, or to 0 where there is no label."""
-    sums = targets.float().sum(-1)
-    return bool((((sums - 1).abs() < 0.01) | (sums == 0)).all())
+    function = logits.grad_fn
+    while function is not None and function.name().startswith(_REARRANGING):
+        function = function.next_functions[0][0]
+    if outputs.kind == "multi-label" and function is not None and function.name().startswith("Sigmoid"):
+        raise ConfigError(
+            'outputs="multi-label" are logits, but these have been through a sigmoid: take it out of the model, and train '
+            "with BCEWithLogitsLoss"
+        )
 
 
 def are_probabilities(logits: Tensor) -> bool:

@@ -22,7 +22,8 @@ student's by half the margin, and not by more than a quarter of what the student
 A gated teacher does not run, except for probes: a round's steps in which it runs and is measured without teaching. It is
 probed when a newer version arrives, and every few rounds. As soon as a probe is within the margin, it teaches again.
 
-Without targets, losses are unknown, and only predictions that are not finite count.
+Without targets, losses are unknown, and only predictions that are not finite count. The default losses of labels
+and numbers are relative to that of guessing (see `outputs.Baseline`).
 """
 
 from __future__ import annotations
@@ -35,15 +36,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pcodistill.teachers.batch_checks import (
-    Watched,
-    are_finite_classes,
-    are_finite_numbers,
-    compare_losses,
-)
-from p2pcodistill.teachers.criterion import IGNORED_CLASS, Criterion, cross_entropy, have_labels
+from p2pcodistill.teachers.batch_checks import Watched, compare_losses
+from p2pcodistill.teachers.criterion import Criterion
 from p2pcodistill.teachers.gate_stats import NUM_COLUMNS, Counts, Tally, count_as_earlier, read_counts
 from p2pcodistill.teachers.losses import DistillationLoss
+from p2pcodistill.teachers.outputs import Baseline, Outputs
 
 MIN_PREDICTIONS = 256
 """Mean losses over fewer predictions are not compared."""
@@ -75,7 +72,8 @@ class Verdict:
 class Gate:
     """Watches `teachers`, the same on every rank. `margin` is in the unit of `criterion`; with 0, losses are not compared.
 
-    `loss` is how the student is compared with its teachers. With `tries_means`, means of weights can be on trial, too.
+    `loss` and `outputs` are how the student is compared with its teachers. With `tries_means`, means of weights can be on
+    trial, too.
     """
 
     def __init__(
@@ -86,20 +84,25 @@ class Gate:
         *,
         criterion: Criterion | None = None,
         loss: DistillationLoss = "soft-cross-entropy",
+        outputs: Outputs | None = None,
         tries_means: bool = False,
     ) -> None:
-        self._compares_numbers = loss == "squared-error"
+        self.outputs = outputs or Outputs()
+        """What the model's outputs mean. Like the `criterion`, it may be replaced until the first batch is watched."""
+        self.criterion = criterion
+        """The script's own; None for the default one of the `outputs`."""
+        self._distillation_loss = loss
+        self._baseline = Baseline()
         self._teachers = tuple(teachers)
         self._rows = {name: row for row, name in enumerate((*teachers, *((MEAN,) if tries_means else ())))}
         self._margin = margin
-        self._criterion = criterion or cross_entropy
-        self.compares_classes = criterion is None
-        """Whether losses are the default ones: the mean cross-entropy of classes."""
         self._gated: dict[str, int] = {}  # rounds left until each is probed
         self._is_trusted: dict[
             str, bool
         ] = {}  # of the versions in use, as far as they have been judged or doubted
         self._num_batches = 0
+        self.has_batches = False
+        """Whether the training loop shows its batches. One that compares no outputs need not: then no mean is refused."""
         self._tally = Tally(len(self._rows), device)
         self.on_trial: frozenset[str] = frozenset()
         """`MEAN`, while a mean of weights is on trial; the same on every rank."""
@@ -129,13 +132,23 @@ class Gate:
 
         Raises whatever the criterion raises, and ValueError if its result is not a scalar.
         """
-        return None if targets is None or not self._margin else self._loss(logits, targets)
+        return self._loss(logits, self._labels(targets, logits, None)) if self._can_measure(targets) else None
 
-    def _loss(self, logits: Tensor, targets: Any) -> Tensor:
+    def _can_measure(self, targets: Any) -> bool:
+        has_criterion = self.criterion is not None or self.outputs.kind != "none"
+        return targets is not None and self._margin > 0 and has_criterion
+
+    def _labels(self, targets: Any, logits: Tensor, mask: Tensor | None) -> Any:
+        """The targets as the criterion takes them."""
+        if self.criterion is not None:
+            return targets
         are_numbers = isinstance(targets, Tensor) and targets.is_floating_point()
-        if self.compares_classes and self._compares_numbers and are_numbers:
+        if are_numbers and self.outputs.kind is None and self._distillation_loss == "squared-error":
             raise ValueError("the targets are numbers, and the default criterion is for classes")
-        loss = self._criterion(logits.detach(), targets)
+        return self.outputs.labels(targets, logits, mask)
+
+    def _loss(self, logits: Tensor, labels: Any) -> Tensor:
+        loss = (self.criterion or self.outputs.label_loss)(logits.detach(), labels)
         if not isinstance(loss, Tensor) or loss.numel() != 1:
             raise ValueError("the criterion does not return a scalar tensor")
         return loss.detach().float().reshape(())
@@ -152,15 +165,14 @@ class Gate:
         Empties `teacher_logits`, so that the memory of each tensor can be freed as soon as there is a finite copy.
         With a `mask`, only the positions where it is True or 1 count as predictions.
         """
-        has_targets = targets is not None and self._margin > 0
+        has_targets = self._can_measure(targets)
         self._num_batches += 1
-        measures_all = self._compares_numbers or self._num_batches % SAMPLE_INTERVAL_BATCHES == 0
+        is_squared = self.outputs.are_squared(self._distillation_loss)
+        measures_all = is_squared or self._num_batches % SAMPLE_INTERVAL_BATCHES == 0
         watched, measured = {}, []
         for teacher in list(teacher_logits):
             theirs = teacher_logits.pop(teacher)
-            is_finite = (
-                are_finite_numbers(theirs, logits) if self._compares_numbers else are_finite_classes(theirs)
-            )
+            is_finite = self.outputs.are_finite(theirs, logits, self._distillation_loss)
             is_known_finite = is_finite.is_cpu and bool(is_finite)  # looking at a GPU's would wait for it
             watched[teacher] = Watched(theirs if is_known_finite else theirs.where(is_finite, 0.0), is_finite)
             if has_targets and (measures_all or not self._is_trusted.get(teacher)):
@@ -178,20 +190,27 @@ class Gate:
         self, logits: Tensor, finite: Mapping[str, Watched], targets: Any, mask: Tensor | None
     ) -> dict[str, Watched]:
         """Judge by their losses, too, the teachers of which it is known whether they are `finite`."""
-        if mask is not None and self.compares_classes:
-            if targets.is_floating_point():
-                targets = targets.masked_fill(~mask.bool()[..., None], 0.0)
-            else:
-                targets = targets.long().masked_fill(~mask.bool(), IGNORED_CLASS)
-        if not self._compares_numbers:
-            self._guessing_loss = math.log(logits.shape[-1])
-        student_loss = self._loss(logits, targets)
-        num_predictions = self._count_predictions(logits, targets, mask)
+        outputs = self.outputs
+        mask = None if mask is None else outputs.spread(mask, logits)
+        labels = self._labels(targets, logits, mask)
+        unit = None
+        if outputs.are_classes and not outputs.are_squared(self._distillation_loss):
+            self._guessing_loss = math.log(logits.shape[outputs.class_axis])
+        elif not outputs.are_classes and self.criterion is None:
+            self._baseline.add(labels)
+            unit, self._guessing_loss = self._baseline.loss(outputs), 1.0
+
+        def loss_of(predicted: Tensor) -> Tensor:
+            loss = self._loss(predicted, labels)
+            return loss if unit is None else loss / unit
+
+        student_loss = loss_of(logits)
+        num_predictions = self._count_predictions(logits, labels, mask)
         watched = {}
         for teacher, theirs in finite.items():
             is_sound, counts = compare_losses(
-                self._loss(theirs.logits, targets),
-                student_loss.clamp_min(self._least_student_loss(teacher)),
+                loss_of(theirs.logits),
+                self._floored(student_loss, teacher, unit),
                 theirs.is_sound,
                 num_predictions,
                 self._margin,
@@ -201,25 +220,31 @@ class Gate:
             watched[teacher] = Watched(theirs.logits, is_sound)
         return watched
 
-    def _least_student_loss(self, teacher: str) -> float:
-        """This teacher is never measured against less: see `held_out_loss`."""
+    def _floored(self, student_loss: Tensor, teacher: str, unit: Tensor | None) -> Tensor:
+        """What this teacher is measured against: see `held_out_loss`. Losses have been divided by `unit`, if any."""
         least = -math.inf if self.held_out_loss is None else self.held_out_loss
-        if teacher == MEAN or self._guessing_loss is None:
-            return least
-        # Without a held-out loss, nobody knows whether the student has learnt its batches by heart. Then only teachers that
-        # are worse than guessing are too bad.
-        if self.held_out_loss is None and self.compares_classes:
-            least = math.inf
-        return min(least, self._guessing_loss - self._margin)
+        most = math.inf
+        if teacher != MEAN and self._guessing_loss is not None:
+            most = self._guessing_loss - self._margin
+            # Without a held-out loss, nobody knows whether the student has learnt its batches by heart. Then only teachers
+            # that are worse than guessing are too bad.
+            if self.held_out_loss is None and self.criterion is None:
+                least = math.inf
+        if unit is None:
+            return student_loss.clamp_min(min(least, most))
+        return student_loss.clamp_min((least / unit).clamp_max(most))
 
-    def _count_predictions(self, logits: Tensor, targets: Any, mask: Tensor | None) -> Tensor:
+    def _count_predictions(self, logits: Tensor, labels: Any, mask: Tensor | None) -> Tensor:
         """The number of predictions that this batch's losses are averaged over, as far as is known; a float32 scalar on the
         device."""
-        if self.compares_classes:
-            return have_labels(targets, logits).sum(dtype=torch.float32)
+        if self.criterion is None:
+            return self.outputs.count(logits, labels)
+        if logits.ndim < 2:
+            count = logits.new_full((), logits.numel(), dtype=torch.float32)
+            return count if mask is None else mask.sum(dtype=torch.float32)
         if mask is not None:
-            return mask.sum(dtype=torch.float32)
-        return logits.new_full((), logits.shape[: max(1, logits.ndim - 1)].numel(), dtype=torch.float32)
+            return mask.any(self.outputs.class_axis).sum(dtype=torch.float32)
+        return logits.new_full((), self.outputs.positions(logits).numel(), dtype=torch.float32)
 
     # --- rounds of agreement -----------------------------------------------------------------------------------------
 
@@ -247,6 +272,8 @@ class Gate:
 
     def conclude_trial(self, *, is_last_chance: bool) -> Verdict | None:
         """The result of the present trial. None if nothing has been measured or, except at the last chance, too little."""
+        if self.outputs.kind == "none" and not self.has_batches:
+            return Verdict(MEAN, False, None, None)
         counts, _ = read_counts(self._evidence[self._rows[MEAN]])
         if counts.num_broken:
             return Verdict(MEAN, True, None, None, "the predictions of their mean are not finite")

@@ -39,12 +39,6 @@ def in_parts(logits_PC: Tensor, *others_P: Tensor) -> Iterable[tuple[Tensor, ...
     return zip(*(torch.split(tensor, num_positions) for tensor in (logits_PC, *others_P)), strict=True)
 
 
-def blank_out(logits_C: Tensor, mask: Tensor) -> Tensor:
-    """The logits, set to 0 wherever `mask` (of shape ...) is False or 0, so that nothing there, not even NaN, affects a
-    gradient."""
-    return logits_C.masked_fill(~mask.bool().unsqueeze(-1), 0.0)
-
-
 def distillation_loss(
     logits_C: Tensor,
     teacher_logits_NC: Sequence[Tensor],
@@ -75,7 +69,7 @@ def distillation_loss(
     gradient (Hinton et al. 2015, section 2).
 
     `mask`, of shape ..., is True (or not 0) at the positions that count, all equally. The logits at the other positions must
-    be finite (see `blank_out`). If no position counts, the loss is 0. Nothing waits for the device.
+    be finite. If no position counts, the loss is 0. Nothing waits for the device.
 
     With `num_rows`, only the student's first rows are compared, and teachers and `mask` have no others. That is cheaper than
     to pass a slice, whose gradient is copied once more.

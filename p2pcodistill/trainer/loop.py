@@ -13,8 +13,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Mapping
-from types import MappingProxyType
-from typing import Protocol
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -22,18 +21,18 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.checkpoint.snapshot import schema_of
-from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.ema import MovingAverage
 from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.config.tasks import CustomTaskConfig
 from p2pcodistill.errors import GroupError
 from p2pcodistill.group.device import choose_precision, require_same_device
+from p2pcodistill.group.joining import Join as Join
 from p2pcodistill.group.joining import join
 from p2pcodistill.runfolder import CONFIG_FILE, PREDICTIONS_FILE
 from p2pcodistill.strategies.shared_examples import Shared
-from p2pcodistill.tasks.base import Evaluation, FineTuning, Predictions, load_task
-from p2pcodistill.teachers.bank import Forward, State, map_tensors
+from p2pcodistill.tasks.base import Evaluation, FineTuning, Predictions, Task, load_task
+from p2pcodistill.teachers.bank import State, map_tensors
 from p2pcodistill.teachers.copying import in_eval_mode
-from p2pcodistill.teachers.criterion import Criterion
 from p2pcodistill.teachers.part import Published
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import (
@@ -59,19 +58,16 @@ SEEK_INTERVAL_S = 0.2
 """How often to check whether a teacher's checkpoint has arrived to start from."""
 
 
-class Join(Protocol):
-    """Creates the `Codistiller` of a model, like `group.joining.join`."""
-
-    def __call__(
-        self,
-        model: nn.Module,
-        *,
-        forward: Forward | None = None,
-        criterion: Criterion | None = None,
-        published: Published = "all",
-        shared: Shared | None = None,
-        teacher_models: Mapping[str, nn.Module] = MappingProxyType({}),
-    ) -> Codistiller: ...
+def _meaning_of(task: Task, *, is_custom: bool) -> dict[str, Any]:
+    """The keywords of `join` that say what the task's outputs mean, and how the gate judges them."""
+    outputs = getattr(task, "outputs", None)
+    if not isinstance(
+        outputs, str
+    ):  # a user's own task may have an attribute of this name that means something else
+        return {"outputs": None if is_custom else "classes", "criterion": task.loss}
+    # The default criteria of labels and numbers do not depend on the unit of the targets.
+    criterion = None if outputs in ("multi-label", "numbers") else task.loss
+    return {"outputs": outputs, "class_axis": getattr(task, "class_axis", -1), "criterion": criterion}
 
 
 class Training:
@@ -144,7 +140,7 @@ class Training:
         self._codistiller = join(
             self._model,
             forward=self._task.forward,
-            criterion=self._task.loss,
+            **_meaning_of(self._task, is_custom=isinstance(spec.task, CustomTaskConfig)),
             published=self._published,
             shared=shared if isinstance(shared, Shared) else None,
             teacher_models={

@@ -169,7 +169,7 @@ def test_a_forward_that_does_not_fit_is_told_at_the_first_step(
 
 def test_logits_without_classes_are_told_at_the_first_step(exchange: ScriptedExchange) -> None:
     codistiller = joined(nn.Linear(3, 1), exchange, IN_BURN_IN)
-    with pytest.raises(ConfigError, match=r"no axis of classes: set loss = \"squared-error\""):
+    with pytest.raises(ConfigError, match=r"no axis of classes.*outputs="):
         codistiller.loss(torch.zeros(2, 1), torch.ones(2, 3))
 
 

@@ -10,7 +10,6 @@ import pytest
 import torch
 from codistill.scripted import linear, reference_of
 from torch import Tensor, nn
-from torch.nn import functional
 
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig
@@ -101,7 +100,7 @@ def test_a_model_that_returns_probabilities_in_eval_mode_is_told() -> None:
 
 def test_a_model_that_has_been_replaced_since_it_joined_is_told(caplog: pytest.LogCaptureFixture) -> None:
     model = linear(0)
-    first_loss(model, model(INPUTS))
+    first_loss(model, model(INPUTS), torch.zeros(6, dtype=torch.int64))
     assert not caplog.messages
     first_loss(model, linear(1)(INPUTS))
     assert "if the model was replaced since, for example by loading it, call join after that" in caplog.text
@@ -184,30 +183,6 @@ def test_running_out_of_device_memory_is_not_the_scripts_fault() -> None:
     model = linear(0)
     with pytest.raises(torch.OutOfMemoryError):
         first_loss(model, model(INPUTS), forward=forward)
-
-
-def test_classes_on_the_second_axis_are_told_whatever_the_criterion() -> None:
-    model = nn.Conv2d(3, 5, 1)
-    images, labels = torch.randn(2, 3, 4, 6), torch.zeros(2, 4, 6, dtype=torch.int64)
-    for criterion in (None, functional.cross_entropy):
-        with pytest.raises(ConfigError, match=r"classes on axis 1: pass logits.movedim\(1, -1\) to loss"):
-            first_loss(model, model(images), labels, inputs=images, criterion=criterion)
-    moved = model(images).movedim(1, -1)
-    forward = lambda model, inputs, _: (model(inputs).movedim(1, -1), None)  # noqa: E731
-    assert first_loss(model, moved, labels, inputs=images, forward=forward) == 0
-
-
-def test_numbers_need_a_loss_for_numbers() -> None:
-    model = linear(0)
-    numbers = torch.randn(6, 4)
-    given: dict[str, Any] = {"targets": numbers, "criterion": functional.mse_loss}
-    with pytest.raises(ConfigError, match=r'neither classes nor distributions.*set loss = "squared-error"'):
-        first_loss(model, model(INPUTS), **given)
-    assert first_loss(model, model(INPUTS), loss="squared-error", **given) == 0
-    given |= {"targets": numbers.softmax(-1), "criterion": functional.cross_entropy}
-    assert first_loss(model, model(INPUTS), **given) == 0, "soft labels are distributions"
-    given["targets"][2:] = 0.0
-    assert first_loss(model, model(INPUTS), **given) == 0, "and there may be none"
 
 
 class Observed(nn.Module):

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pcodistill.teachers import losses
-from p2pcodistill.teachers.losses import Aggregation, DistillationLoss, blank_out, distillation_loss
+from p2pcodistill.teachers.losses import Aggregation, DistillationLoss, distillation_loss
 
 LOSSES: tuple[DistillationLoss, ...] = ("soft-cross-entropy", "kl", "squared-error")
 AGGREGATIONS: tuple[Aggregation, ...] = ("mean-probabilities", "mean-logits", "mean-losses")
@@ -228,8 +228,8 @@ def test_what_is_masked_has_no_part_in_loss_and_gradient(
     broken = [teacher.masked_fill(~mask.unsqueeze(-1), torch.inf) for teacher in teachers]
     counts = mask.to(dtype)
     psi = distillation_loss(
-        blank_out(padded, counts),
-        [blank_out(teacher, counts) for teacher in broken],
+        padded.masked_fill(~counts.bool()[..., None], 0.0),
+        [teacher.masked_fill(~counts.bool()[..., None], 0.0) for teacher in broken],
         [0.25, 0.75],
         loss=loss,
         aggregation=aggregation,

@@ -558,6 +558,7 @@ def test_targets_that_need_a_criterion_are_told_at_the_first_step() -> None:
         config,
         exchange=Teachers(),
         teachers=[{"a": 1.0}],
+        outputs="classes",
         criterion=lambda logits, numbers: functional.mse_loss(logits.amax(-1), numbers),
     )
     assert codistiller.loss(model(INPUTS), INPUTS, numbers).item() == 0

@@ -9,19 +9,16 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from types import MappingProxyType
+from typing import Any
 
 from torch import Tensor, nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.group.device import choose_device
+from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.virtual.step_time import StepTimes
-from p2pcodistill.strategies.shared_examples import Shared, predictions_of
-from p2pcodistill.teachers.bank import Forward
-from p2pcodistill.teachers.criterion import Criterion
-from p2pcodistill.teachers.part import Published
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import TrafficMeasured
 from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
@@ -130,28 +127,15 @@ class Learner:
             return None
         return TrafficMeasured(sent.total(), received.total(), dict(sent), dict(received))
 
-    def _join(
-        self,
-        model: nn.Module,
-        *,
-        forward: Forward | None = None,
-        criterion: Criterion | None = None,
-        published: Published = "all",
-        shared: Shared | None = None,
-        teacher_models: Mapping[str, nn.Module] = MappingProxyType({}),
-    ) -> Codistiller:
-        self._codistiller = Codistiller(
+    def _join(self, model: nn.Module, **options: Any) -> Codistiller:
+        self._codistiller = make_codistiller(
             model,
             self._spec.codistillation,
             exchange=self._board.exchange(self.name, self._teachers, on_event=self.report),
             teachers=(self._teachers,),
             num_students=0,
-            forward=forward,
-            criterion=criterion,
             clock=lambda: self.now_s,
-            published=published,
-            shared=predictions_of(model, shared, forward),
-            teacher_models=teacher_models,
+            **options,
         )
         return self._codistiller
 
