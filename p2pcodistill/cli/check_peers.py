@@ -16,8 +16,9 @@ from enum import IntEnum
 from typing import TextIO
 
 from p2pcodistill.checkpoint.manifest import MAX_INCARNATION
+from p2pcodistill.config.proxy import FROM_ENVIRONMENT, proxy_variable
 from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.errors import HelloMismatchError, RefusedError, UnansweredError, UnresolvedError
+from p2pcodistill.errors import HelloMismatchError, ProxyError, RefusedError, UnansweredError, UnresolvedError
 from p2pcodistill.gossip.codec import decode_message, encode_message
 from p2pcodistill.gossip.membership import Membership, common_version
 from p2pcodistill.gossip.messages import HELLO_VERSION, PROTOCOL_VERSION, Ballast, Hello, Lane, Refusal, Terms
@@ -27,6 +28,7 @@ from p2pcodistill.runfolder import is_locked
 from p2pcodistill.transport.base import Closed, Opened, Received, Rejected, split_address
 from p2pcodistill.transport.lanes import CHECK_RUN
 from p2pcodistill.transport.sockets import Timing, resolve_address
+from p2pcodistill.transport.tunnels import Tunnels
 from p2pcodistill.transport.zeromq import ZeroMQTransport
 
 ANSWER_TIMEOUT_S = 8.0
@@ -48,11 +50,12 @@ class Stage(IntEnum):
     """What has to work first comes first."""
 
     LISTENING = 0
-    RESOLVING = 1
-    CONNECTING = 2
-    RECOGNISING = 3
-    AGREEING = 4
-    TRAINING = 5
+    PROXY = 1
+    RESOLVING = 2
+    CONNECTING = 3
+    RECOGNISING = 4
+    AGREEING = 5
+    TRAINING = 6
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -110,7 +113,7 @@ def try_peers(config: NodeConfig, plan: SitePlan, stream: TextIO) -> int:
             f"{found.peer}: {'; '.join([*found.facts, *(['see below'] if found.faults else [])])}",
             file=stream,
         )
-    faults = sorted([*_own_faults(plan, findings), *(fault for found in findings for fault in found.faults)])
+    faults = sorted({*_own_faults(plan, findings), *(fault for found in findings for fault in found.faults)})
     if not faults:
         print("nothing to mend: start the node", file=stream)
         return 0
@@ -138,6 +141,7 @@ class PeerCheck:
     def __init__(self, config: NodeConfig, plan: SitePlan) -> None:
         self._plan = plan
         self._unknown = config.distrusted
+        self._only_relays, self._relay_members = config.only_relays, config.relay_members
         self._peers = [name for name in dict.fromkeys(plan.dialled) if name not in config.distrusted]
         self._membership = Membership(
             run=config.run,
@@ -153,6 +157,7 @@ class PeerCheck:
             timing=Timing(unanswered_s=CONNECT_TIMEOUT_S),
             denied=config.distrusted,
             run=CHECK_RUN,
+            proxy=plan.proxy,
         )
         self._heard = {name: _Heard() for name in plan.endpoints}
         self._strangers: dict[str, None] = {}
@@ -172,11 +177,32 @@ class PeerCheck:
             listening.cancel()
             await asyncio.wait([listening])
             await self._transport.close()
+        self._count_on_relays(findings)
         missing = [
             PeerFindings(name, faults=[Fault(Stage.RECOGNISING, f"{name}: {why}")])
             for name, why in self._unknown.items()
         ]
         return [*findings, *missing]
+
+    def _count_on_relays(self, findings: Sequence[PeerFindings]) -> None:
+        """It is no fault that there is no way to a neighbour, if a relay is there for that."""
+        endpoints = self._plan.endpoints
+        relays = [
+            found for found in findings if found.peer in self._plan.relays and endpoints[found.peer].address
+        ]
+        working = [relay for relay in relays if not relay.faults]
+        for found in findings:
+            if found.peer in self._plan.relays or any(
+                fault.stage > Stage.CONNECTING for fault in found.faults
+            ):
+                continue
+            is_hidden = endpoints[found.peer].address is None
+            usable = relays if is_hidden else working
+            if found.faults and usable and (is_hidden or not found.faults[0].may_pass):
+                why = "" if is_hidden else f" ({found.faults[0].what})"
+                names = " or ".join(relay.peer for relay in usable)
+                found.facts.append(f"no direct link{why}, so both have to connect to {names}")
+                found.faults.clear()
 
     @property
     def strangers(self) -> Sequence[str]:
@@ -215,14 +241,14 @@ class PeerCheck:
         address = self._plan.endpoints[peer].address
         obstacle = None
         if address is not None:
-            obstacle = await _connect(peer, address, found)
+            obstacle = await self._reach(address, found)
         if not await _happens(heard.is_open, ANSWER_TIMEOUT_S):
             found.faults.append(obstacle or self._explain_silence(peer, address))
             return found
         if (
             address is not None and obstacle is not None and obstacle.may_pass
         ):  # it has been started meanwhile
-            obstacle = await _connect(peer, address, found)
+            obstacle = await self._reach(address, found)
             if obstacle is not None and obstacle.may_pass:
                 what = f"nothing listens at {address}: compare that with the `listen` of {peer}"
                 obstacle = Fault(Stage.CONNECTING, what)
@@ -243,6 +269,20 @@ class PeerCheck:
         assert heard.hello is not None, "it has greeted"
         self._compare(found, heard.hello)
         return found
+
+    async def _reach(self, address: str, found: PeerFindings) -> Fault | None:
+        """Go the way that the node would, as far as the peer's port. Returns the obstacle, if any."""
+        tunnels = self._transport.tunnels
+        if tunnels is not None and tunnels.is_for(address):
+            return await _connect_through(tunnels, address, found)
+        obstacle = await _connect(found.peer, address, found)
+        has_unused_proxy = tunnels is None and proxy_variable(os.environ) is not None
+        if obstacle is not None and not obstacle.may_pass and has_unused_proxy:
+            hint = f'This machine has a proxy: set proxy = "{FROM_ENVIRONMENT}" to dial through it'
+            return replace(
+                obstacle, what=f"{obstacle.what}{'' if obstacle.what.endswith('?') else '.'} {hint}"
+            )
+        return obstacle
 
     def _explain_silence(self, peer: str, address: str | None) -> Fault:
         reason, why = self._heard[peer].refusal or ("", "")
@@ -278,7 +318,9 @@ class PeerCheck:
         found.facts.append(f"protocol {version}")
         if theirs.newest_version < PROTOCOL_VERSION:
             found.facts.append(f"{peer} runs an older release")
-        if UNKNOWN_MODEL in (theirs.model_digest, ours.model_digest):
+        if self._only_relays or peer in self._relay_members:
+            found.facts += [] if self._only_relays else ["it only relays"]
+        elif UNKNOWN_MODEL in (theirs.model_digest, ours.model_digest):
             found.facts.append("a script makes the model, which cannot be compared")
         elif self._plan.task.exchanges_predictions:
             if theirs.model_digest == ours.model_digest:
@@ -357,6 +399,18 @@ async def _happens(event: asyncio.Event, timeout_s: float) -> bool:
         async with asyncio.timeout(timeout_s):
             await event.wait()
     return event.is_set()
+
+
+async def _connect_through(tunnels: Tunnels, address: str, found: PeerFindings) -> Fault | None:
+    """Ask the proxy for a tunnel. Once it has made one, whatever goes wrong is the peer's answer, and not its own."""
+    try:
+        async with tunnels.open(found.peer, address):
+            found.facts.append(f"the proxy {tunnels.proxy} lets this site through")
+    except ProxyError as error:
+        return Fault(Stage.PROXY, str(error))
+    except UnansweredError as error:
+        return Fault(Stage.CONNECTING, str(error), may_pass=True)
+    return None
 
 
 async def _connect(peer: str, address: str, found: PeerFindings) -> Fault | None:

@@ -106,8 +106,13 @@ def choose_proxy(
     return proxy
 
 
+def proxy_variable(environment: Mapping[str, str]) -> str | None:
+    """The name of the variable that names a proxy, if one does."""
+    return next((name for name in _VARIABLES if environment.get(name, "").strip()), None)
+
+
 def _from_environment(environment: Mapping[str, str]) -> Proxy:
-    name = next((name for name in _VARIABLES if environment.get(name, "").strip()), None)
+    name = proxy_variable(environment)
     if name is None:
         raise ConfigError(
             f'proxy = "{FROM_ENVIRONMENT}", but neither https_proxy nor all_proxy is set (a service does not get the '

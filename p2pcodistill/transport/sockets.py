@@ -213,7 +213,7 @@ def explain_bind_error(address: str, error: OSError | zmq.ZMQError) -> str:
                 f"tcp://0.0.0.0:{port} for all"
             )
         case errno.EACCES:
-            remedy = "not permitted: choose a port above 1023"
+            remedy = "not permitted: choose a port above 1023, or give the node the capability CAP_NET_BIND_SERVICE"
         case _:
             remedy = str(error.strerror)
     return f"cannot listen on {address}: {remedy}"

@@ -45,10 +45,6 @@ _Credentials = tuple[bytes, bytes] | None
 _Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-class ProxyAbsentError(ProxyError):
-    """The proxy does not answer, perhaps only for now."""
-
-
 class _LoginError(ProxyError):
     """The proxy does not accept the user and password, or their absence."""
 
@@ -173,7 +169,7 @@ class Tunnels:
         except OSError as error:
             why = os.strerror(error.errno) if error.errno else "no answer"
         self._num_failures += 1
-        raise ProxyAbsentError(
+        raise ProxyError(
             f"cannot connect to the proxy {proxy} ({why}): check `proxy`, and that the proxy is running"
         )
 
