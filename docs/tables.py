@@ -23,6 +23,7 @@ from p2pcodistill.cli import commands as cli
 from p2pcodistill.config import site as config
 from p2pcodistill.config import tasks as task_configs
 from p2pcodistill.config.strict import StrictModel
+from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.simulation.report import claim_config
 from p2pcodistill.simulation.scenario import arms as arm_config
 from p2pcodistill.simulation.scenario import faults as fault_config
@@ -40,6 +41,7 @@ TABLES: dict[str, dict[str, type[StrictModel]]] = {
         "`[group]`": config.GroupConfig,
         "`[job]`": config.JobConfig,
         "`[task]`": task_configs.DataSource,
+        "`[task.format]`": TableFormat,
         "`[task.shared]`": task_configs.SharedExamplesConfig,
         "`[training]`": config.TrainingConfig,
         "`[codistillation]`": config.CodistillationConfig,

@@ -24,13 +24,22 @@ _PASSING = frozenset(
 SECRET_PREFIX = "p2p1-secret-"
 """With this, the text of every secret key begins."""
 _SECRET = re.compile(rf"({SECRET_PREFIX})(?:[\w-]|\\[nr]|[\r\n])+", re.IGNORECASE)
+_CONTROL = re.compile("[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
+"""What moves a terminal's cursor, starts a command to it, or turns the direction of writing round."""
+
+
+def escaped(text: str) -> str:
+    """`text` with its control characters written as Python writes them, so that a terminal shows it as one line."""
+    return _CONTROL.sub(lambda found: ascii(found[0])[1:-1], text)
 
 
 class P2PCodistillError(Exception):
-    """Base of every error that this package raises on purpose. Its text never shows a pasted secret key."""
+    """Base of every error that this package raises on purpose. Its text never shows a pasted secret key, and has no control
+    characters, whatever names it quotes."""
 
     def __str__(self) -> str:
-        return _SECRET.sub(r"\1...", super().__str__())
+        lines = _SECRET.sub(r"\1...", super().__str__()).split("\n")  # several, if it ends with a log
+        return "\n".join(map(escaped, lines))
 
 
 # --- for the user to fix

@@ -1,6 +1,6 @@
 """Strict, frozen models of files that users write, with a clear one-line error for every mistake in them.
 
-Errors about unknown keys name the nearest valid one. The models themselves are in `config`, `task_configs` and
+Errors about unknown keys name the nearest valid one. The models themselves are in `config/site.py`, `config/tasks/` and
 `simulation/scenario/model.py`.
 """
 
@@ -24,6 +24,12 @@ from p2pcodistill.files.encoding import decode
 from p2pcodistill.identity import check_site_name
 
 MAX_CONFIG_FILE_BYTES = 1 << 20
+MAX_KEY_PARTS = 32
+"""The parser's time and memory grow with the square of a dotted key's parts."""
+_LONG_KEY = re.compile(
+    rf"""(?:^|[\[{{,])(?:[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.){{{MAX_KEY_PARTS}}}""",
+    re.MULTILINE,
+)
 _MAX_SHOWN_CHARS = 80
 _POSITION = re.compile(r"\(at line (\d+), column (\d+)\)")
 _ODD_QUOTES = frozenset("“”„‟‘’‚‛«»‹›″′´")
@@ -128,6 +134,11 @@ def _odd_character(text: str, error: str, path: Path) -> str | None:
 
 def _parse_toml(text: str, *, source: str) -> dict[str, Any]:
     """Parse TOML. Raises TOMLDecodeError, or ConfigError for valid TOML that exceeds the limits of Python's parser."""
+    if found := _LONG_KEY.search(text):
+        line = text.count("\n", 0, found.start()) + 1
+        raise ConfigError(
+            f"{source}: the key in line {line} is nested too deeply: the limit is {MAX_KEY_PARTS} parts"
+        )
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError:

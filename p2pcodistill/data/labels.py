@@ -14,7 +14,7 @@ from p2pcodistill.errors import DataError
 
 _NUMBER = re.compile(r"[+-]?\d{1,30}(?:\.\d{1,30})?", re.ASCII)
 _WHOLE = re.compile(r"([+-]?\d{1,30})(?:[.,]0+)?", re.ASCII)
-_BETWEEN_LABELS = re.compile(r"[,;|\n]")
+_QUOTED = re.compile("'([^']*)'|\"([^\"]*)\"")
 _MAX_KNOWN = 100_000
 
 
@@ -34,6 +34,8 @@ class ClassFinder:
         for name, index in self._plain.items():
             if _NUMBER.fullmatch(name):
                 self._numbers[Decimal(name)] = None if Decimal(name) in self._numbers else index
+        free = "".join(mark for mark in ",;|" if not any(mark in name for name in classes))
+        self._between = re.compile(f"[{free}\n]")
         self._has_codes = any(number != int(number) for number in self._numbers)
 
     def find(self, table: Table, value: Any, row: int, column: str) -> int | None:
@@ -61,11 +63,16 @@ class ClassFinder:
             elif text and table.is_missing(text):
                 return None
             else:
-                is_printed = text.startswith("[") and text.endswith("]")
-                parts = _BETWEEN_LABELS.split(text[1:-1] if is_printed else text)
-                value = [part.strip().strip("'\"") if is_printed else part for part in parts]
+                value = self._split(text)
         found = {self.find(table, label, row, column) for label in value}
         return sorted(index for index in found if index is not None)
+
+    def _split(self, text: str) -> list[str]:
+        if not (text.startswith("[") and text.endswith("]")):
+            return self._between.split(text)
+        return [single or double for single, double in _QUOTED.findall(text)] or re.split(
+            r"[,\s]", text[1:-1]
+        )
 
     def _index_of(self, label: str, *, is_number: bool) -> int | None:
         if (index := self._known.get(label)) is not None:

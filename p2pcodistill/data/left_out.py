@@ -9,7 +9,7 @@ from pathlib import Path
 
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.data.formats.base import Table
-from p2pcodistill.errors import DataError
+from p2pcodistill.errors import DataError, escaped
 
 _MAX_NAMES = 4
 _logger = logging.getLogger("p2pcodistill")
@@ -18,7 +18,7 @@ _logger = logging.getLogger("p2pcodistill")
 def warn_of_left_out(place: object, left_out: Mapping[Path, str]) -> None:
     """Log which files of `place` are left out, if any: {file: why}."""
     if left_out:
-        _logger.warning("left out of %s: %s", place, describe_left_out(left_out))
+        _logger.warning("left out of %s: %s", escaped(str(place)), escaped(describe_left_out(left_out)))
 
 
 def describe_left_out(left_out: Mapping[Path, str]) -> str:

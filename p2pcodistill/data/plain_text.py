@@ -11,8 +11,10 @@ import re
 import sysconfig
 from pathlib import Path
 
+from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.data.folders import unreadable
-from p2pcodistill.data.tables import is_table
+from p2pcodistill.data.formats.delimited import has_columns
+from p2pcodistill.data.tables import MAYBE_DELIMITED, is_table, suffix_of
 from p2pcodistill.data.unpacking import opened
 from p2pcodistill.errors import DataError, NotTextError
 from p2pcodistill.files.encoding import MAX_MARK_BYTES, declared_encoding, packed_as, to_utf8
@@ -21,6 +23,8 @@ _SAMPLE_BYTES = 8192
 _PIECE_BYTES = 1 << 20
 # The beginning of a list of objects, or of an object on a line that is longer than a sample.
 _OBJECTS = re.compile(r'\s*\[\s*\{\s*"|\s*\{\s*"[^"\n]*"\s*:[^\n]*\Z')
+# A list of objects under one of the first keys, or a column as pandas writes it.
+_WRAPPED = re.compile(r'\s*\{.{0,1000}?"\s*:\s*(?:\[\s*\{\s*"|\{\s*"0"\s*:)', re.DOTALL)
 _MIN_OBJECT_LINES = 2
 
 IS_TABLE = "rows of a table; list tables alone to use"
@@ -34,7 +38,9 @@ def why_not_text(path: Path) -> str | None:
         sample = file.read(_SAMPLE_BYTES)
     mark, encoding = declared_encoding(sample)
     if not mark and (packed := packed_as(sample)):
-        return packed
+        return IS_TABLE if suffix_of(path) in (".xlsx", ".xlsm") else packed
+    if suffix_of(path) in MAYBE_DELIMITED and has_columns(path):
+        return IS_TABLE
     if not mark and b"\0" in sample:
         return IS_TABLE if is_table(path) else "not text"
     try:
@@ -44,14 +50,21 @@ def why_not_text(path: Path) -> str | None:
         return NOT_UTF8
     if not text.strip():
         return "empty"
-    if is_table(path) and ".json" not in path.suffixes[-2:]:
+    if is_table(path) and (suffix_of(path) != ".json" or _WRAPPED.match(text)):
         return IS_TABLE
     return IS_TABLE if _has_objects(text, is_cut=len(sample) == _SAMPLE_BYTES) else None
 
 
-def holds_rows(path: Path) -> bool:
-    """Whether a file is a table, judging by its name and its first bytes. Raises DataError if it cannot be read."""
-    return is_table(path) and (".json" not in path.suffixes[-2:] or why_not_text(path) == IS_TABLE)
+def holds_rows(path: Path, format: TableFormat | None = None, *, is_named: bool = False) -> bool:
+    """Whether a file is a table, judging by its name and its first bytes. Raises DataError if it cannot be read.
+
+    In a folder, JSON may be settings, and an archive a copy. A file that `is_named` in the data is meant for its content.
+    """
+    suffix = suffix_of(path)
+    has_cells = format is not None and bool(format.separator or format.columns or format.header_row)
+    if is_named and (suffix in (".json", ".zip") or has_cells):
+        return True
+    return why_not_text(path) == IS_TABLE if suffix in (".json", *MAYBE_DELIMITED) else is_table(path)
 
 
 def _has_objects(text: str, *, is_cut: bool) -> bool:

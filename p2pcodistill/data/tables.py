@@ -18,7 +18,7 @@ from p2pcodistill.config.tasks.models import is_hub_source
 from p2pcodistill.data.columns import Columns
 from p2pcodistill.data.folders import files_in
 from p2pcodistill.data.formats.base import Table
-from p2pcodistill.data.formats.delimited import open_delimited
+from p2pcodistill.data.formats.delimited import has_columns, open_delimited
 from p2pcodistill.data.formats.hub_table import HubTable
 from p2pcodistill.data.formats.json_rows import JsonTable
 from p2pcodistill.data.formats.parquet import ParquetTable
@@ -27,10 +27,10 @@ from p2pcodistill.data.hub import HubSource
 from p2pcodistill.data.unpacking import content_name
 from p2pcodistill.errors import DataError
 
-__all__ = ["Table", "is_table", "open_table", "table_files"]
+__all__ = ["MAYBE_DELIMITED", "Table", "is_table", "open_table", "suffix_of", "table_files"]
 
 _DELIMITED = (".csv", ".tsv", ".tab")
-_MAYBE_DELIMITED = (".txt", ".data", ".dat", ".psv")
+MAYBE_DELIMITED = (".txt", ".data", ".dat", ".psv")
 _JSON_LINES = (".jsonl", ".ndjson")
 _PARQUET = (".parquet", ".pq")
 _WORKBOOKS = (".xlsx", ".xlsm")
@@ -65,7 +65,7 @@ def _open(path: Path, format: TableFormat, wanted: Columns) -> Table:
         raise DataError(
             f"{path} is a workbook of another kind than .xlsx: save it as .xlsx or as CSV (UTF-8)"
         )
-    if suffix in (*_DELIMITED, *_MAYBE_DELIMITED) or format.separator is not None:
+    if suffix in (*_DELIMITED, *MAYBE_DELIMITED) or format.separator is not None:
         return open_delimited(path, format, wanted)
     raise DataError(f"{path}: the format of a table follows from its name: rename it to {_ENDINGS}")
 
@@ -73,7 +73,12 @@ def _open(path: Path, format: TableFormat, wanted: Columns) -> Table:
 def is_table(path: Path) -> bool:
     """Whether a file has the name of a table. Plain text (`.txt`) and ZIP archives may be one, but are not taken for one."""
     is_lock = path.name.startswith("~$")  # of a workbook that is open in Excel
-    return Path(path.name.lower().removesuffix(".gz")).suffix in _TABLES and not is_lock
+    return suffix_of(path) in _TABLES and not is_lock
+
+
+def suffix_of(path: Path) -> str:
+    """The ending of a file's name in lower case, apart from `.gz`."""
+    return Path(path.name.lower().removesuffix(".gz")).suffix
 
 
 def table_files(paths: Iterable[Path]) -> list[Path]:
@@ -91,6 +96,12 @@ def table_files(paths: Iterable[Path]) -> list[Path]:
             raise DataError(f"no such file or folder: {path}")
         if path.is_dir():
             inside = [file for file in files_in(path) if is_table(file)]
+            if not inside:
+                inside = [
+                    file
+                    for file in files_in(path)
+                    if suffix_of(file) in MAYBE_DELIMITED and has_columns(file)
+                ]
             if not inside:
                 raise DataError(f"{path} has no tables ({_ENDINGS}): add some, or name the files")
         for file in inside:

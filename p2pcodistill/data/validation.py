@@ -6,10 +6,10 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections import defaultdict
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Collection, Hashable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from p2pcodistill.errors import DataError
+from p2pcodistill.errors import DataError, escaped
 
 if TYPE_CHECKING:
     import numpy as np
@@ -96,18 +96,18 @@ def sample_of_classes(labels: Sequence[Hashable], max_rows: int | None) -> list[
 
 
 def warn_of_overlap(
-    train_keys: Collection[int], held_out_keys: Collection[int], source: object, *, by: str | None = None
+    train_keys: Iterable[int], held_out_keys: Collection[int], source: object, *, by: str | None = None
 ) -> int:
     """Log a warning if held-out rows of `source` are also trained on, and return how many are.
 
     The keys are those of the rows' contents, or of their groups in the column `by`.
     """
-    common = set(held_out_keys).intersection(train_keys)
+    common = set(held_out_keys).intersection(train_keys) if held_out_keys else set()
     num_common = sum(key in common for key in held_out_keys) if common else 0
     if num_common:
         _logger.warning(
             "%s: %d of %d held-out rows %s, so the held-out figure will be too good: remove them from one side",
-            source,
+            escaped(str(source)),
             num_common,
             len(held_out_keys),
             "are also trained on" if by is None else f"have a {by!r} that is also trained on",

@@ -141,6 +141,8 @@ def split_scenario_text(scenario: ScenarioConfig, task: LanguageModelConfig) -> 
             split_corpus(
                 site.data,
                 text_column=task.text_column,
+                format=task.format,
+                group_column=task.group_column,
                 num_shards=1,
                 max_shard_bytes=data.max_bytes_per_site,
                 max_held_out_bytes=-(-max_kept_bytes // len(names)),
@@ -155,6 +157,8 @@ def split_scenario_text(scenario: ScenarioConfig, task: LanguageModelConfig) -> 
         split = split_corpus(
             data.paths,
             text_column=task.text_column,
+            format=task.format,
+            group_column=task.group_column,
             num_shards=len(names) + (1 if data.unlabelled else 0),
             max_shard_bytes=data.max_bytes_per_site,
             max_held_out_bytes=max_kept_bytes,
@@ -165,6 +169,7 @@ def split_scenario_text(scenario: ScenarioConfig, task: LanguageModelConfig) -> 
         given = split_corpus(
             data.held_out,
             text_column=task.text_column,
+            format=task.format,
             num_shards=1,
             max_shard_bytes=data.max_held_out_bytes,
             max_held_out_bytes=0,

@@ -63,7 +63,7 @@ def default_members(spec: str, *, base_folder: Path = Path()) -> tuple[str, ...]
             nodes = read_graph_file(base_folder / part).nodes
         else:
             nodes = tuple(map(str, range(num_sites_of(part) or 0)))
-        members += tuple(node for node in nodes if node not in members)
+        members = tuple(dict.fromkeys((*members, *nodes)))
     return members or None
 
 

@@ -13,6 +13,7 @@ import re
 from typing import Any, TypeAlias
 
 from p2pcodistill.errors import TopologyError
+from p2pcodistill.topology.named import MAX_SITES
 
 ListedEdge: TypeAlias = tuple[str, str, dict[str, Any]]
 """(teacher, student, attributes)."""
@@ -30,11 +31,15 @@ _NO_EDGE = re.compile(r'[\s;,"]*|sep=.')
 
 
 def parse_edge_list(text: str) -> list[ListedEdge]:
-    """The edges in `text`. Raises TopologyError, which names the line that cannot be read."""
+    """The edges in `text`. Raises TopologyError, which names the line that cannot be read.
+
+    It stops at the first edge with which there are more than `MAX_SITES` sites.
+    """
     lines = [(number, _COMMENT.sub("", line)) for number, line in enumerate(text.splitlines(), 1)]
     rows = [(number, line) for number, line in lines if not _NO_EDGE.fullmatch(line)]
     header = _header(rows[0][1]) if len(rows) > 1 else None
     edges: list[ListedEdge] = []
+    sites: set[str] = set()
     has_decimal_commas = any(
         ";" in line or _CELL_WITH_COMMA.search(line) for _, line in rows if "{" not in line
     )
@@ -50,6 +55,9 @@ def parse_edge_list(text: str) -> list[ListedEdge]:
             raise TopologyError(
                 f"line {number} ({line.strip()[:60]!r}) is not a teacher, a student and perhaps a weight"
             ) from None
+        sites.update(edges[-1][:2])
+        if len(sites) > MAX_SITES:
+            break
     return edges
 
 

@@ -18,12 +18,15 @@ from p2pcodistill.errors import TopologyError
 from p2pcodistill.files.encoding import declared_encoding, decode
 from p2pcodistill.topology.edge_lists import parse_edge_list, parse_number
 from p2pcodistill.topology.graph import Edge, LinkAttributes
+from p2pcodistill.topology.named import MAX_SITES
 
 if TYPE_CHECKING:
     import networkx
 
 FILE_SUFFIXES = (".edgelist", ".graphml", ".gml", ".json")
 MAX_TOPOLOGY_FILE_BYTES = 4 << 20
+_NODES = {".gml": re.compile(rb"\bnode\s*\["), ".graphml": re.compile(rb"<node\s")}
+"""Counted before the file is parsed, which takes seconds."""
 _LINK_ATTRIBUTES = ("bandwidth_mbit", "latency_ms", "loss_ratio")
 
 
@@ -47,6 +50,7 @@ def read_graph_file(path: Path, members: Collection[str] = ()) -> FileGraph:
     Nodes that are only numbered are called by their labels, unless the numbers are the names of `members`.
     """
     graph = _parse(path, members)
+    _require_few_sites(len(graph), path)
     edges: list[Edge] = []
     links: dict[tuple[str, str], LinkAttributes] = {}
     for a, b, own_attributes in graph.edges(data=True):
@@ -65,6 +69,13 @@ def read_graph_file(path: Path, members: Collection[str] = ()) -> FileGraph:
                 raise TopologyError(f"{path}: {teacher} -> {student} is listed twice, with different links")
             links |= dict.fromkeys(ends, link)
     return FileGraph(tuple(str(node) for node in graph.nodes), tuple(edges), links)
+
+
+def _require_few_sites(num_sites: int, path: Path) -> None:
+    if num_sites > MAX_SITES:
+        raise TopologyError(
+            f"{path} has more than {MAX_SITES:,} sites, which is the limit of a run: remove some"
+        )
 
 
 def _plain(name: object) -> str:
@@ -114,6 +125,8 @@ def _parse(path: Path, members: Collection[str]) -> networkx.Graph[Any]:
     suffix = path.suffix.lower()
     if not data.strip():
         raise TopologyError(f"{path} is empty: list the edges in it")
+    if suffix in _NODES:
+        _require_few_sites(len(_NODES[suffix].findall(data)), path)
     # Without a byte-order mark, XML declares its encoding itself.
     is_xml = suffix == ".graphml" and not declared_encoding(data)[0]
     text = "" if is_xml else decode(data, path, error=TopologyError)

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, Union, get_args
 
 from pydantic import Discriminator, Tag
 
+from p2pcodistill.config.table_format import simplified
 from p2pcodistill.config.tasks.base import (
     HUB_PREFIX,
     DataSource,
     SharedExamplesConfig,
     entry_in,
     is_hub_source,
-    simplified,
     take_suggestions,
 )
 from p2pcodistill.config.tasks.clicks import ClicksConfig, MalformedRows

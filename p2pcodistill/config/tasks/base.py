@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import unicodedata
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self
@@ -17,6 +16,7 @@ from p2pcodistill.config.strict import (
     StrictModel,
     with_defaults,
 )
+from p2pcodistill.config.table_format import simplified
 from p2pcodistill.errors import ConfigError
 
 HUB_PREFIX = "hf:"
@@ -172,11 +172,6 @@ def for_fine_tuning(adapter_rank: int) -> Mapping[str, Mapping[str, Any]]:
             "exchange_interval_steps": 25 if adapter_rank else 50,
         },
     }
-
-
-def simplified(name: str) -> str:
-    """A column's name or a label without what people and spreadsheets change: case, spaces, composed characters."""
-    return " ".join(unicodedata.normalize("NFKC", name).casefold().split())
 
 
 def require_distinct(key: str, names: Iterable[str]) -> None:

@@ -12,6 +12,7 @@ from p2pcodistill.config.strict import (
     NonNegativeInt,
     PositiveInt,
 )
+from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.config.tasks.base import DataSource, entry_in, for_fine_tuning, model_in
 from p2pcodistill.errors import ConfigError
 
@@ -20,7 +21,15 @@ class LanguageModelConfig(DataSource):
     """The language-model task; by default, a byte-level LSTM."""
 
     local_keys = frozenset(
-        {"text_column", "unlabelled", "unlabelled_batch_size", "max_data_bytes", "max_held_out_bytes"}
+        {
+            "text_column",
+            "group_column",
+            "format",
+            "unlabelled",
+            "unlabelled_batch_size",
+            "max_data_bytes",
+            "max_held_out_bytes",
+        }
     )
 
     name: Literal["language-model"] = "language-model"
@@ -42,7 +51,11 @@ class LanguageModelConfig(DataSource):
     vocabulary: Path | None = None
     """A file of word pieces, the same at all sites (see `p2pcodistill vocabulary`); none: predict bytes."""
     text_column: str = "text"
-    """Column with the text in `hf:` data sets, and in CSV, TSV, JSON Lines and Parquet files."""
+    """Column with the text in `hf:` data sets, and in tables."""
+    group_column: str | None = None
+    """Column that says whose row it is, such as a patient's id. Rows of one group are all held out, or none of them."""
+    format: TableFormat = TableFormat()
+    """How the tables were saved, if they leave it open; see `[task.format]`."""
     unlabelled: tuple[Path, ...] = ()
     """Files or folders of text on which the student only learns to agree with its teachers, not to predict the text."""
     unlabelled_batch_size: PositiveInt | None = None

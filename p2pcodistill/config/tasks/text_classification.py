@@ -12,6 +12,7 @@ from p2pcodistill.config.strict import (
     NonNegativeInt,
     PositiveInt,
 )
+from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.config.tasks.base import DataSource, for_fine_tuning, model_in, require_distinct
 
 
@@ -21,6 +22,8 @@ class TextClassificationConfig(DataSource):
     local_keys = frozenset(
         {
             "text_column",
+            "group_column",
+            "format",
             "label_column",
             "max_tokens",
             "shard_by",
@@ -46,6 +49,10 @@ class TextClassificationConfig(DataSource):
     """Column with the texts."""
     label_column: str = "label"
     """Column with the labels."""
+    group_column: str | None = None
+    """Column that says whose row it is, such as a patient's id. Rows of one group are all held out, or none of them."""
+    format: TableFormat = TableFormat()
+    """How the tables were saved, if they leave it open; see `[task.format]`."""
     max_tokens: Annotated[int, Field(ge=8)] = 256
     """Cut longer texts after this many tokens. Models also have a limit of their own."""
     shard_by: Literal["hash", "label", "mostly-label"] = "hash"

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.data.columns import ColumnNames, listed
 from p2pcodistill.data.values import MISSING, decimal_mark_of, parse_number
-from p2pcodistill.errors import DataError
+from p2pcodistill.errors import DataError, escaped
 
 Rows: TypeAlias = Generator[tuple[int, list[Any]], None, None]
 """The number of each row, and its values."""
@@ -65,7 +65,7 @@ class Table(ABC):
 
     def place(self, row: int) -> str:
         """Where a row is, for messages: `notes.csv, row 7`."""
-        return f"{self.source}, {self._row_word} {row}"
+        return escaped(f"{self.source}, {self._row_word} {row}")
 
     def is_missing(self, value: Any) -> bool:
         """Whether a value is empty, NaN, or a text that stands for a missing value."""

@@ -12,6 +12,7 @@ import logging
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -21,7 +22,9 @@ from p2pcodistill.data.columns import Columns
 from p2pcodistill.data.formats.base import MAX_ROW_CHARS, Rows, too_long
 from p2pcodistill.data.formats.grid import GridTable, Header, Record, find_header, top_of
 from p2pcodistill.data.formats.text import PIECE_CHARS, opened_text
+from p2pcodistill.data.unpacking import opened
 from p2pcodistill.errors import DataError
+from p2pcodistill.files.encoding import declared_encoding
 
 SEPARATORS = (",", ";", "\t", "|")
 _NO_SEPARATOR = "\x1f"
@@ -31,6 +34,7 @@ _NAMED_SEPARATOR = re.compile(r'"?sep=(.)"?[;,\t]*(?:\r\n|\r|\n)', re.IGNORECASE
 _ESCAPED = re.compile(r'\\(["\\])')
 _DIGITS = re.compile(r"\d+")
 _MAX_SHAPE_CHARS = 40
+_SAMPLE_BYTES, _HEADER_CHARS = 1 << 16, 1024
 _logger = logging.getLogger("p2pcodistill")
 csv.field_size_limit(max(csv.field_size_limit(), MAX_ROW_CHARS))  # the default refuses texts of 128 kB
 
@@ -70,6 +74,13 @@ class _Records:
             yield line
             line = text.readline(MAX_ROW_CHARS + 1)
 
+    def skip(self, num_records: int) -> None:
+        """Read over the header and what is above it, where quotes may be anywhere."""
+        while self.number < num_records:
+            with suppress(csv.Error):
+                if next(iter(self), None) is None:
+                    return
+
     def __iter__(self) -> Iterator[Record]:
         self.lines.clear()
         self.number += 1
@@ -107,6 +118,31 @@ def open_delimited(path: Path, format: TableFormat, wanted: Columns) -> Delimite
     return DelimitedTable(path, format, header, separator, [row for row in top if row[0] > header.row])
 
 
+def has_columns(path: Path) -> bool:
+    """Whether a file that may as well be prose is a table: below a row of names, its rows have as many cells; or they all
+    have the same number of tabs. Raises DataError if it cannot be read."""
+    with opened(path) as file:
+        head = file.read(_SAMPLE_BYTES)
+    mark, encoding = declared_encoding(head)
+    text, format = head[len(mark) :].decode(encoding, errors="replace"), TableFormat()
+    for separator in SEPARATORS:
+        if separator not in text[:_HEADER_CHARS] or "\0" in text:
+            continue
+        top = top_of(_Records(io.StringIO(text, newline=""), separator, "doubled", is_strict=False), format)
+        header = find_header(top, {}, format, path) if len(top) > 1 else None
+        if header is None or not header.num_alike or sum(map(bool, header.names)) < 2:
+            continue
+        cells, *below = (cells for number, cells in top if number >= header.row)
+        is_regular = sum(len(row) != len(cells) for row in below[:-1]) <= len(below) // 10
+        if separator == "\t":
+            is_table = not header.is_data or (len(below) > 3 and all(row[0] for row in below))
+        else:  # prose has a space after its commas
+            is_table = not header.is_data and separator.join(cells) in text.replace('"', "")
+        if is_regular and is_table and below:
+            return True
+    return False
+
+
 def _top_of_file(path: Path, format: TableFormat, separator: str) -> list[Record]:
     with opened_text(path, format.encoding) as text:
         records = _Records(text, separator, format.quotes or "doubled", is_strict=False)
@@ -141,6 +177,9 @@ class DelimitedTable(GridTable):
             for index in (0, self._num_named - 1)
             if 0 <= index < len(cells) and cells[index]
         }
+        num_shapes = Counter(index for index, _ in self._shapes)
+        self._free_columns = {index for index, count in num_shapes.items() if count > max(2, len(top) // 2)}
+        """Those of the first and the last column whose cells have little in common."""
 
     def _instead_of(self, name: str, key: str) -> str:
         fix = super()._instead_of(name, key)
@@ -156,9 +195,10 @@ class DelimitedTable(GridTable):
         short = (0, 0)  # the number and the cells of the last row that had too few
         with opened_text(self._path, self.format.encoding) as text:
             records = _Records(text, self._separator, quotes)
+            records.skip(header.row)
             try:
                 for number, cells in records:
-                    if number <= header.row or not cells:
+                    if not cells:
                         continue
                     first = cells[0].strip().lstrip("\ufeff")
                     if not first and not any(map(str.strip, cells)):
@@ -183,10 +223,6 @@ class DelimitedTable(GridTable):
                         cells += [""] * (width - len(cells))
                     yield number, cells if is_whole else [cells[index] for index in places]
             except csv.Error as error:
-                if records.number <= header.row and not records.is_too_long:
-                    raise DataError(
-                        f"{self.place(records.number)}: remove the quotes from this row"
-                    ) from None
                 raise self._badly_quoted(records, error) from None
         if lone_rows:
             _logger.warning(
@@ -235,7 +271,7 @@ class DelimitedTable(GridTable):
 
     def _are_rows(self, lines: Sequence[str], cells: Sequence[str]) -> bool:
         """Whether each line of one record is a row in itself: it has all cells, and those at its ends are like others in
-        their columns, such as ids and labels."""
+        their columns, such as ids and labels. Tabs are so rare in texts that they suffice beside free text."""
         width = self._num_named
         if len(cells) < width or not all(
             line.count(self._separator) >= width - 1 for line in lines if line.strip()
@@ -243,7 +279,8 @@ class DelimitedTable(GridTable):
             return False
         ends = [(index, end) for index, end in ((0, 0), (width - 1, -1)) if not {*"\r\n"} & {*cells[index]}]
         return bool(ends) and all(
-            (index, _shape(line.split(self._separator)[end])) in self._shapes
+            (self._separator == "\t" and index in self._free_columns)
+            or (index, _shape(line.split(self._separator)[end])) in self._shapes
             or line.split(self._separator)[end].strip() == cells[index] != ""
             for line in lines
             if line.strip()
@@ -273,11 +310,12 @@ class DelimitedTable(GridTable):
         num_for = num_against = 0
         with opened_text(self._path, self.format.encoding) as text:
             records = _Records(text, self._separator, quotes)
+            records.skip(self._header.row)
             while True:
                 try:
                     for _, cells in records:
                         lines = records.lines
-                        if len(lines) > 1 and self._has_joined_rows(lines, cells):
+                        if len(lines) > 1 and self._separator == "\t" and self._are_rows(lines, cells):
                             num_against += 1
                         elif any(map(str.strip, cells[self._num_named :])):
                             num_against += '\\"' in lines[0]
@@ -286,13 +324,6 @@ class DelimitedTable(GridTable):
                     return num_for, num_against
                 except csv.Error:
                     num_against += 1
-
-    def _has_joined_rows(self, lines: Sequence[str], cells: Sequence[str]) -> bool:
-        if self._separator != "\t":
-            return False
-        filled = [line for line in lines if line.strip()]
-        are_whole = all(line.count("\t") >= self._num_named - 1 for line in filled)
-        return are_whole and (len(filled) > 2 or self._are_rows(lines, cells))
 
 
 def _has_doubled_quotes(line: str, cells: Sequence[str]) -> bool:

@@ -98,7 +98,7 @@ def _unescaped(text: str) -> str:
 @contextmanager
 def _opened(path: Path) -> Iterator[Any]:
     try:
-        import openpyxl  # type: ignore[import-untyped]
+        import openpyxl
     except ImportError:
         raise needs_library(path, "openpyxl") from None
     with opened_to_seek(path) as file:

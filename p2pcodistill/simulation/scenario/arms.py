@@ -29,6 +29,7 @@ SAME_FOR_ALL_ARMS = (
     "image_pixels",
     "label_column",
     "text_column",
+    "group_column",
     "vocabulary",
 )
 """Keys of `[task]` that affect the evaluation."""

@@ -188,7 +188,7 @@ def take_held_out(entries: Sequence[Path], column: str, max_bytes: int) -> Docum
 
 
 def split_stream(
-    documents: Iterable[bytes],
+    documents: Iterable[bytes | tuple[bytes, bytes]],
     source: str,
     *,
     num_shards: int,
@@ -198,6 +198,7 @@ def split_stream(
 ) -> TextSplit:
     """Fill each part with the first documents that belong to it, up to its maximum size; see `text.split_text`.
 
+    A document may come as (key, document), where the key decides its part, as a patient's id does.
     Raises DataError, which names the `source`, if a part stays empty. Without `max_shard_bytes`, all documents are held in
     memory.
     """
@@ -207,11 +208,12 @@ def split_stream(
         None: max_held_out_bytes,
         **dict.fromkeys(range(num_shards), float("inf") if max_shard_bytes is None else max_shard_bytes),
     }
-    for document in documents:
+    for entry in documents:
+        key, document = entry if isinstance(entry, tuple) else (entry, entry)
         if not any(room.values()):
             break
         shard = shard_of(
-            document, num_shards, keeps_held_out=max_held_out_bytes > 0, held_out_share=held_out_share
+            key, num_shards, keeps_held_out=max_held_out_bytes > 0, held_out_share=held_out_share
         )
         if room[shard] > 0:
             part = held_out if shard is None else shards[shard]

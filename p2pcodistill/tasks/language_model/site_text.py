@@ -3,18 +3,20 @@ Hugging Face data sets."""
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.config.tasks.models import LanguageModelConfig, is_hub_source
 from p2pcodistill.data.folders import files_in
 from p2pcodistill.data.left_out import warn_of_left_out
 from p2pcodistill.data.plain_text import holds_rows, text_size, why_not_text
-from p2pcodistill.data.tables import open_table, table_files
+from p2pcodistill.data.tables import table_files
+from p2pcodistill.data.validation import key_of, warn_of_overlap
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.tasks.language_model.hub_text import document_of, hub_documents, split_stream
+from p2pcodistill.tasks.language_model.hub_text import hub_documents, split_stream
+from p2pcodistill.tasks.language_model.table_text import open_texts, table_documents
 from p2pcodistill.tasks.language_model.text import (
     Documents,
     ShardBy,
@@ -27,7 +29,6 @@ from p2pcodistill.tasks.language_model.text import (
 )
 from p2pcodistill.tasks.language_model.vocabulary import read_vocabulary_file
 
-_logger = logging.getLogger("p2pcodistill")
 _HELD_OUT_SHARE_OF_TABLES = 8
 
 
@@ -57,18 +58,23 @@ def split_corpus(
     max_shard_bytes: int | None,
     max_held_out_bytes: int,
     shard_by: ShardBy = "hash",
+    format: TableFormat | None = None,
+    group_column: str | None = None,
 ) -> TextSplit:
     """Split text into held-out text and shards. `paths` are files or `hf:` data sets; empty: the standard library.
 
-    The text of tables is that in `text_column`. Raises DataError for text that is missing or too short, for a mixture of
-    files and data sets, and for data sets and tables that are to be split by path.
+    The text of tables is that in `text_column`, and rows with one value in `group_column` stay together. Raises DataError
+    for text that is missing or too short, for a mixture of files and data sets, and for data sets and tables that are to be
+    split by path.
     """
     is_hub = comes_from_hub(paths)
-    if is_hub or are_tables(paths):
+    if is_hub or are_tables(paths, format):
         if shard_by == "path":
             raise DataError(f"{paths[0]}: data sets have no paths to split by: remove data.shard_by")
         return split_stream(
-            hub_documents(paths, text_column) if is_hub else _documents_in(paths, text_column),
+            hub_documents(paths, text_column)
+            if is_hub
+            else table_documents(paths, text_column, format, group_column),
             ", ".join(map(str, paths)),
             num_shards=num_shards,
             max_shard_bytes=max_shard_bytes,
@@ -96,36 +102,21 @@ def comes_from_hub(paths: Sequence[Path]) -> bool:
     return any(are_hub)
 
 
-def are_tables(paths: Sequence[Path]) -> bool:
+def are_tables(paths: Sequence[Path], format: TableFormat | None = None) -> bool:
     """Whether the text in `paths` is that of tables.
 
     If there is more plain text, tables are left out like other files. If there is less, it is hardly what should be learnt:
     raises DataError.
     """
     files = [file for path in paths for file in (files_in(path) if path.is_dir() else [path])]
-    tables = [file for file in files if holds_rows(file)]
+    named = set(paths)
+    tables = [file for file in files if holds_rows(file, format, is_named=file in named)]
     if not tables:
         return False
     others = [file for file in {*files} - {*tables} if why_not_text(file) is None]
     if others and sum(map(text_size, tables)) > sum(map(text_size, others)):
         raise DataError(f"{tables[0]} is a table and {min(others)} is not: name files of one kind")
     return not others
-
-
-def _documents_in(paths: Sequence[Path], text_column: str) -> Iterator[bytes]:
-    for path in table_files(paths):
-        first, num_empty = "", 0
-        table = open_table(path, wanted={"task.text_column": text_column})
-        for row, (cell,) in table.rows([text_column]):
-            text = table.as_written(cell, row, text_column)
-            if not table.is_missing(text) and (document := document_of(text)):
-                yield document
-            else:
-                first, num_empty = first or table.place(row), num_empty + 1
-        if num_empty:
-            _logger.warning(
-                "left out: %d row(s) with nothing in %r, the first in %s", num_empty, text_column, first
-            )
 
 
 def load_held_out(task: LanguageModelConfig) -> Documents:
@@ -145,6 +136,7 @@ def _load_whole(paths: Sequence[Path], task: LanguageModelConfig, *, max_bytes: 
         num_shards=1,
         max_shard_bytes=max_bytes,
         max_held_out_bytes=0,
+        format=task.format,
     )
     return _separated(split.shard_documents[0], task)
 
@@ -168,10 +160,15 @@ def load_site_text(task: LanguageModelConfig) -> SiteText:
         num_shards=task.num_shards,
         max_shard_bytes=None if task.max_data_bytes is None else -(-task.max_data_bytes // len(shards)),
         max_held_out_bytes=0 if task.held_out else task.max_held_out_bytes,
+        format=task.format,
+        group_column=task.group_column,
     )
     train = tuple(document for shard in shards for document in split.shard_documents[shard])
     held_out = load_held_out(task) if task.held_out else _separated(split.held_out_documents, task)
-    return SiteText(_separated(train, task), held_out)
+    train = _separated(train, task)
+    if task.held_out:
+        warn_of_overlap(map(key_of, train), [*map(key_of, held_out)], ", ".join(map(str, task.held_out)))
+    return SiteText(train, held_out)
 
 
 def describe_text(task: LanguageModelConfig, *, batch_size: int, num_ranks: int) -> str:
@@ -194,12 +191,21 @@ def require_text_files(task: LanguageModelConfig, *, batch_size: int, num_ranks:
     if task.unlabelled_batch_size is not None and not task.unlabelled:
         raise ConfigError("task.unlabelled_batch_size is for unlabelled text: list some, or remove it")
 
+    if task.group_column is not None and (
+        comes_from_hub(task.data) or not are_tables(task.data, task.format)
+    ):
+        raise ConfigError(
+            "task.group_column is for files of tables, which task.data does not list: remove it"
+        )
+
     def files_of(paths: Sequence[Path]) -> list[Path]:
-        if not are_tables(paths):
+        if not are_tables(paths, task.format):
             return text_files(paths)
         tables = table_files(paths)
         for table in tables:
-            open_table(table, wanted={"task.text_column": task.text_column})
+            open_texts(
+                table, task.text_column, task.format, task.group_column if paths == task.data else None
+            )
         return tables
 
     for paths in (task.held_out, task.unlabelled):

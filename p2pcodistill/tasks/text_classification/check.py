@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from p2pcodistill.config.tasks import TextClassificationConfig, is_hub_source
-from p2pcodistill.data.labelled_texts import read_labelled_texts, read_texts
+from p2pcodistill.data.labelled_texts import RowKeys, labelled_rows, read_labelled_texts, read_texts
 
 
 def check_data(config: TextClassificationConfig, *, batch_size: int, num_ranks: int) -> None:
-    """Read the files as the workers will. Raises DataError."""
-    for paths in filter(None, (config.data, config.held_out)):
-        if not any(map(is_hub_source, paths)):
-            read_labelled_texts(paths, config)
+    """Read the files as the workers will, without keeping the texts. Raises DataError."""
+    keys, held_out_keys = RowKeys(), RowKeys()
+    for paths, own_keys in ((config.data, keys), (config.held_out, held_out_keys)):
+        if paths and not any(map(is_hub_source, paths)):
+            for _ in labelled_rows(paths, config, own_keys):
+                pass
+    keys.warn_of_overlap(held_out_keys, config)
     if config.shared is not None and not any(map(is_hub_source, config.shared.data)):
         read_texts(config.shared.data, config)
         if config.shared.data and config.shared.num_labelled:

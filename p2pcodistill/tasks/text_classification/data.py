@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -12,8 +12,9 @@ import torch
 from numpy.typing import NDArray
 
 from p2pcodistill.config.tasks.models import TextClassificationConfig
-from p2pcodistill.data.examples import split_examples
-from p2pcodistill.data.labelled_texts import LabelledTexts, read_labelled_texts, read_texts
+from p2pcodistill.data.examples import ExampleSplit, split_examples
+from p2pcodistill.data.labelled_texts import LabelledTexts, RowKeys, read_labelled_texts, read_texts
+from p2pcodistill.data.validation import sample_of_classes, split_validation
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.tokenized import TokenizedTexts
 from p2pcodistill.teachers.criterion import IGNORED_CLASS
@@ -46,30 +47,54 @@ def split_texts(config: TextClassificationConfig) -> tuple[LabelledTexts, Labell
     """The texts of `config` to train on, those to evaluate on (without `held_out`, one in eight), and shared ones.
 
     Texts are ordered by their hash, so copies of a text are never both trained and evaluated on, and sites that share files
-    agree on the parts. Raises DataError, which names the file, the line and the fix.
+    agree on the parts. With a `group_column`, whole groups are held out, of each class its share. Raises DataError, which
+    names the file, the row and the fix.
     """
-    known = read_labelled_texts(config.data, config)
+    keys = RowKeys()
+    known = read_labelled_texts(config.data, config, keys=keys)
     try:
-        split = split_examples(
-            len(known.texts),
-            shards=config.shards,
-            num_shards=config.num_shards,
-            max_shard_examples=config.max_examples,
-            max_held_out_examples=config.max_held_out_examples,
-            keeps_held_out=not config.held_out,
-            labels=None if config.shard_by == "hash" else np.array(known.labels),
-            mixed_share=_MIXED_SHARE if config.shard_by == "mostly-label" else 0,
-            hashes=_hashes_of(known.texts),
-            max_shared_examples=config.max_set_aside,
-        )
+        split = _split(known, keys, config)
     except DataError as error:
         raise DataError(f"{', '.join(map(str, config.data))}: {error}") from None
     shared = _shared_texts(config, known.take(split.shared))
     if not config.held_out:
         return known.take(split.train), known.take(split.held_out), shared
-    held_out = read_labelled_texts(config.held_out, config)
-    chosen = held_out.take(range(len(held_out.texts))[: config.max_held_out_examples])
+    held_out_keys = RowKeys()
+    held_out = read_labelled_texts(config.held_out, config, keys=held_out_keys)
+    keys.warn_of_overlap(held_out_keys, config)
+    chosen = held_out.take(_held_out_rows(held_out.labels, config.max_held_out_examples))
     return known.take(split.train), chosen, shared
+
+
+def _split(known: LabelledTexts, keys: RowKeys, config: TextClassificationConfig) -> ExampleSplit:
+    hashes, labels = np.asarray(keys.texts) if keys.texts else _hashes_of(known.texts), np.array(known.labels)
+    rest, held_out = np.arange(len(labels)), None
+    if keys.groups and not config.held_out:
+        rest, held_out = split_validation(keys.groups, labels, max_rows=config.max_held_out_examples)
+    split = split_examples(
+        len(rest),
+        shards=config.shards,
+        num_shards=config.num_shards,
+        max_shard_examples=config.max_examples,
+        max_held_out_examples=config.max_held_out_examples,
+        keeps_held_out=not config.held_out and held_out is None,
+        labels=None if config.shard_by == "hash" else labels[rest],
+        mixed_share=_MIXED_SHARE if config.shard_by == "mostly-label" else 0,
+        hashes=hashes[rest],
+        max_shared_examples=config.max_set_aside,
+    )
+    return split if held_out is None else ExampleSplit(rest[split.train], held_out, rest[split.shared])
+
+
+def _held_out_rows(labels: Sequence[int], max_rows: int | None) -> Sequence[int]:
+    """The first rows, unless the file is sorted: a class has far fewer rows there than chance would give it."""
+    first = range(len(labels))[:max_rows]
+    counts = Counter(labels[: len(first)])
+    for label, total in Counter(labels).items():
+        expected = total * len(first) / len(labels)
+        if counts[label] < expected - 3 * expected**0.5 or (expected >= 1 and not counts[label]):
+            return sample_of_classes(labels, max_rows)
+    return first
 
 
 def _shared_texts(config: TextClassificationConfig, set_aside: LabelledTexts) -> LabelledTexts:
