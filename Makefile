@@ -1,12 +1,14 @@
 # Every target sets up what it needs: the first call creates .venv, later ones start at once.
-#   PYTHON    the interpreter to use (3.11 or 3.12)
+#   PYTHON    the interpreter to use (3.11 to 3.14)
 #   PIP_ARGS  extra arguments for pip, for example to choose a CPU or CUDA build of torch (see README)
 #   WITH_UV   if set, uv installs all but torch: sooner, but from PyPI, whatever pip is told. If that fails, pip does
-PYTHON ?= $(shell for p in python3 python3.12 python3.11; do $$p -c $(SUPPORTED) 2>/dev/null && { echo $$p; break; }; done)
-SUPPORTED := 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 12))'
+PYTHON ?= $(shell for p in python3 python3.14 python3.13 python3.12 python3.11; do $$p -c $(SUPPORTED) 2>/dev/null && { echo $$p; break; }; done)
+SUPPORTED := 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))'
 PIP_ARGS ?=
 VENV := .venv
 BIN := $(VENV)/bin
+# Two stamps: for the package alone, which is all that the demo needs, and with all extras and tools.
+DEMO_READY := $(VENV)/.ready-for-demo
 READY := $(VENV)/.ready
 INSTALL = $(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt $(PIP_ARGS)
 COMPILE := PYTHONDONTWRITEBYTECODE= $(BIN)/python -c
@@ -22,7 +24,7 @@ GPU_PYTHON ?= 3.12
 
 .PHONY: demo reproduce test fuzz soak check docs bench bench-peers gpu-check gpu-bundle clean help
 
-demo: $(READY) ## two sites codistil on real text, with a live view; ends with a table and a report
+demo: $(DEMO_READY) ## two sites codistil on real text, with a live view; ends with a table and a report
 	$(BIN)/p2pcodistill simulate simulations/pair.toml $(ARGS)
 
 reproduce: $(READY) ## run the scenarios of all claims; takes five hours, resumes where it was stopped (ARGS="two_phase" for one)
@@ -70,9 +72,10 @@ clean: ## remove .venv, .venv-peers and caches, but not runs/
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/'
 
-$(READY): pyproject.toml constraints.txt
+$(READY): EXTRAS := [dev]
+$(READY) $(DEMO_READY): pyproject.toml constraints.txt
 	@test -n "$(PYTHON)" && $(PYTHON) -c $(SUPPORTED) || \
-	  { echo "p2pcodistill needs Python 3.11 or 3.12: install one, or call make PYTHON=/path/to/python3.12" >&2; exit 2; }
+	  { echo "p2pcodistill needs Python 3.11 to 3.14: install one, or call make PYTHON=/path/to/python3.12" >&2; exit 2; }
 	@echo "Installing into $(VENV): this takes a few minutes, once."
 	$(PYTHON) -m venv $(VENV)
 	@# The pip that comes with Python takes three times as long to choose among the files of an index.
@@ -80,10 +83,10 @@ $(READY): pyproject.toml constraints.txt
 	$(INSTALL) torch
 	@# Importing compiles. For torch, another core does that while the rest is installed.
 	@$(COMPILE) 'import torch._dynamo, torch.distributed.run' 2>/dev/null & \
-	  { $(if $(WITH_UV),$(BIN)/uv pip install --quiet --python $(BIN)/python --constraint constraints.txt --editable '.[dev]' ||) \
-	    PYTHONWARNINGS=ignore $(INSTALL) --editable '.[dev]'; } && wait
+	  { $(if $(WITH_UV),$(BIN)/uv pip install --quiet --python $(BIN)/python --constraint constraints.txt --editable '.$(EXTRAS)' ||) \
+	    PYTHONWARNINGS=ignore $(INSTALL) --editable '.$(EXTRAS)'; } && wait
 	@$(COMPILE) 'import p2pcodistill.trainer.main, torch._dynamo, matplotlib.figure'
-	@touch $@
+	@touch $@ $(DEMO_READY)
 
 $(PEERS_READY): constraints.txt
 	$(PYTHON) -m venv $(PEERS)
