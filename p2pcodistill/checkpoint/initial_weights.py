@@ -27,6 +27,9 @@ MAX_AVERAGED_HIDDEN_SHARE = 0.035
 they hold 95%."""
 _TOLERANCE = 1e-4
 """Processors differ in the last bits of random numbers, and frames round."""
+_LAST_MARK = 0xA5
+"""The lowest byte of the last value of `START`, far below the tolerance, if a site has finished training. Earlier releases
+would refuse a tensor of its own. Their byte never changes: with one start in 256, all their versions count as the last."""
 
 
 class Start:
@@ -54,10 +57,10 @@ class Start:
         tolerances = _Tolerances(snapshot, self._samples, MAX_HIDDEN_SHARE)
         return replace(snapshot if snapshot.note is None else self.mark(snapshot), tolerances=tolerances)
 
-    def mark(self, snapshot: Snapshot) -> Snapshot:
-        """`snapshot`, which also tells what it started from. Students' copies will hold nearly all of the change since then,
-        because their weights may be averaged."""
-        told = self.describe()
+    def mark(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
+        """`snapshot`, which also tells what it started from, and whether training has ended. Students' copies will hold
+        nearly all of the change since the start, because their weights may be averaged."""
+        told = _telling_last(self.describe(), is_last)
         return replace(
             snapshot,
             tensors=snapshot.tensors
@@ -92,6 +95,23 @@ class Start:
         if saved["samples"].keys() == self._samples.keys():
             self._samples = {name: saved["samples"][name].cpu() for name in self._samples}
             self._adopted = saved["adopted"]
+
+
+def tells_last(told: Tensor | None) -> bool:
+    """Whether a checkpoint with this tensor called `START` has the weights with which its site has ended training."""
+    if told is None or told.dtype != torch.float32 or told.ndim != 1 or not len(told):
+        return False
+    return int(told[-1:].view(torch.int32)) & 0xFF == _LAST_MARK
+
+
+def _telling_last(told: Tensor, is_last: bool) -> Tensor:
+    if (
+        tells_last(told) == is_last or told.dtype != torch.float32 or not told.any()
+    ):  # zeros have no tolerance
+        return told
+    bits = told.clone().view(torch.int32)
+    bits[-1] = bits[-1] & ~0xFF | (_LAST_MARK if is_last else _LAST_MARK - 1)
+    return bits.view(torch.float32)
 
 
 class _Tolerances(Mapping[str, float]):

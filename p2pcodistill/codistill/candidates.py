@@ -46,6 +46,11 @@ class Candidates:
         """Whether a candidate may soon be loaded."""
         return any(candidate.reference.done() for candidate in self._candidates.values())
 
+    @property
+    def refused(self) -> frozenset[str]:
+        """The teachers whose last candidate was refused, and who have no other."""
+        return frozenset(self._refused.keys() - self._candidates.keys())
+
     def vote(self, teacher: str) -> Vote:
         """This rank's vote on the candidate for `teacher`."""
         candidate = self._candidates.get(teacher)

@@ -297,14 +297,17 @@ class Codistiller:
         ]
         return sum(terms[1:], terms[0]) if terms else logits.new_zeros((), dtype=torch.float32)
 
-    def step(self) -> None:
+    def step(self, *, is_last: bool = False) -> None:
         """Call this after every update, on every rank. When it is time, it publishes a snapshot, votes, and swaps
-        teachers."""
+        teachers.
+
+        With an `averaging_share`, `is_last` saves `publish` a checkpoint that only tells that this update was the last.
+        """
         self._num_steps += 1
         for strategy in self._strategies:
             strategy.after_update(self._num_steps)
         if self._exchanger is not None:
-            self.exchange_s += self._exchanger.step(self._num_steps)
+            self.exchange_s += self._exchanger.step(self._num_steps, is_last=is_last)
 
     def start_from_teacher(self, *, last_step: int) -> int | None:
         """Before the first update, on every rank: give the student the weights of a teacher's newest checkpoint; of several
@@ -364,8 +367,9 @@ class Codistiller:
         weights, if it is better on held-out data.
 
         Returns None while those may still come: then call it again a moment later. Otherwise, it returns whether the student
-        now has the mean. Does nothing without an `averaging_share`, or if training was stopped early. `evaluate` returns the
-        held-out loss of the model as it is then; the value on rank 0 counts.
+        has changed: it has the mean, a harmful mean of the last steps was undone, or a strategy of your own has changed it.
+        Does nothing without an `averaging_share` or such a strategy, or if training was stopped early. `evaluate` returns
+        the held-out loss of the model as it is then; the value on rank 0 counts.
         """
         while self.may_take_final_mean:
             has_changed = self._unfinished[0].finish(evaluate, self._num_steps)

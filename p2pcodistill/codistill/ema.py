@@ -76,7 +76,7 @@ class MovingAverage:
         own_name = own_names(self._model)
         for name, average in zip(self._averaged, self._averages, strict=True):
             if own_name(name) in moved:
-                average += moved[own_name(name)].to(average.dtype)
+                average += moved[own_name(name)].to(average)
 
     def restart(self) -> None:
         """Begin anew with the next update: the model has been replaced, and earlier steps belong to another."""

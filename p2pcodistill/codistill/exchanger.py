@@ -88,6 +88,11 @@ class Exchanger:
         return self.rounds.finished
 
     @property
+    def refused(self) -> frozenset[str]:
+        """See `Link`."""
+        return self.rounds.refused
+
+    @property
     def stop_requested(self) -> bool:
         """See `Link`."""
         return self.rounds.stop_requested
@@ -107,7 +112,7 @@ class Exchanger:
         """The last step that this rank has published; 0 before the first."""
         return 0 if self._publisher is None else self._publisher.last_step or 0
 
-    def step(self, step: int) -> float:
+    def step(self, step: int, *, is_last: bool = False) -> float:
         """Do what is due after an update. Returns the seconds that it took."""
         is_due = exchange_is_due(self._config, step)
         if is_due or self.rounds.may_swap:
@@ -119,7 +124,7 @@ class Exchanger:
         if is_due and self._may_publish(step):
             self._bank.student.check_frozen()
             if self._publisher is not None:
-                self._publisher.publish(step)
+                self._publisher.publish(step, is_last=is_last)
         if self.rounds.has_news:
             self.rounds.run(step)
         elif self.rounds.is_impatient or agreement_is_due(self._config, step):
@@ -166,11 +171,15 @@ class Exchanger:
             return 0.0
         self._wait_for_training()
         start_s = time.perf_counter()
-        step += has_changed  # each step is published once
+        is_last, last_step = not self.stop_requested, self._publisher.last_step or 0
+        # While this site waits for the others' last weights, its node cannot tell them that it has finished.
+        waits = any(strategy.tries_weights and strategy.has_ending for strategy in self._strategies)
+        if has_changed or (is_last and waits and last_step == step and not self._publisher.has_told_last):
+            step = max(step, last_step) + 1  # each step is published once
         if self._publisher.last_step != step:
             for strategy in self._strategies:
                 strategy.before_last_publish(step)
-        self._publisher.publish(step)
+        self._publisher.publish(step, is_last=is_last)
         return time.perf_counter() - start_s
 
     def state_dict(self) -> dict[str, Any]:

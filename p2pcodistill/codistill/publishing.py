@@ -45,15 +45,17 @@ class Publisher:
             self._average = MovingAverage(model, config.published_average_decay)
         self.last_step: int | None = None
         """The step of the last snapshot; None before the first."""
+        self.has_told_last = False
+        """Whether that snapshot was published as the last one of training."""
 
     def update_average(self, num_steps: int) -> None:
         """Call this after each update, to include the model in the average if it counts by now."""
         if self._average is not None and averaging_is_due(self._config, num_steps):
             self._average.update()
 
-    def publish(self, num_steps: int) -> None:
-        """Publish the model after `num_steps` updates, or its average, unless this has been done."""
-        if self.last_step == num_steps:
+    def publish(self, num_steps: int, *, is_last: bool = False) -> None:
+        """Publish the model after `num_steps` updates, or its average, unless this or a later step has been published."""
+        if self.last_step is not None and self.last_step >= num_steps:
             return
         if self._average is not None and self._average.has_begun:
             snapshot = self._average.take_snapshot(num_steps, on_device=self.on_device)
@@ -68,12 +70,14 @@ class Publisher:
                     return
                 if not self._is_lead:
                     self._model.help_with_snapshot()
-                    self.last_step = num_steps
+                    self.last_step, self.has_told_last = num_steps, is_last
                     return
                 snapshot = self._model.take_snapshot(num_steps, on_device=self.on_device)
-        prepare = self._start.mark if self._tells_start else self._start.limit_error
-        self._exchange.publish(prepare(snapshot))
-        self.last_step = num_steps
+        start = self._start
+        self._exchange.publish(
+            start.mark(snapshot, is_last=is_last) if self._tells_start else start.limit_error(snapshot)
+        )
+        self.last_step, self.has_told_last = num_steps, is_last
 
     def shift(self, moved: Mapping[str, Tensor]) -> None:
         """Weights of other sites have moved the model by this much."""

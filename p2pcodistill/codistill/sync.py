@@ -88,6 +88,11 @@ class Rounds:
         )
 
     @property
+    def refused(self) -> frozenset[str]:
+        """The teachers whose last checkpoint that arrived was refused."""
+        return self._candidates.refused
+
+    @property
     def has_news(self) -> bool:
         """Whether a rank that need not agree with others should run a round now, because something has arrived."""
         if not self._agreement.is_alone:
@@ -130,6 +135,10 @@ class Rounds:
             self._settle(candidate, vote, step)
         self._candidates.take_up(decision.inbox.offers, self._exchange)
         self._apply_limits(decision, step)
+        versions = self._bank.versions.items()
+        self._gate.outdated = frozenset(
+            name for name, version in versions if self._limits.is_outdated(version, step)
+        )
         self.newest = decision.inbox.newest
         for strategy in self._strategies:
             strategy.after_sync(step)

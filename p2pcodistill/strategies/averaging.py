@@ -2,6 +2,9 @@
 
     w_i += share * sum over teachers j of weight_ij * (w_j - w_i)
 
+The weights are those of the topology or, under a schedule, their means over its tables. Running statistics stay at home
+(FedBN, Li et al. 2021).
+
 Here it has no rounds: each term is added when a newer checkpoint of j arrives (`averaging_moves`), and only if the gate
 admits the result (`averaging_trials`). After the last step, the student may end with the mean of all (`final_average`).
 """
@@ -62,6 +65,7 @@ class Averaging(Strategy):
         if self._trials is None:
             return
         self._trials.stop()
+        self._trials.recent = None
         if teacher is not None:
             self._trials.skip_present()
 
@@ -73,12 +77,9 @@ class Averaging(Strategy):
         assert self._trials is not None, "it has an ending"
         if self._final_mean is None:
             self._trials.stop()
+            self._trials.averaging.forget_snapshots()
             self._final_mean = FinalMean(self._context, self._trials, num_steps=step)
-        tried = self._final_mean.poll(evaluate)
-        if tried is None:
-            return None
-        self._context.report(tried)
-        return tried.is_kept
+        return self._final_mean.poll(evaluate)
 
     def state_dict(self) -> dict[str, Any] | None:
         return None if self._trials is None else self._trials.averaging.state_dict()

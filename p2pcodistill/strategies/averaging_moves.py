@@ -17,10 +17,12 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.checkpoint.shards import own_part
+from p2pcodistill.checkpoint.snapshot import own_names
 from p2pcodistill.teachers.copying import in_training_mode
 from p2pcodistill.teachers.part import ModelPart
 
@@ -32,8 +34,8 @@ MAX_HEARD = 64
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """What a student adds to its weights to move towards a teacher's. Buffers, such as variances, would leave their range by
-    a difference: they move by `share` of the way to `buffers`."""
+    """What a student adds to its weights to move towards a teacher's. Buffers, such as codebooks, could leave their range by
+    a difference: they move by `share` of the way to `buffers`. All of it is on the host."""
 
     differences: dict[str, Tensor]
     buffers: dict[str, Tensor]
@@ -43,7 +45,7 @@ class Move:
         """By how much each tensor of `state` moves now."""
         moved = dict(self.differences)
         for name, theirs in self.buffers.items():
-            moved[name] = (theirs - state[name].to(theirs.dtype)) * self.share
+            moved[name] = (theirs - state[name].to(theirs)) * self.share
         return moved
 
 
@@ -52,6 +54,9 @@ class WeightAveraging:
 
     The student publishes about every `interval_steps`. All ranks have to make the same calls at the same steps. Memory: up
     to three copies of what is trained, on the host, while any teacher has the same `start`.
+
+    Running statistics are left alone: they describe this site's inputs, which may come from another scanner, and follow
+    the new weights within a few steps.
     """
 
     def __init__(
@@ -65,10 +70,14 @@ class WeightAveraging:
     ) -> None:
         self._student, self.start = student, start
         self._buffers = student.read().buffers
+        self._statistics = running_statistics(student)
         self._interval_steps = interval_steps
-        self._shares = {
-            name: share * weight / sum(table.values()) for table in teachers for name, weight in table.items()
-        }
+        # Every version of every teacher counts, whoever's turn it is. So the shares are means over the tables.
+        self._shares: dict[str, float] = {}
+        for table in teachers:
+            for name, weight in table.items():
+                own = share * weight / sum(table.values()) / len(teachers)
+                self._shares[name] = self._shares.get(name, 0.0) + own
         self._unlike: set[str] = set()
         self._snapshots: dict[int, dict[str, Tensor]] = {}  # by step, oldest first
         self._heard: dict[str, dict[Version, int]] = {}  # the student's step when a version was announced
@@ -85,6 +94,10 @@ class WeightAveraging:
         }
         while len(self._snapshots) > MAX_SNAPSHOTS:
             del self._snapshots[min(self._snapshots)]
+
+    def forget_snapshots(self) -> None:
+        """Free their memory: nothing more will be compared."""
+        self._snapshots = {}
 
     def hear(self, newest: Mapping[str, Version], step: int) -> None:
         """Note which versions are known after `step` updates."""
@@ -118,12 +131,14 @@ class WeightAveraging:
             return None
         move = Move({}, {}, self._shares[name])
         for tensor_name, ours in own.items():
+            if tensor_name in self._statistics:
+                continue
             wide = torch.promote_types(ours.dtype, torch.float32)
-            target = theirs[tensor_name].to(wide)
+            target = theirs[tensor_name].to("cpu", wide, copy=True)
             if tensor_name in self._buffers:
-                move.buffers[tensor_name] = target.clone()
+                move.buffers[tensor_name] = target
             else:
-                move.differences[tensor_name] = (target - ours.to(target.device, wide)) * move.share
+                move.differences[tensor_name] = target.sub_(ours.to(target)).mul_(move.share)
         return move
 
     @torch.no_grad()
@@ -133,7 +148,7 @@ class WeightAveraging:
             state = floats_of(self._student)
             moved = move.amounts(state)
             for tensor_name, amount in moved.items():
-                state[tensor_name].add_(amount.to(state[tensor_name].dtype))
+                state[tensor_name].add_(amount.to(state[tensor_name]))
         self._moved[name] = step
         of_use = min(self._moved.get(teacher, -1) for teacher in self._shares)
         # A snapshot from this very step was taken before the move.
@@ -184,3 +199,15 @@ def floats_of(part: ModelPart) -> dict[str, Tensor]:
     return {
         name: own_part(tensor) for name, tensor in part.read().tensors.items() if tensor.is_floating_point()
     }
+
+
+def running_statistics(part: ModelPart) -> frozenset[str]:
+    """The names of the means and variances that batch norm, and others like it, have measured; those that travel."""
+    own_name = own_names(part.module)
+    names = {
+        own_name(f"{path}.{name}".lstrip("."))
+        for path, module in part.module.named_modules(remove_duplicate=False)
+        if isinstance(module, _NormBase)
+        for name in ("running_mean", "running_var")
+    }
+    return frozenset(names & floats_of(part).keys())

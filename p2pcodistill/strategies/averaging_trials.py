@@ -1,7 +1,7 @@
 """Before the student's weights move towards a teacher's, the mean of both is tried on the next batches.
 
 A teacher whose data differ may do badly on this site's, and the mean of both well. So the mean is what is judged, by the
-gate, in a model of its own beside the teachers. One mean is tried at a time.
+gate, in a model of its own beside the teachers. One mean is tried at a time, and teachers take turns.
 """
 
 from __future__ import annotations
@@ -25,6 +25,18 @@ DIFFERENT_START = (
 NEVER_JUDGED = (
     "no batch was there to judge their mean by: call codistiller.loss in each update, also with weight = 0"
 )
+RECOVERY_STEPS = 10
+"""A mean may cost accuracy for a few steps. For so many, it is remembered, and can be undone if training ends."""
+
+
+@dataclass(frozen=True, slots=True)
+class TakenMean:
+    """After `step` updates, these `amounts`, which are on the host, moved the student towards a version of `teacher`."""
+
+    teacher: str
+    version: Version
+    amounts: Mapping[str, Tensor]
+    step: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,33 +71,32 @@ class MeanTrials:
         self._told: set[str] = set()  # of whom it has been said that they started from other weights
         self.refused: set[str] = set()
         """The teachers whose last mean was not taken."""
+        self.recent: TakenMean | None = None
+        """The last mean that was taken, unless that is more than `RECOVERY_STEPS` ago."""
+        self._waiting = list(bank.teachers)  # whose mean was tried longest ago comes first
 
     def advance(self, step: int, left_out: Collection[str]) -> None:
         """After `step` updates and a round of agreement: end the present trial if there is a result, and begin the next. The
         teachers that are `left_out` are too old, or are not trusted any more."""
+        if self.recent is not None and step - self.recent.step > RECOVERY_STEPS:
+            self.recent = None
         if self._trial is not None and not self._conclude(self._trial, step, left_out):
             return
         self._trial = None
-        for name, version in self._bank.versions.items():
-            if name in left_out or not self.averaging.is_new(name, version):
+        versions = self._bank.versions
+        for name in self._waiting:
+            if (
+                (version := versions.get(name)) is None
+                or name in left_out
+                or not self.averaging.is_new(name, version)
+            ):
                 continue
             move = self._find_move(name, version, step)
             if move is not None:
                 self._trial = _Trial(name, version, move, step + self._max_steps)
                 self._gate.begin_trial()
+                self._waiting = [*(other for other in self._waiting if other != name), name]
                 return
-
-    def averageable(self, left_out: Collection[str], min_step: int) -> list[str]:
-        """The teachers whose weights can be averaged with the student's: those with the same start and at least `min_step`
-        updates, whose last mean was not refused."""
-        return [
-            name
-            for name, version in self._bank.versions.items()
-            if name not in left_out
-            and name not in self.refused
-            and version.step >= min_step
-            and self._is_like(name)
-        ]
 
     def stop(self) -> None:
         """Forget the present trial."""
@@ -98,14 +109,14 @@ class MeanTrials:
         for name, version in self._bank.versions.items():
             self.averaging.settle(name, version)
 
-    def _is_like(self, name: str) -> bool:
+    def is_like(self, name: str) -> bool:
         """Whether this teacher has the student's definition, and began with the same weights."""
         is_like = self._bank.is_like_student(name)
         return self.averaging.is_like(name, self._bank.teachers[name].start if is_like else None)
 
     def _find_move(self, name: str, version: Version, step: int) -> Move | None:
         """What the student would add, after putting it on trial. None if this version does not count."""
-        if not self._is_like(name):
+        if not self.is_like(name):
             self.averaging.settle(name, version)
             if name not in self._told:
                 self._told.add(name)
@@ -133,6 +144,7 @@ class MeanTrials:
             self._report(WeightsKept(step, name, *trial.version, why))
             return True
         self.refused.discard(name)
-        self._on_moved(self.averaging.carry_out(name, trial.move, step))
+        self.recent = TakenMean(name, trial.version, self.averaging.carry_out(name, trial.move, step), step)
+        self._on_moved(self.recent.amounts)
         self._report(WeightsAveraged(step, name, *trial.version, verdict.loss, verdict.student_loss))
         return True

@@ -73,6 +73,10 @@ class Link(Protocol):
         """On rank 0: the teachers that have finished, and whose last checkpoint has been loaded or refused."""
 
     @property
+    def refused(self) -> frozenset[str]:
+        """The teachers whose last checkpoint that arrived was refused; the same on every rank."""
+
+    @property
     def stop_requested(self) -> bool:
         """Whether the ranks have agreed to stop."""
 

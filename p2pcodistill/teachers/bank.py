@@ -212,9 +212,14 @@ class TeacherBank:
         teacher.version, teacher.start = version, None if start is None else start.clone()
 
     def set_mean(self, amounts: Mapping[str, Tensor], *, like: str) -> None:
-        """Put the student's weights plus these amounts on trial. They begin in the state that the teacher `like` carries."""
-        mean, own = self._slots[MEAN], self.student.state()
-        self._fill(mean, ((name, own[name] + amount.to(own[name].dtype)) for name, amount in amounts.items()))
+        """Put the student's tensors on trial, with these amounts added to some. They begin in the state that the teacher
+        `like` carries."""
+        mean, own = self._slots[MEAN], self.student.state().items()
+        self._fill(mean, own)
+        with torch.no_grad(), in_training_mode(mean.module):
+            targets = mean.part.state()
+            for name, amount in amounts.items():
+                targets[name].add_(amount.to(targets[name]))
         mean.state = self.teachers[like].state
 
     def _fill(self, teacher: Teacher, tensors: Iterable[tuple[str, Tensor]]) -> None:
@@ -279,7 +284,7 @@ class TeacherBank:
         name, losses = verdict.teacher, (verdict.loss, verdict.student_loss)
         version = self.versions.get(name, Version(0, 0))
         if verdict.is_gated:
-            return TeacherGated(step, name, *version, *losses, verdict.why)
+            return TeacherGated(step, name, *version, *losses, verdict.why, verdict.is_outdated)
         return TeacherReadmitted(step, name, *version, *losses)
 
     def forget_state(self, name: str) -> None:

@@ -19,6 +19,9 @@ that of wrong labels. That of a squared error has no such limit, so there all ba
 `mean_trials`). Weights that are taken cannot be given back, so it is stricter: the loss of that mean may exceed the
 student's by half the margin, and not by more than a quarter of what the student is better than guessing.
 
+*Outdated teachers*, which have made far fewer steps than the student (see `staleness.is_outdated`), hold it back long before
+they are worse by the margin. They are gated as soon as they are worse at all, and teach again once they are no worse.
+
 A gated teacher does not run, except for probes: a round's steps in which it runs and is measured without teaching. It is
 probed when a newer version arrives, and every few rounds. As soon as a probe is within the margin, it teaches again.
 
@@ -54,6 +57,8 @@ MIN_TRIAL_PREDICTIONS = 64
 """Enough to admit a mean of weights that is on trial. To refuse one takes `MIN_PREDICTIONS`."""
 MIN_TRIAL_MARGINS = 0.05
 """A student that is hardly better than guessing is noisy, too."""
+OUTDATED_MARGINS = 0.05
+"""An outdated teacher may be worse by this much before it is gated, so that noise does not send it in and out."""
 PROBE_INTERVAL_ROUNDS = 8
 
 
@@ -67,6 +72,7 @@ class Verdict:
     loss: float | None
     student_loss: float | None
     why: str = ""
+    is_outdated: bool = False
 
 
 class Gate:
@@ -100,6 +106,8 @@ class Gate:
         self._is_trusted: dict[
             str, bool
         ] = {}  # of the versions in use, as far as they have been judged or doubted
+        self.outdated: frozenset[str] = frozenset()
+        """The teachers that have made far fewer steps than the student; the same on every rank."""
         self._num_batches = 0
         self.has_batches = False
         """Whether the training loop shows its batches. One that compares no outputs need not: then no mean is refused."""
@@ -175,7 +183,9 @@ class Gate:
             is_finite = self.outputs.are_finite(theirs, logits, self._distillation_loss)
             is_known_finite = is_finite.is_cpu and bool(is_finite)  # looking at a GPU's would wait for it
             watched[teacher] = Watched(theirs if is_known_finite else theirs.where(is_finite, 0.0), is_finite)
-            if has_targets and (measures_all or not self._is_trusted.get(teacher)):
+            if has_targets and (
+                measures_all or teacher in self.outdated or not self._is_trusted.get(teacher)
+            ):
                 measured.append(teacher)
             elif not (has_targets and is_known_finite):
                 self._tally.add_unmeasured(self._rows[teacher], is_finite, has_targets=has_targets)
@@ -224,7 +234,9 @@ class Gate:
         """What this teacher is measured against: see `held_out_loss`. Losses have been divided by `unit`, if any."""
         least = -math.inf if self.held_out_loss is None else self.held_out_loss
         most = math.inf
-        if teacher != MEAN and self._guessing_loss is not None:
+        if teacher in self.outdated:
+            most = math.inf if self._guessing_loss is None else self._guessing_loss
+        elif teacher != MEAN and self._guessing_loss is not None:
             most = self._guessing_loss - self._margin
             # Without a held-out loss, nobody knows whether the student has learnt its batches by heart. Then only teachers
             # that are worse than guessing are too bad.
@@ -308,15 +320,17 @@ class Gate:
             return None
         evidence.zero_()
         loss, student_loss = (counts.loss, counts.student_loss) if counts.num_measured else (None, None)
-        why = None
+        why, is_outdated = None, teacher in self.outdated and not counts.num_broken
+        margins = (0.0 if is_gated else OUTDATED_MARGINS) if is_outdated else 1.0
         if counts.num_broken:
             why = "its predictions are not finite"
-        elif loss is not None and student_loss is not None and loss > student_loss + self._margin:
+        elif loss is not None and student_loss is not None and loss > student_loss + margins * self._margin:
             why = f"its loss on local batches is {loss:.3f}, the student's {student_loss:.3f}"
+            why = f"it has made less than half of the student's steps, and {why}" if is_outdated else why
         if why is not None:
             self._gated[teacher], self._is_trusted[teacher] = PROBE_INTERVAL_ROUNDS, False
             self._forget(teacher)
-            return None if is_gated else Verdict(teacher, True, loss, student_loss, why)
+            return None if is_gated else Verdict(teacher, True, loss, student_loss, why, is_outdated)
         if not is_gated:
             return None
         del self._gated[teacher]

@@ -8,7 +8,8 @@ For the version of a teacher that is in use here,
   origin, between the checkpoints of a teacher that publishes rarely, and after a teacher has finished. A limit should allow
   for that.
 
-Neither is the lag (the student's step minus the teacher's): a site is not penalised for being slow.
+Neither is the lag (the student's step minus the teacher's): no limit keeps a site out for being slow. But a version that
+lags far is *outdated*, and the gate asks more of it.
 
 Ages are measured with the site's own monotonic clocks, never with wall clocks. Rank 0 counts from the round of agreement in
 which it first knew of that version or a newer one. The node, which outlives the ranks, tells a new launch what it has heard;
@@ -80,6 +81,13 @@ class Limits:
     def expired(self) -> frozenset[str]:
         """The teachers that exceed a limit."""
         return frozenset(self._expired)
+
+    def is_outdated(self, version: Version, step: int) -> bool:
+        """Whether this version has less than half of the student's `step` updates, and lags by more than two exchanges.
+
+        Its site is much slower, began late, or has finished a much shorter training.
+        """
+        return step - version.step > max(version.step, 2 * self._config.exchange_interval_steps)
 
     def age_s(self, teacher: str) -> float:
         """The teacher's age when last noted."""

@@ -121,6 +121,7 @@ class TeacherGated(Event):
     """All ranks agree that this version of `teacher`, which is worse than the student, does not teach until it recovers.
 
     Losses are means over the ranks' batches of the last round of agreement; None where they could not be measured.
+    `is_outdated`: it is only kept out because it has made far fewer steps than the student, and is no better.
     """
 
     name: ClassVar[str] = "teacher-gated"
@@ -131,6 +132,7 @@ class TeacherGated(Event):
     loss: float | None
     student_loss: float | None
     why: str
+    is_outdated: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +200,8 @@ class FinalMeanAwaited(Event):
 @dataclass(frozen=True, slots=True)
 class FinalMeanTried(Event):
     """After the last step, the student tried the mean of its weights and those of `teachers`, and kept it if `is_kept`. The
-    losses are on held-out data: that of the mean, and the student's own; None if no teacher's weights could be used."""
+    losses are on held-out data: that of the mean, and the student's own; None if no teacher's weights could be used, and
+    then `why` says of each what was wrong."""
 
     name: ClassVar[str] = "final-mean-tried"
     step: int
@@ -206,6 +209,7 @@ class FinalMeanTried(Event):
     loss: float | None
     own_loss: float | None
     is_kept: bool
+    why: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -360,7 +360,7 @@ class Training:
             nn.utils.clip_grad_norm_(self._model.parameters(), self._config.max_gradient_norm)
         set_step(self._optimizer, self._config, self._step, num_workers=self._num_workers)
         self._optimizer.step()
-        self._codistiller.step()
+        self._codistiller.step(is_last=self._step + 1 == self._config.num_steps)
         self._step += 1
 
     def _report_progress(self) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import pytest
 import torch
@@ -16,6 +18,7 @@ from p2pcodistill.checkpoint.snapshot import START, Snapshot
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import SchemaMismatchError
+from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.processes.shaping import LinkShape
 from p2pcodistill.strategies.averaging_moves import WeightAveraging
@@ -23,6 +26,7 @@ from p2pcodistill.teachers.criterion import Criterion
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import (
+    Evaluated,
     FinalMeanAwaited,
     FinalMeanTried,
     WeightsAveraged,
@@ -123,6 +127,13 @@ def marked(model: nn.Module, step: int, start: Tensor | None) -> Reference:
 
 def started(snapshots: list[Snapshot]) -> Tensor:
     return snapshots[0].tensors[START]
+
+
+def last(snapshots: list[Snapshot]) -> Tensor:
+    """What a site with the same start tells of it when its training has ended."""
+    start = Start(snapshots[0])
+    start.adopt(started(snapshots))
+    return start.mark(snapshots[0], is_last=True).tensors[START]
 
 
 def classifier(seed: int) -> nn.Module:
@@ -261,25 +272,21 @@ def test_a_student_that_begins_with_its_teachers_weights_does_not_average_with_t
     assert torch.equal(model.weight, begun) and not events_of(exchange, WeightsAveraged)
 
 
-def test_variances_stay_positive() -> None:
-    def measuring(num_batches: int) -> nn.Module:
-        torch.manual_seed(0)
-        model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8))
-        for _ in range(num_batches):
-            model(0.05 * torch.randn(32, 4))
-        return model
+def test_buffers_stay_in_their_range() -> None:
+    def counting(share: float) -> ModelPart:
+        model = nn.Linear(1, 1)
+        model.register_buffer("share", torch.tensor(share))
+        return ModelPart.of(model)
 
-    student, ahead = measuring(10), ModelPart.of(measuring(60))
-    part = ModelPart.of(student)
+    part = counting(0.9)
     averaging = WeightAveraging(part, Start(part.read()), [{"b": 1.0}], share=0.5, interval_steps=10)
     averaging.remember(10)
     averaging.hear({"b": Version(0, 60)}, 12)
-    move = averaging.find_move("b", Version(0, 60), ahead.state(), 14)
+    move = averaging.find_move("b", Version(0, 60), counting(0.1).state(), 14)
     assert move is not None
-    for _ in range(40):
-        student(0.05 * torch.randn(32, 4))
+    part.state()["share"].fill_(0.2)
     averaging.carry_out("b", move, 54)
-    assert (student[1].running_var > 0).all()  # type: ignore[operator, index]
+    assert float(part.state()["share"]) == pytest.approx(0.15)
 
 
 def test_tied_weights_move_once() -> None:
@@ -341,7 +348,7 @@ def test_the_last_mean_is_kept_only_if_it_is_better(exchange: ScriptedExchange) 
         run(codistiller, model)
         own = model.weight.detach().clone()
         assert codistiller.try_final_mean(lambda: 1.0) is None, "the teacher has yet to finish"
-        exchange.ready = marked(peer, 3, started(exchange.published))
+        exchange.ready = marked(peer, 3, last(exchange.published))
         exchange.offer(3)
         losses = iter([1.0, 0.5 if is_better else 1.5])
         results = [codistiller.try_final_mean(lambda losses=losses: next(losses)) for _ in range(2)]
@@ -376,3 +383,158 @@ def test_a_site_without_teachers_ends_with_its_own_weights(exchange: ScriptedExc
     codistiller.step()
     codistiller.publish()
     assert not codistiller.may_take_final_mean and codistiller.try_final_mean(lambda: 1.0) is False
+
+
+# --- schedules, turns and statistics -------------------------------------------------------------------------------
+
+
+def test_under_a_schedule_the_shares_add_up_to_the_share() -> None:
+    schedule = build_topology("random-matching", list("abcdefgh")).schedule_of("a")
+    teachers = {name for table in schedule for name in table}
+    assert len(teachers) > 3
+    student, theirs = ModelPart.of(nn.Linear(1, 1)), {"weight": torch.ones(1, 1), "bias": torch.ones(1)}
+    for tensor in student.state().values():
+        tensor.zero_()
+    averaging = WeightAveraging(student, Start(student.read()), schedule, share=0.5, interval_steps=10)
+    averaging.hear(dict.fromkeys(teachers, Version(0, 1)), 1)
+    moves = [averaging.find_move(name, Version(0, 1), theirs, 1) for name in teachers]
+    assert sum(float(move.differences["bias"]) for move in moves if move) == pytest.approx(0.5)
+
+
+def test_teachers_take_turns_if_versions_come_faster_than_means_are_tried() -> None:
+    board, events, names = MemoryBoard(), list[Event](), ["b", "c", "d"]
+    model = classifier(0)
+    exchange = board.exchange("a", names, on_event=events.append)
+    codistiller = Codistiller(model, EACH_STEP, exchange=exchange, teachers=[dict.fromkeys(names, 1.0)])
+    others = [
+        Codistiller(classifier(0), EACH_STEP, exchange=board.exchange(n, []), teachers=[]) for n in names
+    ]
+    for _ in range(60):
+        for other in others:
+            other.step()
+        run(codistiller, model, 1, num_rows=16)  # a trial takes four of these
+    counts = Counter(event.teacher for event in events if isinstance(event, WeightsAveraged))
+    assert min(counts[name] for name in names) >= max(counts.values()) - 1 > 0
+
+
+def normed(offset: float) -> nn.Module:
+    """The same weights, and the statistics of a scanner with this offset."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.BatchNorm1d(3, momentum=0.0), nn.Linear(3, 4))
+    model[0].running_mean.fill_(offset)  # type: ignore[operator, union-attr]
+    return model
+
+
+def test_running_statistics_stay_at_home_also_in_the_trial(exchange: ScriptedExchange) -> None:
+    model, peer = normed(0.0), normed(30.0)
+    codistiller = joined(model, exchange)
+    model[0].running_var.fill_(1.1)  # type: ignore[index, operator, union-attr]
+    run(codistiller, model)
+    exchange.ready = marked(peer, 9, started(exchange.published))
+    exchange.offer(9)
+    run(codistiller, model, 5)
+    assert len(events_of(exchange, WeightsAveraged)) == 1
+    state = model.state_dict()
+    assert not state["0.running_mean"].any() and state["0.running_var"].tolist() == pytest.approx([1.1] * 3)
+
+
+# --- the end -------------------------------------------------------------------------------------------------------
+
+
+def pair_on_a_board(
+    make: Callable[[str], nn.Module] = lambda _name: classifier(0), **keys: Any
+) -> tuple[dict[str, nn.Module], dict[str, Codistiller], dict[str, list[Event]]]:
+    board, config = MemoryBoard(), EACH_STEP.model_copy(update=keys)
+    models, events = {name: make(name) for name in "ab"}, {name: list[Event]() for name in "ab"}
+    codistillers = {
+        name: Codistiller(
+            models[name],
+            config,
+            exchange=board.exchange(name, [other], on_event=events[name].append),
+            teachers=[{other: 1.0}],
+        )
+        for name, other in ("ab", "ba")
+    }
+    return models, codistillers, events
+
+
+def final_mean(codistiller: Codistiller, evaluate: Callable[[], float] = lambda: 1.0) -> bool | None:
+    """The result, if there is one once all that has arrived is loaded."""
+    results = (codistiller.try_final_mean(evaluate) for _ in range(4))
+    return next((result for result in results if result is not None), None)
+
+
+def test_a_short_run_waits_for_the_last_weights_of_a_long_one_which_does_not_wait_for_it() -> None:
+    models, sites, events = pair_on_a_board(exchange_interval_steps=5)
+    for _ in range(5):
+        sites["a"].step()
+    sites["a"].publish()
+    for _ in range(6):
+        run(sites["b"], models["b"], 5)
+        assert final_mean(sites["a"]) is None, "it has more steps, and yet is not through"
+    sites["b"].publish()
+    sites["b"].publish()
+    assert final_mean(sites["a"]) is False and final_mean(sites["b"]) is False
+    assert events["a"][-1] == FinalMeanTried(5, ["b"], 1.0, 1.0, False)
+    assert events["b"][-1] == FinalMeanTried(30, [], None, None, False, "a was only at step 6")
+    assert sites["a"].teacher_versions == {"b": (0, 31)}
+
+
+def test_a_loop_that_tells_its_last_step_publishes_it_once() -> None:
+    _, sites, _ = pair_on_a_board()
+    for site in sites.values():
+        site.step(is_last=True)
+        site.publish()
+    assert final_mean(sites["a"]) is False and sites["a"].teacher_versions == {"b": (0, 1)}
+
+
+def test_weights_that_were_refused_are_not_waited_for(exchange: ScriptedExchange) -> None:
+    codistiller = joined(classifier(0), exchange)
+    exchange.ready = reference_of(nn.Linear(3, 5), 1)
+    exchange.offer(1)
+    codistiller.step()
+    assert final_mean(codistiller) is False
+    assert exchange.events[-1] == FinalMeanTried(
+        1, [], None, None, False, "tokyo sent weights that were refused"
+    )
+
+
+@pytest.mark.parametrize("best_offset", [0.0, 1.0], ids=["unlike sites", "like sites"])
+def test_the_last_mean_has_the_statistics_that_suit_it_and_its_loss_is_logged(best_offset: float) -> None:
+    models, sites, events = pair_on_a_board(
+        lambda name: normed(2.0 * (name == "b")), exchange_interval_steps=9
+    )
+    own = models["a"].state_dict()
+    for name, site in sites.items():
+        models[name].state_dict()["1.bias"].fill_(2.0 * (name == "b"))
+        site.step()
+    for site in sites.values():
+        site.publish()
+
+    def held_out() -> float:
+        return float(5 * (own["1.bias"][0] - 1).abs() + (own["0.running_mean"][0] - best_offset).abs())
+
+    assert final_mean(sites["a"], held_out) is True
+    assert held_out() < 0.02 and events["a"][-1] == Evaluated(1, held_out(), 0.0, {})
+
+
+@pytest.mark.parametrize(
+    ("does_harm", "num_later_steps", "is_undone"), [(True, 0, True), (False, 0, False), (True, 20, False)]
+)
+def test_a_harmful_mean_of_the_last_steps_is_undone(
+    exchange: ScriptedExchange, does_harm: bool, num_later_steps: int, is_undone: bool
+) -> None:
+    model, nearby = classifier(0), classifier(0)
+    codistiller = joined(model, exchange)
+    run(codistiller, model, 40)
+    before = model.weight.detach().clone()
+    with torch.no_grad():
+        nearby.weight.mul_(1.1)
+    exchange.ready = marked(nearby, 9, last(exchange.published))
+    exchange.offer(9)
+    run(codistiller, model, 3 + num_later_steps)
+    moved = model.weight.detach().clone()
+    assert not torch.allclose(moved, before)
+    best = before if does_harm else moved
+    assert final_mean(codistiller, lambda: float((model.weight.detach() - best).norm())) is is_undone
+    torch.testing.assert_close(model.weight.detach(), before if is_undone else moved)

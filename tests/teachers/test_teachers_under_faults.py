@@ -261,12 +261,36 @@ def test_an_old_teacher_rests_though_nothing_newer_was_announced() -> None:
     assert expired.why == "120 s old; the limit is 100 s"
 
 
-def test_a_slow_site_is_not_penalised() -> None:
+def test_a_slow_site_exceeds_no_limit() -> None:
     exchange, clock = Teachers(a=linear(1), b=linear(2)), Clock()
     codistiller, model = aging(exchange, clock, max_staleness_steps=1)
     # The teachers are at step 10, far behind, but have announced nothing newer.
-    updates(codistiller, model, 200)
+    updates(codistiller, model, 200, targets=None)
     assert codistiller.teacher_weights == {"a": 0.5, "b": 0.5}
+
+
+def scaled(factor: float) -> nn.Module:
+    """A model that knows nothing of the targets, and is the worse the surer it is."""
+    model = linear(0)
+    with torch.no_grad():
+        model.get_parameter("weight").mul_(factor)
+    return model
+
+
+@pytest.mark.parametrize("held_out_loss", [None, 1.0])
+def test_a_teacher_that_is_far_behind_only_teaches_if_it_is_no_worse(held_out_loss: float | None) -> None:
+    exchange, model = Teachers(a=scaled(2.0), b=scaled(0.0)), linear(0)
+    codistiller = Codistiller(model, EACH_STEP, exchange=exchange, teachers=[{"a": 1.0, "b": 1.0}])
+    codistiller.log(val_loss=held_out_loss)
+    updates(codistiller, model, 20)
+    assert codistiller.teacher_weights == {"a": 0.5, "b": 0.5}, "with half of the steps, the margin holds"
+    updates(codistiller, model, 40)
+    assert codistiller.teacher_weights == {"b": 1.0}
+    [gated] = exchange.all(TeacherGated)
+    assert gated.is_outdated and gated.step < 25 and gated.loss < gated.student_loss + 1
+    exchange.offer("a", scaled(2.0), 50)
+    updates(codistiller, model, 4)
+    assert codistiller.teacher_weights == {"a": 0.5, "b": 0.5}, "it has caught up"
 
 
 def test_weights_follow_age() -> None:

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from p2pcodistill.telemetry.event import Event
@@ -19,6 +21,7 @@ from p2pcodistill.telemetry.state.ending import ending_of
 from p2pcodistill.telemetry.state.site import SiteState
 from p2pcodistill.telemetry.training_events import (
     EvaluatingStarted,
+    FinalMeanTried,
     SnapshotSkipped,
     StepMeasured,
     TeacherExpired,
@@ -28,6 +31,7 @@ from p2pcodistill.telemetry.training_events import (
     TeacherSwapped,
     TrainingEnded,
     TrainingStarted,
+    WeightsAveraged,
 )
 
 BURN_IN_STEPS = 100
@@ -184,3 +188,24 @@ def test_a_site_that_only_evaluates_has_no_burn_in(is_refusing):
     refused = "it never learnt from tokyo: all 2 of its checkpoints that arrived were refused: other tensors"
     assert ending_of(state).shortfalls == ((refused, "it published nothing for lima") if is_refusing else ())
     assert ending_of(state).is_fault is is_refusing
+
+
+GATED = TeacherGated(155, "tokyo", 1, 100, 3.0, 1.0, "its loss is 3, the student's 1")
+
+
+@pytest.mark.parametrize(
+    ("events", "is_fault"),
+    [
+        ((SWAPPED, GATED), True),
+        ((SWAPPED, GATED, WeightsAveraged(160, "tokyo", 1, 100, 1.0, 1.1)), False),
+        ((SWAPPED, replace(GATED, is_outdated=True)), False),
+        ((replace(SWAPPED, step=1000), FinalMeanTried(1000, ["tokyo"], 0.9, 1.0, True)), False),
+        ((replace(SWAPPED, step=1000), FinalMeanTried(1000, ["tokyo"], 1.1, 1.0, False)), True),
+    ],
+    ids=["gated", "gated but averaged", "left behind", "last mean kept", "last mean refused"],
+)
+def test_a_site_has_learnt_from_weights_that_it_took_and_from_a_teacher_that_it_left_behind(
+    events: tuple[Event, ...], is_fault: bool
+) -> None:
+    ending = ending_of(state_after(PUBLISHED, *events))
+    assert (ending.is_fault, bool(ending.shortfalls)) == (is_fault, is_fault)

@@ -120,7 +120,7 @@ class Site:
         """`teacher` has published its weights before training begins."""
         self.teacher = teacher
         part = ModelPart.of(teacher, "trained")
-        snapshot = Start(part.read()).mark(part.take_snapshot(7))
+        snapshot = Start(part.read()).mark(part.take_snapshot(7), is_last=True)
         self.board.exchange("tokyo", []).publish(snapshot)
 
     def join(self, model: nn.Module, *, classes: Any, vocabulary: Any, **options: Any) -> Codistiller:

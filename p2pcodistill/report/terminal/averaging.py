@@ -26,7 +26,8 @@ def wait_in_words(awaited: FinalMeanAwaited) -> str:
 def final_mean_in_words(tried: FinalMeanTried) -> str:
     """Whether a site ended with the mean of several sites' weights, and why."""
     if tried.loss is None or tried.own_loss is None:
-        return "ended with its own weights: there were no last weights of a teacher with the same start"
+        why = printable(tried.why) or "no teacher's weights could be averaged with them"
+        return f"ended with its own weights: {why}"
     whose = f"the mean of its own weights and those of {', '.join(tried.teachers)}"
     if tried.is_kept:
         return f"ended with {whose}: held-out loss {tried.loss:.3f} instead of {tried.own_loss:.3f}"

@@ -85,10 +85,14 @@ def _unlearnt(state: SiteState, name: str) -> Shortfall | None:
     teacher = state.learning.teachers.get(name, TeacherState())
     if state.only_evaluates and teacher.in_use is not None and state.num_published:
         return None  # it has no burn-in, and its steps are no updates
+    mean = state.final_mean
+    if teacher.num_averaged or (mean is not None and mean.is_kept and name in mean.teachers):
+        return None  # from its weights, whatever came of its predictions
     num_taught = state.learning.num_taught_steps(teacher)
     num_usable = state.learning.num_usable_steps(teacher)
     never = f"it never learnt from {name}: "
-    if teacher.gated and num_taught < _MIN_TAUGHT_RATIO * num_usable:
+    # A site that is far behind, such as a small one that has finished, teaches as long as it is of use.
+    if teacher.gated and not teacher.is_outdated and num_taught < _MIN_TAUGHT_RATIO * num_usable:
         return Shortfall(
             f"it learnt next to nothing from {name}: the gate kept it out after {num_taught} of {num_usable} steps, as "
             f"{teacher.gated}; compare the data, classes and vocabulary of both sites, or raise codistillation.gate_margin",

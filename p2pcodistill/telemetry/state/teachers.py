@@ -37,6 +37,8 @@ class TeacherState:
     """When the version in use was announced here."""
     gated: str | None = None
     """Why the gate keeps it out."""
+    is_outdated: bool = False
+    """Whether that is only because the student is far ahead of it."""
     expired: str | None = None
     """Which limit on staleness or age its version exceeds."""
     num_refused: int = 0
@@ -120,6 +122,7 @@ class TeacherTracker:
                 self._note(teacher, event.step)
             case TeacherGated():
                 self.of(event.teacher).gated = event.why
+                self.of(event.teacher).is_outdated = event.is_outdated
                 self._note(self.of(event.teacher), event.step)
             case TeacherReadmitted():
                 self.of(event.teacher).gated = None
