@@ -271,21 +271,22 @@ class DelimitedTable(GridTable):
 
     def _are_rows(self, lines: Sequence[str], cells: Sequence[str]) -> bool:
         """Whether each line of one record is a row in itself: it has all cells, and those at its ends are like others in
-        their columns, such as ids and labels. Tabs are so rare in texts that they suffice beside free text."""
-        width = self._num_named
-        if len(cells) < width or not all(
-            line.count(self._separator) >= width - 1 for line in lines if line.strip()
-        ):
+        their columns, such as ids and labels. Tabs are so rare in texts that less evidence suffices with them."""
+        width, has_tabs = self._num_named, self._separator == "\t"
+        rows = [line.split(self._separator) for line in lines if line.strip()]
+        if len(cells) < width or any(len(row) < width for row in rows):
             return False
         ends = [(index, end) for index, end in ((0, 0), (width - 1, -1)) if not {*"\r\n"} & {*cells[index]}]
-        return bool(ends) and all(
-            (self._separator == "\t" and index in self._free_columns)
-            or (index, _shape(line.split(self._separator)[end])) in self._shapes
-            or line.split(self._separator)[end].strip() == cells[index] != ""
-            for line in lines
-            if line.strip()
-            for index, end in ends
+        num_alike = sum(
+            all(
+                (has_tabs and index in self._free_columns)
+                or (index, _shape(row[end])) in self._shapes
+                or row[end].strip() == cells[index] != ""
+                for index, end in ends
+            )
+            for row in rows
         )
+        return bool(ends) and num_alike >= max(2, len(rows) / 2 if has_tabs else len(rows))
 
     @cached_property
     def _quotes(self) -> str:
