@@ -45,6 +45,7 @@ RELAY_GRACE_S = 60.0
 PATH_PATIENCE_S = 120.0
 """How long a follower waits for a path that the relay has requested of the origin: a keyframe may have to be made for it."""
 MAX_RELAYED_ORIGINS = 16
+"""At a site that trains. A member that is only there to relay takes on all."""
 NEWS_FACTOR = 6
 """A relay is replaced if it has brought nothing new for this many times as long as a student waits before it asks for one.
 Each further relay gets twice as long, until there is news: a teacher may simply publish rarely."""
@@ -246,7 +247,9 @@ class Sharing:
         if origin not in self._members or peer not in self._students_of.get(origin, ()):
             raise UnknownPeerError(f"{peer} asked to follow {origin!r}, which does not teach it")
         is_taught, followers = origin in self._teachers, self._followers.get(origin, {})
-        can_relay = self._relays and (origin in self.relayed or len(self.relayed) < MAX_RELAYED_ORIGINS)
+        only_relays = not self._teachers and not self._students_of.get(self._site)
+        has_room = only_relays or origin in self.relayed or len(self.relayed) < MAX_RELAYED_ORIGINS
+        can_relay = self._relays and has_room
         if not (is_taught or can_relay) or origin not in self._ready or len(followers) >= MAX_FOLLOWERS:
             return [send(peer, Unfollow(origin))]
         is_new = peer not in followers

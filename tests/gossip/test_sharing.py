@@ -18,7 +18,7 @@ from p2pcodistill.gossip.messages import (
     NoPath,
     Unfollow,
 )
-from p2pcodistill.gossip.relaying import MAX_RELAYED_ORIGINS, NEWS_FACTOR, RELAY_GRACE_S
+from p2pcodistill.gossip.relaying import NEWS_FACTOR, RELAY_GRACE_S
 from p2pcodistill.gossip.serving import READER_GRACE_S
 from p2pcodistill.telemetry import node_events
 
@@ -508,6 +508,19 @@ def test_who_cannot_or_will_not_relay_says_so(sites: Any, settings: dict[str, An
     assert oslo.gossip.relayed_origins == ()
 
 
+@pytest.mark.parametrize("trains", [True, False])
+def test_only_a_site_that_trains_limits_how_many_it_relays(
+    sites: Any, monkeypatch: Any, trains: bool
+) -> None:
+    monkeypatch.setattr("p2pcodistill.gossip.relaying.MAX_RELAYED_ORIGINS", 0)
+    oslo = sites.node("oslo", students_of={"tokyo": ("lima",), "oslo": ("berlin",) if trains else ()})
+    sites.net(teacher(sites, ("lima",)), oslo, student(sites, "lima"), apart=[("tokyo", "lima")]).settle()
+
+    oslo.receive("lima", Follow("tokyo", None, 0))
+
+    assert oslo.gossip.relayed_origins == (() if trains else ("tokyo",))
+
+
 def test_nobody_follows_who_does_not_teach_it(sites: Any) -> None:
     _, oslo, _, net = relayed(sites)
 
@@ -517,7 +530,7 @@ def test_nobody_follows_who_does_not_teach_it(sites: Any) -> None:
 
     assert oslo.refusals() == [("lima", "unknown-peer")] * 2 + [("tokyo", "unknown-peer")]
     assert "tokyo asked to follow 'lima', which does not teach it" in str(oslo.events[-1])
-    assert MAX_RELAYED_ORIGINS > 0 and net.turn() is False
+    assert net.turn() is False
 
 
 def test_one_after_the_other_is_asked_until_one_relays(sites: Any) -> None:

@@ -197,7 +197,7 @@ def test_whom_a_teacher_is_reached_through_is_known_until_it_is_connected() -> N
     events = STARTED, TRAINING, PeerConnected("lima"), PeerConnected("oslo"), TeacherRelayed("tokyo", "oslo")
     progress = progress_of(*events)
     assert progress.relays == {"tokyo": "oslo"}
-    assert "1/2 peers (without tokyo)" in describe(progress), "a relay is no neighbour"
+    assert "1/2 peers (relayed: tokyo)" in describe(progress), "a relay is no neighbour"
     assert "~ berlin (ring) to tokyo: through oslo" in lines_of(*events[2:], connected=())
     progress.update(to_record(PeerConnected("tokyo")))
     assert progress.relays == {} and "2/2 peers" in describe(progress)

@@ -31,7 +31,11 @@ def describe(progress: SiteState) -> str:
             f"{teacher} {steps} steps stale{' and not teaching' if teacher in resting else ''}"
             for teacher, steps in progress.staleness_steps.items()
         ]
-        absent = {"without": progress.missing_neighbours, "finished:": sorted(progress.finished_peers)}
+        absent = {
+            "without": [peer for peer in progress.missing_neighbours if peer not in progress.relays],
+            "relayed:": [peer for peer in progress.missing_neighbours if peer in progress.relays],
+            "finished:": sorted(progress.finished_peers),
+        }
         named = [f" ({how} {', '.join(of)})" for how, of in absent.items() if 0 < len(of) <= _MAX_NAMED_PEERS]
         parts.append(f"{connected_in_words(progress)} peers{''.join(named)}")
     if progress.synthetic is not None:
