@@ -6,10 +6,10 @@ import logging
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from p2pcodistill.config.site import GroupConfig, TrainingConfig
 from p2pcodistill.errors import DeviceError, GroupError, MachineError
+from p2pcodistill.teachers.copying import to_device as to_device
 
 _UNSUPPORTED = ("driver on your system is too old", "no kernel image")
 _logger = logging.getLogger("p2pcodistill")
@@ -62,16 +62,6 @@ def require_same_device(before: str, now: torch.device) -> None:
             "this training has run on GPUs, but PyTorch can use none now: is the driver loaded, and recent enough? "
             'To continue on the CPU, set group.device to "cpu"'
         )
-
-
-def to_device(tensor: Tensor, device: torch.device) -> Tensor:
-    """Copy a batch to `device`. Training goes on meanwhile: from pageable memory, the copy would wait for all work that has
-    been queued on a GPU."""
-    if device.type != "cuda":
-        return tensor.to(device)
-    return (
-        tensor.contiguous().pin_memory().to(device, non_blocking=True)
-    )  # strided copies are not asynchronous
 
 
 def choose_precision(config: TrainingConfig, device: torch.device) -> torch.dtype:

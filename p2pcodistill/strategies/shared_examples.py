@@ -24,7 +24,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Ranks
 from p2pcodistill.strategies.dry_run import are_probabilities
 from p2pcodistill.teachers.bank import Forward, forward_stateless, map_tensors
-from p2pcodistill.teachers.copying import in_eval_mode
+from p2pcodistill.teachers.copying import in_eval_mode, to_device
 from p2pcodistill.teachers.part import ModelPart
 
 Read: TypeAlias = Callable[[Tensor], Any]
@@ -111,7 +111,7 @@ class _Rows:
         self._inputs = inputs
 
     def __call__(self, rows: Tensor) -> Any:
-        return map_tensors(lambda tensor: tensor[rows.to(tensor.device)], self._inputs)
+        return map_tensors(lambda tensor: tensor[to_device(rows, tensor.device)], self._inputs)
 
 
 class PredictionTable(nn.Module):
@@ -134,7 +134,7 @@ class PredictionTable(nn.Module):
 
     def forward(self, rows_B: Tensor) -> Tensor:
         """The predictions in these rows."""
-        return self.logits_NC[rows_B.to(self.logits_NC.device)]
+        return self.logits_NC[to_device(rows_B, self.logits_NC.device)]
 
 
 class SharedPredictions:
@@ -150,7 +150,7 @@ class SharedPredictions:
         self.examples = shared
         self._device = next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
         try:
-            logits_BC = self._predict_all(torch.arange(2), 2)
+            logits_BC = self._predict_all(torch.arange(2, device="cpu"), 2)
         except Exception as error:
             reason = str(error).partition("\n")[0]
             raise ConfigError(
@@ -175,7 +175,7 @@ class SharedPredictions:
 
     def predict(self, rows_B: Tensor) -> Tensor:
         """The model's logits_BC for these examples, in its present mode."""
-        inputs = map_tensors(lambda tensor: tensor.to(self._device), self.examples.read(rows_B))
+        inputs = map_tensors(lambda tensor: to_device(tensor, self._device), self.examples.read(rows_B))
         logits_BC, _ = self._forward(self.student, inputs, None)
         return torch.maximum(logits_BC, logits_BC.detach().amax(-1, keepdim=True) + _LOWEST_LOGIT)
 
@@ -198,7 +198,7 @@ class SharedPredictions:
         self._fill(0, 1, lambda _numbers: None)
 
     def _fill(self, rank: int, num_ranks: int, add_up: Callable[[Tensor], None]) -> None:
-        rows = torch.arange(rank, self.examples.num_examples, num_ranks)
+        rows = torch.arange(rank, self.examples.num_examples, num_ranks, device="cpu")
         logits_NC = torch.zeros(self.table.logits_NC.shape, device="cpu")
         if len(rows):
             logits_NC[rows] = self._predict_all(rows, RENEWAL_BATCH_SIZE)

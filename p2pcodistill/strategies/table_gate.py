@@ -38,7 +38,7 @@ class TableJudge:
         self._own, self._bank, self._margin = own, bank, margin
         labels = own.examples.labels
         if labels is None:
-            labels = torch.full((own.examples.num_examples,), IGNORED_CLASS)
+            labels = torch.full((own.examples.num_examples,), IGNORED_CLASS, device="cpu")
         self._labelled = are_classes(labels, own.table.logits_NC).nonzero().flatten()
         self._labels = labels[self._labelled]
         self._verdicts: dict[str, Verdict] = {}

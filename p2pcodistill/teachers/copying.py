@@ -149,3 +149,12 @@ def _is_part_of(model: nn.Module, hook: Any) -> bool:
     if isinstance(owner, nn.Module):
         return owner in set(model.modules())
     return type(hook).__module__.startswith("torch.")
+
+
+def to_device(tensor: Tensor, device: torch.device) -> Tensor:
+    """Copy a batch to `device`. Training goes on meanwhile: from pageable memory, the copy would wait for all work that has
+    been queued on a GPU."""
+    if device.type != "cuda" or tensor.device.type != "cpu":
+        return tensor.to(device)
+    # Strided copies are not asynchronous.
+    return tensor.contiguous().pin_memory().to(device, non_blocking=True)
