@@ -137,6 +137,8 @@ class Tunnels:
                 async with asyncio.timeout(timeout_s):
                     await (request.socks5() if self.proxy.scheme == "socks5" else request.http())
             except TimeoutError:
+                if not request.is_made:  # an HTTP proxy waits in silence for the end of a SOCKS greeting
+                    raise request.not_understood() from None
                 raise request.unreached(f"no answer within {timeout_s:g} s") from None
             except (OSError, EOFError, asyncio.LimitOverrunError):
                 raise request.not_understood() from None
@@ -190,6 +192,8 @@ class _Request:
         self._peer, self._address = peer, address
         self._host, self._port = split_address(address)
         self._reader, self._writer = reader, writer
+        self.is_made = False
+        """Whether the proxy has been told where to connect."""
 
     async def http(self) -> None:
         target = host_and_port(self._host, self._port)
@@ -199,6 +203,7 @@ class _Request:
                 f"Proxy-Authorization: Basic {base64.b64encode(b':'.join(self._credentials)).decode()}"
             )
         self._writer.write("\r\n".join([*lines, "", ""]).encode())
+        self.is_made = True
         if await self._reader.readexactly(5) != b"HTTP/":
             raise self.not_understood()
         head = bytearray(b"HTTP/")
@@ -243,6 +248,7 @@ class _Request:
         else:
             host = bytes([_NAME, len(self._host)]) + self._host.encode()
         write(b"\x05\x01\x00" + host + self._port.to_bytes(2))
+        self.is_made = True
         version, reply, _, kind = await read(4)
         if reply in _SOCKS_UNREACHED:
             raise self.unreached(_SOCKS_UNREACHED[reply])

@@ -178,6 +178,15 @@ async def test_other_answers_are_explained(scheme, answer, why):
             await try_tunnel(Tunnels(proxy.seen_by_site(), TIMING))
 
 
+async def test_socks_spoken_to_an_http_proxy_is_not_blamed_on_the_peer():
+    async with SmallProxy("http") as proxy:
+        mistaken = replace(proxy.seen_by_site(), scheme="socks5")
+        with pytest.raises(
+            ProxyError, match=r"the scheme and the port in `proxy`|cannot connect to the proxy"
+        ):
+            await try_tunnel(Tunnels(mistaken, replace(TIMING, proxy_timeout_s=0.2)))
+
+
 @both_kinds
 async def test_any_answer_is_a_tunnel_or_one_printable_line(scheme):
     good = (
