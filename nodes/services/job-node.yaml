@@ -8,8 +8,10 @@
 #   kubectl apply -f volume.yaml -f job-node.yaml -f trainjob.yaml
 #
 # volume.yaml is the node's. The ranks need a claim "berlin-training" that all of them can write to (ReadWriteMany), for the
-# checkpoints from which the script resumes. The images run as root: Kubernetes mounts keys for root alone, and one that others
-# can read is refused. If peers should connect to this site, add the Service at the end of site.yaml.
+# checkpoints from which the script resumes. If peers should connect to this site, add the Service at the end of site.yaml.
+#
+# The node's image is the target `cpu` of the Containerfile; see docs/how-to/containers.md. The ranks' image is your own. If it
+# does not run as root, copy the job key as the init container below copies the site's.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -28,22 +30,47 @@ spec:
         site: berlin
     spec:
       restartPolicy: Never
+      securityContext:
+        runAsNonRoot: true
+        fsGroup: 10001 # the image's group: it may then read the secret, and write to the volume
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
+      initContainers:
+        - name: key # Kubernetes lets the group read a secret, but the node refuses a key that others can read
+          image: registry.example/p2pcodistill:cpu
+          command: [install, -m, "600", /etc/p2pcodistill/berlin.key, /key/berlin.key]
+          securityContext: &unprivileged
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - name: site
+              mountPath: /etc/p2pcodistill
+            - name: key
+              mountPath: /key
       containers:
         - name: node
-          image: registry.example/p2pcodistill:0.1.0
+          image: registry.example/p2pcodistill:cpu
+          securityContext: *unprivileged
           # Ranks that stopped with an evicted node would count as finished.
-          command: [p2pcodistill, node, /etc/p2pcodistill/berlin.toml, --run-folder, /data/run,
+          args: [node, /etc/p2pcodistill/berlin.toml, --identity, /key/berlin.key, --run-folder, /data/run,
             --set, job.stops_with_node=false]
           volumeMounts:
             - name: site
               mountPath: /etc/p2pcodistill
+            - name: key
+              mountPath: /key
             - name: data
               mountPath: /data
       volumes:
         - name: site
           secret:
             secretName: berlin
-            defaultMode: 0400
+            defaultMode: 0440
+        - name: key
+          emptyDir:
+            medium: Memory
         - name: data
           persistentVolumeClaim:
             claimName: berlin

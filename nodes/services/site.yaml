@@ -9,9 +9,8 @@
 # To stop it, run `kubectl delete job berlin`. To change this file, do the same and then apply it again. Never delete
 # volume.yaml before the run is over: it holds the checkpoints.
 #
-# Build an image that has p2pcodistill and runs as root: Kubernetes mounts the key for root alone, and a key that others can
-# read is refused. In berlin.toml, paths of data and scripts are those in the container, such as /data/text (but not /data,
-# where the run folder is).
+# The image is the target `cuda` of the Containerfile; see docs/how-to/containers.md. In berlin.toml, paths of data and scripts
+# are those in the container, such as /data/text (but not /data, where the run folder is).
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -38,14 +37,31 @@ spec:
     spec:
       restartPolicy: Never
       terminationGracePeriodSeconds: 300 # time to write a checkpoint
+      securityContext:
+        runAsNonRoot: true
+        fsGroup: 10001 # the image's group: it may then read the secret, and write to the volume
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
+      initContainers:
+        - name: key # Kubernetes lets the group read a secret, but the node refuses a key that others can read
+          image: registry.example/p2pcodistill:cuda
+          command: [install, -m, "600", /etc/p2pcodistill/berlin.key, /key/berlin.key]
+          securityContext: &unprivileged
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - name: site
+              mountPath: /etc/p2pcodistill
+            - name: key
+              mountPath: /key
       containers:
         - name: node
-          image: registry.example/p2pcodistill:0.1.0
-          command: [p2pcodistill, node, /etc/p2pcodistill/berlin.toml, --run-folder, /data/run,
+          image: registry.example/p2pcodistill:cuda
+          securityContext: *unprivileged
+          args: [node, /etc/p2pcodistill/berlin.toml, --identity, /key/berlin.key, --run-folder, /data/run,
             --set, metrics_port=9464, --set, metrics_host=0.0.0.0]
-          env:
-            - name: HF_HOME # keeps data sets of the Hugging Face hub when the pod is replaced
-              value: /data/huggingface
           ports:
             - name: sites
               containerPort: 5600
@@ -62,6 +78,8 @@ spec:
           volumeMounts:
             - name: site
               mountPath: /etc/p2pcodistill
+            - name: key
+              mountPath: /key
             - name: data
               mountPath: /data
             - name: shared-memory
@@ -70,7 +88,10 @@ spec:
         - name: site
           secret:
             secretName: berlin
-            defaultMode: 0400
+            defaultMode: 0440
+        - name: key
+          emptyDir:
+            medium: Memory
         - name: data
           persistentVolumeClaim:
             claimName: berlin
