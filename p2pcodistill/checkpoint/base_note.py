@@ -1,11 +1,11 @@
 """What a site says of its frozen base and its adapters, beyond the digest in its schema.
 
 That digest cannot change, and no tensor can be added, without being refused by earlier releases. So the note travels in the
-lowest byte of the first eight values of the tensor `snapshot.START`, far below the tolerance with which starts are compared:
+lowest byte of the first seven values of the tensor `snapshot.START`, far below the tolerance with which starts are compared:
 
     3 bytes   `_MAGIC`, whose lowest bit says whether the base is in float16
     2 bytes   digest of the settings that decide what adapters compute
-    3 bytes   digest of the signs of the frozen weights, which no rounding changes
+    2 bytes   digest of the signs of the frozen weights, which no rounding changes
 
 It finds accidents. A site without a note, such as one of an earlier release, is judged by its schema alone.
 """
@@ -17,7 +17,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-NUM_BYTES = 8
+NUM_BYTES = 7
 _MAGIC = 0xB5E7A2
 
 
@@ -49,7 +49,7 @@ class BaseNote(NamedTuple):
 
     def write_into(self, start: Tensor) -> Tensor:
         """A copy of `start`, float32 on the CPU, with this note. Zeros alone stay as they are: they have no tolerance."""
-        if len(start) < NUM_BYTES or not start.any():
+        if len(start) <= NUM_BYTES or not start.any():  # the last value tells whether training has ended
             return start
         bits = start.clone().view(torch.int32)
         note = torch.tensor([*self.to_bytes()], dtype=torch.int32, device="cpu")

@@ -51,7 +51,7 @@ def describe_frozen(module: nn.Module, frozen: Mapping[str, Tensor]) -> tuple[st
     if not frozen and not settings:
         return "", None
     digest = _hash(by_value).hex()[:32] if frozen else ""
-    return digest, BaseNote(is_half, _hash(settings)[:2], _hash(by_sign)[:3])
+    return digest, BaseNote(is_half, _hash(settings)[:2], _hash(by_sign)[:2])
 
 
 def _hash(described: Any) -> bytes:
