@@ -9,48 +9,56 @@ def training_step(self, batch):
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
+from torch import nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.group.joining import join
-from p2pcodistill.teachers.bank import Forward
-from p2pcodistill.teachers.criterion import Criterion
+from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, CodistillationConfig
+from p2pcodistill.group.joining import check_options, join
 from p2pcodistill.teachers.part import Published
 
 
 class Codistillation(Callback):  # type: ignore[misc]
     """Gives the module a `codistiller` while it is fitted, and takes care of it.
 
-    `forward` and `criterion` are as for `p2pcodistill.join`; by default, teachers are called like the module itself. What
-    the module logs as `train_loss`, `val_loss` and `val_...` also reaches the node. The distillation loss and the teachers'
-    lag are logged beside it. By default, only weights that need a gradient when training begins are `published`; choose
-    "all" if others change, such as those of a momentum encoder.
+    `options` are the keywords of `p2pcodistill.join`, such as `outputs`; by default, teachers are called like the module
+    itself. What the module logs as `train_loss`, `val_loss` and `val_...` also reaches the node. The distillation loss and
+    the teachers' lag are logged beside it. By default, only weights that need a gradient when training begins are
+    `published`; choose "all" if others change, such as those of a momentum encoder.
 
-    Asked to stop, the trainer writes `last.ckpt` and ends, from which `fit(ckpt_path="last")` resumes.
+    Asked to stop, the trainer writes `last.ckpt` and ends, from which `fit(ckpt_path="last")` resumes. The trial steps of
+    Lightning's `Tuner` have no teachers.
     """
 
-    def __init__(
-        self,
-        *,
-        forward: Forward | None = None,
-        criterion: Criterion | None = None,
-        published: Published = "trained",
-    ) -> None:
-        self._forward, self._criterion, self._published = forward, criterion, published
+    def __init__(self, *, published: Published = "trained", **options: Any) -> None:
+        check_options(options, "Codistillation")
+        self._options = {"published": published, **options}
         self._codistiller: Codistiller | None = None
         self._saved: Mapping[str, Any] = {}
         self._step = 0
+        self._hidden = _hide_single_rank()
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        if trainer.world_size == 1:
+            os.environ.update(self._hidden)
+        if stage == "fit":  # the tuner trains before `on_fit_start`, without any callbacks
+            pl_module.codistiller = Codistiller(
+                nn.Identity(), CodistillationConfig(), exchange=None, teachers=[]
+            )
+
+    def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        if stage == "fit":
+            vars(pl_module).pop("codistiller", None)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._codistiller = join(
-            pl_module, forward=self._forward, criterion=self._criterion, published=self._published
-        )
-        pl_module.codistiller = self._codistiller
+        del pl_module.codistiller  # teachers are copies of the module
+        pl_module.codistiller = self._codistiller = join(pl_module, **self._options)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._step = trainer.global_step
@@ -64,7 +72,7 @@ class Codistillation(Callback):  # type: ignore[misc]
             return  # gradients are still being accumulated
         self._step = trainer.global_step
         codistiller = pl_module.codistiller
-        codistiller.step()
+        codistiller.step(is_last=_is_last_step(trainer))
         if self._step % max(1, trainer.log_every_n_steps) == 0:
             self._log(trainer, pl_module)
         if codistiller.stop_requested:
@@ -110,6 +118,22 @@ class Codistillation(Callback):  # type: ignore[misc]
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Remember the state until training begins."""
         self._saved = state_dict
+
+
+def _hide_single_rank() -> dict[str, str]:
+    """Take the variables out of the environment by which a node tells a script that it is the only rank, and return them.
+
+    Lightning starts no ranks of its own if it finds `LOCAL_RANK`, and would wait for the others.
+    """
+    if GROUP_SPEC_VARIABLE not in os.environ or os.environ.get("WORLD_SIZE") != "1":
+        return {}
+    return {name: os.environ.pop(name) for name in ("LOCAL_RANK", "RANK") if name in os.environ}
+
+
+def _is_last_step(trainer: Trainer) -> bool:
+    """Whether the limits on steps or epochs end training after this update."""
+    is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+    return bool(trainer.global_step == trainer.max_steps or (is_last_epoch and trainer.is_last_batch))
 
 
 def _last_checkpoint(trainer: Trainer) -> Path:

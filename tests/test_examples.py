@@ -84,6 +84,29 @@ def test_the_table_that_the_example_on_branches_shows_is_the_one_that_it_prints(
     assert len(rows) == 9 and all(row[:42] in code for row in rows)
 
 
+def test_segmentation_is_distilled_over_the_classes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def join(model: nn.Module, **options: Any) -> Codistiller:
+        board = MemoryBoard()
+        board.exchange("tokyo", []).publish(ModelPart.of(type(model)()).take_snapshot(1))
+        config = EACH_STEP.model_copy(update={"loss": "soft-cross-entropy", "gate_margin": 0.0})
+        return Codistiller(
+            model, config, exchange=board.exchange("berlin", ["tokyo"]), teachers=[{"tokyo": 1.0}], **options
+        )
+
+    monkeypatch.setenv("P2PCODISTILL_RUN_FOLDER", str(tmp_path))
+    monkeypatch.setattr(sys, "argv", ["segmentation"])
+    monkeypatch.setattr("p2pcodistill.join", join)
+    names: dict[str, Any] = {}
+    exec(
+        compile((EXAMPLES / "segmentation.py").read_text().replace("< 600", "< 4"), "segmentation", "exec"),
+        names,
+    )
+    theirs = names["codistiller"].teacher_models["tokyo"](names["pictures"])
+    expected = nn.functional.cross_entropy(names["logits"], theirs.softmax(1))
+    assert names["codistiller"].last_distillation_loss.item() == pytest.approx(expected.item(), rel=1e-5)
+    assert (tmp_path / "model.pt").exists()
+
+
 def test_every_example_is_tested() -> None:
     elsewhere = {
         "ddp",
@@ -97,5 +120,5 @@ def test_every_example_is_tested() -> None:
     included = re.findall(
         r"<!-- examples/(\w+)\.py -->\n+```python", "".join(page.read_text() for page in pages)
     )
-    tested = {*LOADED, *elsewhere, *included, "branches", "docstrings"}
+    tested = {*LOADED, *elsewhere, *included, "branches", "docstrings", "fedprox", "segmentation"}
     assert {path.stem for path in EXAMPLES.glob("*.py")} == tested

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -9,12 +10,14 @@ import lightning
 import pytest
 import torch
 from codistill.scripted import EACH_STEP, ScriptedExchange, reference_of
+from lightning.pytorch.tuner import Tuner
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader
 
 from p2pcodistill import lightning as integration
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.config.site import GROUP_SPEC_VARIABLE
 from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
 
 pytestmark = pytest.mark.filterwarnings(
@@ -48,9 +51,9 @@ class Classifier(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 
 
-def fit(
-    exchange: ScriptedExchange, folder: Path, monkeypatch: pytest.MonkeyPatch, **options: Any
-) -> Classifier:
+def make_trainer(
+    exchange: ScriptedExchange, folder: Path, monkeypatch: pytest.MonkeyPatch, *callbacks: Any, **options: Any
+) -> lightning.Trainer:
     def join(model: nn.Module, **others: Any) -> Codistiller:
         return Codistiller(model, EACH_STEP, exchange=exchange, teachers=[{"tokyo": 1.0}], **others)
 
@@ -61,15 +64,20 @@ def fit(
         "logger": False,
         "accelerator": "cpu",
     }
-    callbacks = [
-        integration.Codistillation(),
-        lightning.pytorch.callbacks.ModelCheckpoint(folder, save_last=True, every_n_train_steps=1),
-    ]
-    trainer = lightning.Trainer(
-        default_root_dir=folder, callbacks=callbacks, log_every_n_steps=1, **quiet, **options
+    saving = lightning.pytorch.callbacks.ModelCheckpoint(folder, save_last=True, every_n_train_steps=1)
+    callbacks = callbacks or (integration.Codistillation(),)
+    return lightning.Trainer(
+        default_root_dir=folder, callbacks=[*callbacks, saving], log_every_n_steps=1, **quiet, **options
     )
+
+
+def fit(
+    exchange: ScriptedExchange, folder: Path, monkeypatch: pytest.MonkeyPatch, *callbacks: Any, **options: Any
+) -> Classifier:
     model, inputs = Classifier(), DataLoader(torch.eye(3).repeat(8, 1), batch_size=3)
-    trainer.fit(model, inputs, inputs, ckpt_path="last")
+    make_trainer(exchange, folder, monkeypatch, *callbacks, **options).fit(
+        model, inputs, inputs, ckpt_path="last"
+    )
     return model
 
 
@@ -107,3 +115,51 @@ def test_the_module_learns_from_its_teacher(tmp_path: Path, monkeypatch: pytest.
         torch.manual_seed(0)
         biases.append(fit(exchange, tmp_path / name, monkeypatch, max_steps=8).layer.bias[3])
     assert biases[1] > biases[0] + 0.02
+
+
+def test_the_callback_takes_the_keywords_of_join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    teacher = Classifier()
+    exchange = ScriptedExchange(ready=reference_of(teacher, 1))
+    exchange.offer(1)
+    callback = integration.Codistillation(outputs="numbers", criterion=lambda logits, _: 0 * logits.sum())
+    monkeypatch.setattr(
+        Classifier, "configure_optimizers", lambda self: torch.optim.SGD(self.parameters(), lr=0.0)
+    )
+    model = fit(exchange, tmp_path, monkeypatch, callback, max_steps=4)
+    expected = functional.mse_loss(model(torch.eye(3)), teacher(torch.eye(3))).item()
+    measured = [event for event in exchange.events if isinstance(event, StepMeasured)]
+    assert measured[-1].distillation_loss == pytest.approx(expected, rel=1e-2)
+    with pytest.raises(TypeError, match="no keyword 'output'"):
+        integration.Codistillation(output="numbers")
+
+
+def test_the_tuner_tries_its_steps_before_the_site_joins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Tuned(Classifier):
+        batch_size, lr = 2, 0.1
+
+        def train_dataloader(self) -> Any:
+            return DataLoader(torch.eye(3).repeat(30, 1), batch_size=self.batch_size)
+
+    exchange, model = ScriptedExchange(), Tuned()
+    trainer = make_trainer(exchange, tmp_path, monkeypatch, max_steps=3, limit_val_batches=0)
+    monkeypatch.setattr(Classifier, "validation_step", lightning.LightningModule.validation_step)
+    Tuner(trainer).scale_batch_size(model, max_trials=2)
+    Tuner(trainer).lr_find(model, num_training=25, update_attr=False)
+    assert model.batch_size > 2 and not exchange.events and not hasattr(model, "codistiller")
+    trainer.fit(model)
+    assert [snapshot.step for snapshot in exchange.published] == [1, 2, 3]
+
+
+@pytest.mark.parametrize(("world_size", "starts_ranks"), [("1", True), ("2", False)])
+def test_lightning_starts_its_own_ranks_unless_the_node_has(
+    world_size: str, starts_ranks: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    told = {GROUP_SPEC_VARIABLE: "group.json", "LOCAL_RANK": "0", "RANK": "0", "WORLD_SIZE": world_size}
+    monkeypatch.setattr(os, "environ", os.environ | told)
+    callback = integration.Codistillation()
+    trainer = make_trainer(ScriptedExchange(), tmp_path, monkeypatch, callback, devices=2, strategy="ddp")
+    assert trainer.strategy.cluster_environment.creates_processes_externally != starts_ranks
+    fit(ScriptedExchange(), tmp_path, monkeypatch, callback, max_steps=1)
+    assert os.environ["LOCAL_RANK"] == "0", "a script with one rank finds it again"

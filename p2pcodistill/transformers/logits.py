@@ -11,12 +11,10 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from transformers.loss.loss_utils import ForCausalLMLoss
 
 from p2pcodistill.checkpoint.snapshot import unwrap
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.distillation import first_rows
-from p2pcodistill.teachers.bank import State
 from p2pcodistill.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.teachers.sharding import has_shards
 
@@ -51,6 +49,17 @@ class Question(NamedTuple):
     num_rows: int
     row_length: int = 1
 
+    def at_labels(self, logits_C: Tensor, labels: Tensor) -> tuple[Tensor, Question, Tensor, int]:
+        """The logits, the question and the labels at the positions that have a label, and how many these are.
+
+        If there is none, they are those at the first position. Teachers run all the same: if they are sharded, the other
+        ranks wait for this one.
+        """
+        found_P = (labels.flatten() != IGNORED_CLASS).nonzero().squeeze(1)
+        positions_P = found_P if len(found_P) else found_P.new_zeros(1)
+        question = self._replace(positions_P=positions_P, num_rows=len(labels), row_length=labels[0].numel())
+        return select(logits_C, positions_P), question, labels.flatten()[positions_P], len(found_P)
+
     def take_share(self, share: float) -> tuple[Question, int]:
         """The first `share` of the rows, or more if these have nothing to compare; and how many logits belong to them."""
         num_rows = num_compared = max(1, round(self.num_rows * share))
@@ -61,12 +70,6 @@ class Question(NamedTuple):
             num_compared = len(positions_P)
         arguments, keywords = first_rows((self.arguments, self.keywords), num_rows, of=self.num_rows)
         return Question(arguments, keywords, positions_P, num_rows, self.row_length), num_compared
-
-
-def answer(model: nn.Module, question: Question, state: State) -> tuple[Tensor, State]:
-    """The `Forward` of teachers: the model's logits at the positions in question."""
-    output = model(*question.arguments, **question.keywords)
-    return select(output["logits"], question.positions_P), None
 
 
 def select(logits_C: Tensor, positions_P: Tensor | None) -> Tensor:
@@ -100,9 +103,8 @@ class Student:
 
     def __init__(self, model: nn.Module) -> None:
         self._outermost, self._model = model, own_model(model)
-        config = getattr(self._model, "config", None)
-        self._shifts_labels = getattr(self._model, "loss_function", None) is ForCausalLMLoss and not getattr(
-            config, "is_encoder_decoder", False
+        self._is_prompted = getattr(
+            getattr(unwrap(model), "active_peft_config", None), "is_prompt_learning", False
         )
         self._hidden: Any = None
 
@@ -118,36 +120,50 @@ class Student:
         """Free what the model's body has returned last."""
         self._hidden = None
 
-    def compare(self, call: Call, labels: Tensor) -> tuple[Tensor, Question, Tensor]:
-        """The student's logits in `call`, what to ask teachers, and the labels, all at the positions that have a label;
-        if none has, at the first.
+    def has_logits(self, call: Call) -> bool:
+        """Whether `observe` finds logits in this call."""
+        return self._hidden is not None or (
+            isinstance(call.output, Mapping) and isinstance(call.output.get("logits"), Tensor)
+        )
 
-        Raises ConfigError if the logits cannot be matched with the labels.
-        """
+    def observe(self, call: Call) -> tuple[Tensor, Question]:
+        """The student's logits in `call`, and what to ask teachers for theirs. Raises ConfigError if there are none."""
         keywords = {name: value for name, value in call.keywords.items() if name not in _FOR_THE_LOSS}
-        if self._needs_labels(keywords):
+        if self._needs_labels(keywords) and "labels" in call.keywords:
             keywords["labels"] = call.keywords["labels"]
-        logits_C = self._logits(call, keywords)
-        if labels.is_floating_point():
-            return logits_C, Question(call.arguments, keywords, None, len(labels)), labels
-        if self._shifts_labels and "shift_labels" not in call.keywords:
+        logits = self._logits(call, keywords)
+        return logits, Question(call.arguments, keywords, None, len(logits))
+
+    def align(self, call: Call, logits_C: Tensor, labels: Tensor) -> Tensor | None:
+        """The class of each position of the logits; None if `labels` are something else."""
+        if labels.is_floating_point() or logits_C.ndim < 2 or logits_C.shape[-1] < 2:
+            return None
+        if "shift_labels" not in call.keywords and self._predicts_next_token(logits_C):
             labels = nn.functional.pad(labels[..., 1:], (0, 1), value=IGNORED_CLASS)
-        if logits_C.ndim == 3 and labels.ndim == 2 and labels.shape[1] < logits_C.shape[1]:
+        if (
+            self._is_prompted
+            and logits_C.ndim == 3
+            and labels.ndim == 2
+            and labels.shape[1] < logits_C.shape[1]
+        ):
             # Prompt tuning puts virtual tokens before the text.
             num_virtual = logits_C.shape[1] - labels.shape[1]
             labels = nn.functional.pad(labels, (num_virtual, 0), value=IGNORED_CLASS)
-        if labels.numel() * logits_C.shape[-1] != logits_C.numel():
-            raise ConfigError(
-                f"cannot tell which logits (of the shape {tuple(logits_C.shape)}) belong to which labels (of the shape "
-                f"{tuple(labels.shape)}): add codistillation to a training loop of your own instead"
-            )
-        positions_P = (labels.flatten() != IGNORED_CLASS).nonzero().squeeze(1)
-        if not len(
-            positions_P
-        ):  # teachers run all the same: if they are sharded, the other ranks wait for this one
-            positions_P = positions_P.new_zeros(1)
-        question = Question(call.arguments, keywords, positions_P, len(labels), labels[0].numel())
-        return select(logits_C, positions_P), question, labels.flatten()[positions_P]
+        return labels if labels.numel() * logits_C.shape[-1] == logits_C.numel() else None
+
+    def _predicts_next_token(self, logits_C: Tensor) -> bool:
+        """Whether labels are shifted. `loss_function` cannot tell: it is the causal one for any unknown name of a class."""
+        model, config = self._model, getattr(self._model, "config", None)
+        if (
+            logits_C.ndim != 3
+            or not hasattr(model, "can_generate")
+            or getattr(config, "is_encoder_decoder", False)
+        ):
+            return False
+        is_own_language_model = not head_of(model) and logits_C.shape[-1] == getattr(
+            config, "vocab_size", None
+        )
+        return bool(model.can_generate()) or is_own_language_model  # type: ignore[operator]
 
     def _needs_labels(self, keywords: Mapping[str, Any]) -> bool:
         """Whether the decoder's inputs are made from the labels."""
@@ -162,7 +178,7 @@ class Student:
         if self._hidden is None:
             raise ConfigError(
                 f"the model returns a {type(output).__name__} without logits, which its teachers' predictions are compared "
-                'with: let it return a dict with "loss" and "logits"'
+                'with: let it return a dict with "loss" and "logits", or pass codistil a forward='
             )
         if has_shards(self._outermost):
             again: Tensor = self._outermost(*call.arguments, **keywords)["logits"]
@@ -184,14 +200,22 @@ def own_model(model: nn.Module) -> nn.Module:
     return base
 
 
-def depends_on(result: Tensor, leaf: Tensor) -> bool:
-    """Whether a gradient would flow from `result` to `leaf`."""
+def head_of(model: nn.Module) -> str:
+    """The name of the class of transformers with a head that the model is or derives from; "" if there is none."""
+    known = (
+        kind for kind in type(own_model(model)).__mro__ if kind.__module__.startswith("transformers.models.")
+    )
+    return next((kind.__name__ for kind in known if "For" in kind.__name__ or "Head" in kind.__name__), "")
+
+
+def depends_on(result: Tensor, source: Tensor) -> bool:
+    """Whether a gradient would flow from `result` to `source`."""
     waiting, seen = [result.grad_fn], set()
     while waiting:
         function = waiting.pop()
         if function is None or function in seen:
             continue
-        if getattr(function, "variable", None) is leaf:
+        if function is source.grad_fn or getattr(function, "variable", None) is source:
             return True
         seen.add(function)
         waiting.extend(before for before, _ in function.next_functions)

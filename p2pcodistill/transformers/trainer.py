@@ -9,47 +9,42 @@ force, and nothing of the library is copied.
 
 from __future__ import annotations
 
-import fcntl
-import json
-import logging
+import copy
 import math
 import os
 import time
 import weakref
-import zipfile
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
-from transformers import Trainer, TrainerCallback, TrainerControl
-from transformers.trainer import TRAINER_STATE_NAME
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
 
 from p2pcodistill.checkpoint.snapshot import unwrap
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.config.site import RUN_FOLDER_VARIABLE
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.group.joining import find_site, join
-from p2pcodistill.teachers.criterion import IGNORED_CLASS
+from p2pcodistill.group.joining import check_options, find_site, join
 from p2pcodistill.teachers.part import Published
-from p2pcodistill.transformers.logits import Call, Student, answer, depends_on, observed, own_model
-
-STATE_FILE = "codistiller.pt"
-"""In each of the trainer's checkpoints: the codistiller's state, and which site and run it belongs to."""
+from p2pcodistill.transformers.checkpoints import STATE_FILE, choose_checkpoint, load_state, lock
+from p2pcodistill.transformers.comparison import Comparison, Step, answer
+from p2pcodistill.transformers.logits import depends_on, observed, own_model
 
 SEEK_INTERVAL_S = 0.2
 """How often to check whether the other sites' last weights have arrived."""
 
-_logger = logging.getLogger("p2pcodistill")
 
-
-def codistil(trainer: Trainer, *, published: Published = "trained") -> None:
+def codistil(trainer: Trainer, *, published: Published = "trained", **options: Any) -> None:
     """Let `trainer` learn from this site's teachers, and publish its model. Call it once, before `trainer.train()`.
 
     By default, only weights that need a gradient now are `published`. Choose "all" if others change later, as with gradual
     unfreezing.
+
+    `options` are the other keywords of `p2pcodistill.join`. The model is asked for its `outputs`, `classes` and
+    `vocabulary`, unless they are given. A `forward` gets the batch as a dict, and also runs for the student. A `criterion`
+    gets the logits and the batch's labels; of classes, only the positions that have one. `shared` inputs are a dict of the
+    model's keywords.
 
     Under a node, `trainer.train()` resumes by itself from the newest complete checkpoint that this site has written in this
     run. Without a node, it trains alone, as before. The trainer takes care of `trainer.codistiller`, which with
@@ -57,6 +52,8 @@ def codistil(trainer: Trainer, *, published: Published = "trained") -> None:
 
     Raises ConfigError for what is not supported, or if another site is training in the same `output_dir`.
     """
+    check_options(options, "codistil")
+    options["published"] = published
     if isinstance(trainer, _CodistillingTrainer):
         raise GroupError("codistil was called twice for this trainer: once is enough")
     is_fsdp1 = trainer.is_fsdp_enabled and trainer.accelerator.state.fsdp_plugin.fsdp_version != 2
@@ -71,21 +68,21 @@ def codistil(trainer: Trainer, *, published: Published = "trained") -> None:
         )
     site = find_site()
     if site and trainer.args.should_save:
-        weakref.finalize(trainer, os.close, _lock(Path(trainer.args.output_dir)))
+        weakref.finalize(trainer, os.close, lock(Path(trainer.args.output_dir)))
     trainer.model_init = None  # it would only make the same model again, from the same seed
     if (trainer.args.fp16_full_eval or trainer.args.bf16_full_eval) and not trainer.is_fsdp_enabled:
         trainer.model.to(trainer.args.device)  # otherwise, it is moved when training begins
-    student = Student(trainer.model)
+    comparison = Comparison(trainer.model, options)
     if "forward" in vars(own_model(trainer.model)) or trainer.args.use_liger_kernel:
-        student.keep_hidden()
+        comparison.student.keep_hidden()
     # The trainer only shards its model when training begins.
-    codistiller = None if trainer.is_fsdp_enabled else _join(trainer, published)
+    codistiller = None if trainer.is_fsdp_enabled else _join(trainer, options)
     kind = type(trainer)
     trainer.__class__ = type(kind.__name__, (_CodistillingTrainer, kind), {"__module__": kind.__module__})
-    trainer.begin_codistillation(codistiller, published, student, site)
+    trainer.begin_codistillation(codistiller, options, comparison, site)
 
 
-def _join(trainer: Trainer, published: Published) -> Codistiller:
+def _join(trainer: Trainer, options: Mapping[str, Any]) -> Codistiller:
     """Teachers are copied without a `forward` that a trainer has put on the model: TRL's computes no logits, and like that
     of accelerate, it is bound to this very model."""
     model, tokenizer = trainer.model, getattr(trainer.processing_class, "tokenizer", trainer.processing_class)
@@ -99,7 +96,8 @@ def _join(trainer: Trainer, published: Published) -> Codistiller:
         if "forward" in vars(part)
     }
     try:
-        return join(model, forward=answer, published=published, classes=classes, vocabulary=vocabulary)
+        known: dict[str, Any] = {"forward": answer, "classes": classes, "vocabulary": vocabulary}
+        return join(model, **known | {name: value for name, value in options.items() if value is not None})
     finally:
         for part, forward in replaced.items():
             part.forward = forward
@@ -109,14 +107,18 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
     """What `codistil` puts before the class of the user's trainer."""
 
     def begin_codistillation(
-        self, codistiller: Codistiller | None, published: Published, student: Student, site: str | None
+        self,
+        codistiller: Codistiller | None,
+        options: Mapping[str, Any],
+        comparison: Comparison,
+        site: str | None,
     ) -> None:
         """`site` names the run and the site; None without a node."""
-        self._codistiller, self._published = codistiller, published
+        self._codistiller, self._join_options = codistiller, options
         self.codistillation_site = site
-        self._student = student
+        self._comparison = comparison
         self._checkpoint: Path | None = None
-        self._has_trained = self._is_tried = self.is_trying_mean = False
+        self._has_trained = self.is_trying_mean = False
         self._divides: bool | None = None  # the label loss by the number of labels in the update
         self._distillation_losses: list[Tensor] = []
         self.add_callback(_Steps(self))
@@ -139,7 +141,9 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self._has_trained = True
         if isinstance(resume_from_checkpoint, os.PathLike):
             resume_from_checkpoint = os.fspath(resume_from_checkpoint)
-        checkpoint = self._choose_checkpoint(resume_from_checkpoint)
+        checkpoint = choose_checkpoint(
+            Path(self.args.output_dir), resume_from_checkpoint, self.codistillation_site
+        )
         self._checkpoint = Path(checkpoint) if isinstance(checkpoint, str) else None
         try:
             output = super().train(checkpoint, *args, **kwargs)
@@ -188,16 +192,18 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
                 kwargs["num_items_in_batch"] = num_items
             with observed(model) as calls:
                 result = super().compute_loss(model, inputs, *args, **kwargs)
-            if not calls:
-                raise ConfigError("compute_loss does not call the model that it is given: let it do so")
             loss, *others = result if isinstance(result, tuple) else (result,)
             if num_items is not None and self._divides is None:
                 self._divides = depends_on(loss, num_items)
+            keywords = {name: value for name, value in kwargs.items() if name != "return_outputs"}
+            step = Step(
+                batch, self._labels_in(batch), calls, loss, lambda: self._compute_again(batch, keywords)
+            )
             with self.accelerator.autocast():
-                loss = loss + self._distil(calls[0], batch, num_items)
+                loss = loss + self._distil(step, num_items)
             return (loss, *others) if isinstance(result, tuple) else loss
         finally:
-            self._student.forget_hidden()
+            self._comparison.student.forget_hidden()
 
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
         """Save the model. In checkpoints, also save the codistiller, before the trainer deletes older ones."""
@@ -221,7 +227,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
     def restore_codistiller(self) -> None:
         """Join, if that had to wait, and continue from the checkpoint from which the trainer has just resumed, if any."""
         if self._codistiller is None:
-            self._codistiller = _join(self, self._published)
+            self._codistiller = _join(self, self._join_options)
         if self._checkpoint is None:
             if self.accelerator.num_processes > 1:  # fails at once if another rank has found a checkpoint
                 self.codistiller.load_state_dict(self.codistiller.state_dict())
@@ -229,74 +235,66 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         # One that was made without codistillation only tells the step.
         state = self.codistiller.state_dict() | {"num_steps": self.state.global_step}
         if (self._checkpoint / STATE_FILE).exists():
-            state |= _load_state(self._checkpoint)["codistiller"]
+            state |= load_state(self._checkpoint)["codistiller"]
         self.codistiller.load_state_dict(state)
         self._checkpoint = None  # with auto_find_batch_size, training may begin several times
 
     @property
     def _is_learning(self) -> bool:
-        """Whether the next batch matters to the codistiller: it is the first, or there are teachers, or were until now."""
+        """Whether the next batch matters to the codistiller: it is the first, or there are teachers, or were until now.
+
+        The script's own strategies may add to the loss of any batch."""
         codistiller = self.codistiller
+        if self._comparison.is_idle or self._join_options.get("strategies"):
+            return not self._comparison.is_idle
         return codistiller.has_teachers and (
-            not self._is_tried
+            not self._comparison.is_settled
             or codistiller.num_running_teachers > 0
             or codistiller.last_distillation_loss is not None
         )
 
-    def _distil(self, call: Call, batch: Mapping[str, Any], num_items: Tensor | int | None) -> Tensor | float:
+    def _labels_in(self, batch: Mapping[str, Any]) -> Any:
+        """A tensor, a dict if the model takes several, or None."""
+        name = self.label_names[0] if len(self.label_names) == 1 else "labels"
+        several = {name: batch[name] for name in self.label_names if name in batch}
+        return batch.get("shift_labels", batch.get(name, several or None))
+
+    def _compute_again(self, batch: Mapping[str, Any], keywords: Mapping[str, Any]) -> Tensor:
+        """The label loss, computed by a copy of this trainer: those of TRL note metrics in private dicts."""
+        other = copy.copy(self)
+        other.__dict__.update(
+            {name: _copied(value) for name, value in vars(self).items() if name.startswith("_")}
+        )
+        loss: Tensor = super(_CodistillingTrainer, other).compute_loss(
+            unwrap(self.model), dict(batch), **keywords
+        )
+        return loss
+
+    def _distil(self, step: Step, num_items: Tensor | int | None) -> Tensor:
         """A term of value 0 with the gradient of the distillation loss, which is weighed like the label loss.
 
         Given `num_items`, the number of labels in the whole update, some models and subclasses return a sum over the batch,
         divided by it. Others return the mean over the batch all the same. The trainer multiplies either by the number of
         ranks.
         """
-        name = self.label_names[0] if len(self.label_names) == 1 else "labels"
-        labels = batch.get("shift_labels", batch.get(name))
-        if not isinstance(labels, Tensor):
-            raise ConfigError(
-                f"the batches have no labels at which to compare predictions, only {', '.join(batch)}: add codistillation "
-                "to a training loop of your own instead"
-            )
-        logits, question, targets = self._student.compare(call, labels)
-        loss = self.codistiller.loss(logits, question, targets)
-        self._is_tried = True
-        if targets.numel() == 1 and targets.item() == IGNORED_CLASS:  # the batch has no label
-            return 0.0 * (loss - loss.detach())  # sharded ranks have to take the same way back
-        if self.codistiller.last_distillation_loss is not None:
+        loss, num_labels = self._comparison.loss(self.codistiller, step)
+        has_labels = not isinstance(num_labels, int) or num_labels > 0
+        if has_labels and self.codistiller.last_distillation_loss is not None:
             self._distillation_losses.append(self.codistiller.last_distillation_loss)
         if num_items is not None:
-            if self._divides:
-                loss = loss * (len(targets) / torch.as_tensor(num_items).detach())
+            if self._divides and num_labels is not None:
+                loss = loss * (num_labels / torch.as_tensor(num_items).detach().clamp_min(1))
             if self.args.average_tokens_across_devices and (
                 self.model_accepts_loss_kwargs or self.compute_loss_func
             ):
                 loss = loss * self.accelerator.num_processes
         return loss - loss.detach()
 
-    def _choose_checkpoint(self, asked: str | bool | None) -> str | bool | None:
-        """The checkpoint to resume from, given what `train` was asked for.
-
-        A crash may have left the newest one unfinished, which is not used. Without being asked, a site only resumes from its
-        own checkpoints of this run, because a node may start the script again at any time.
-        """
-        folder = Path(self.args.output_dir)
-        if asked is False or (asked is None and self.codistillation_site is None):
-            return asked
-        if isinstance(asked, str) and (Path(asked).parent != folder or _is_complete(Path(asked))):
-            return asked
-        steps = [path.name.removeprefix("checkpoint-") for path in folder.glob("checkpoint-*")]
-        for step in sorted(map(int, filter(str.isdigit, steps)), reverse=True):
-            checkpoint = folder / f"checkpoint-{step}"
-            if not _is_complete(checkpoint):
-                _logger.warning("%s is not complete, and is not used", checkpoint)
-            elif asked is not None or self._is_own(checkpoint):
-                _logger.warning("training resumes from %s", checkpoint)
-                return str(checkpoint)
-        return None if self.codistillation_site else asked
-
-    def _is_own(self, checkpoint: Path) -> bool:
-        file = checkpoint / STATE_FILE
-        return file.exists() and _load_state(checkpoint)["site"] == self.codistillation_site
+    def note_evaluation(self, loss: float, metrics: Mapping[str, float]) -> None:
+        """Tell the node and the gate how the model does on the evaluation set."""
+        self.codistiller.log(val_loss=loss, **metrics)
+        if self._comparison.uses_own_loss:
+            self.codistiller.note_held_out_loss(loss)
 
 
 class _Steps(TrainerCallback):  # type: ignore[misc]
@@ -312,8 +310,10 @@ class _Steps(TrainerCallback):  # type: ignore[misc]
     def on_train_begin(self, *_: Any, **__: Any) -> None:
         self._trainer.restore_codistiller()
 
-    def on_step_end(self, _: Any, __: Any, control: TrainerControl, **___: Any) -> None:
-        self._codistiller.step()
+    def on_step_end(self, args: Any, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        self._codistiller.step(
+            is_last=state.global_step >= state.max_steps and not args.load_best_model_at_end
+        )
         if self._codistiller.stop_requested:
             control.should_save = control.should_training_stop = True
             control.should_evaluate = False  # there is little time
@@ -335,40 +335,12 @@ class _Steps(TrainerCallback):  # type: ignore[misc]
                 and name not in ("loss", "runtime")
                 and "per_second" not in name
             }
-            self._codistiller.log(val_loss=named["loss"], **others)
+            self._trainer.note_evaluation(named["loss"], others)
 
 
-def _load_state(checkpoint: Path) -> dict[str, Any]:
-    state: dict[str, Any] = torch.load(checkpoint / STATE_FILE, map_location="cpu", weights_only=True)
-    return state
-
-
-def _is_complete(checkpoint: Path) -> bool:
-    """Whether all files of a checkpoint were written to their end. The trainer writes its own state last."""
-    try:
-        json.loads((checkpoint / TRAINER_STATE_NAME).read_text(encoding="utf-8"))
-        for file in checkpoint.rglob("*"):
-            if file.suffix == ".safetensors":
-                with safe_open(file, "pt"):
-                    pass
-            elif file.suffix in (".pt", ".pth", ".bin") and not zipfile.is_zipfile(file):
-                return False
-    except (OSError, ValueError, SafetensorError):
-        return False
-    return True
-
-
-def _lock(folder: Path) -> int:
-    """Keep other sites from writing their checkpoints into `folder`, until the returned descriptor is closed."""
-    folder.mkdir(parents=True, exist_ok=True)
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise ConfigError(
-            f"another site is training in {folder}: give each its own output_dir, for example one below "
-            f'os.environ["{RUN_FOLDER_VARIABLE}"]'
-        ) from None
-    except OSError:
-        pass  # not every file system has locks
-    return descriptor
+def _copied(value: Any) -> Any:
+    """`value` in dicts and lists of its own."""
+    if isinstance(value, dict):
+        value = copy.copy(value)
+        value.update({key: _copied(part) for key, part in value.items()})
+    return list(value) if type(value) is list else value

@@ -33,11 +33,14 @@ from transformers import (
 )
 
 from p2pcodistill.checkpoint.initial_weights import Start
+from p2pcodistill.checkpoint.snapshot import START
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.simulation.board import MemoryBoard
+from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import (
@@ -46,6 +49,8 @@ from p2pcodistill.telemetry.training_events import (
     StepMeasured,
     TrainingEnded,
     TrainingStarted,
+    WeightsAveraged,
+    WeightsKept,
 )
 from p2pcodistill.transformers import trainer as integration
 
@@ -66,10 +71,10 @@ def llama() -> nn.Module:
     return LlamaForCausalLM(LlamaConfig(vocab_size=NUM_WORDS, **sizes))
 
 
-def bert(kind: type[nn.Module]) -> nn.Module:
+def bert(kind: type[nn.Module], num_labels: int = 3) -> nn.Module:
     sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
     rates = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
-    num_labels = 2 if kind is BertForQuestionAnswering else 3
+    num_labels = 2 if kind is BertForQuestionAnswering else num_labels
     return kind(
         BertConfig(vocab_size=NUM_WORDS, num_labels=num_labels, max_position_embeddings=32, **sizes, **rates)
     )
@@ -125,7 +130,7 @@ class Site:
 
     def join(self, model: nn.Module, *, classes: Any, vocabulary: Any, **options: Any) -> Codistiller:
         self.meaning = classes, vocabulary
-        codistiller = Codistiller(
+        codistiller = make_codistiller(
             model, self.config, exchange=self.exchange, teachers=[{"tokyo": 1.0}], **options
         )
         if self.teacher is not None:
@@ -200,7 +205,17 @@ def divergence(teacher: nn.Module, student: nn.Module, rows: Rows, *, shifts: bo
     return mean
 
 
+class NoteClassifier(BertForSequenceClassification):
+    """To transformers, the loss of a class with an unknown name is that of a causal language model."""
+
+
+class Tagger(BertForTokenClassification):
+    pass
+
+
 KINDS = {
+    "own-classifier": (lambda: bert(NoteClassifier), lambda row: row[0] % 3, {}),
+    "own-tagger": (lambda: bert(Tagger), lambda row: [word % 3 if word % 2 else -100 for word in row], {}),
     "causal": (gpt2, second_half, {}),
     "causal-smoothed": (llama, second_half, {"label_smoothing_factor": 0.1}),
     "adapter": (lora, second_half, {}),
@@ -230,6 +245,166 @@ def test_predictions_are_compared_where_there_are_labels(kind: str, site: Site, 
         site.teacher, student, rows, shifts=kind in ("causal", "causal-smoothed", "adapter")
     )
     torch.testing.assert_close(codistiller.last_distillation_loss, expected, rtol=1e-2, atol=0)
+
+
+def logits_of(rows: Rows, *models: Any) -> list[Tensor]:
+    return [model.eval()(torch.tensor([row["input_ids"] for row in rows])).logits for model in models]
+
+
+def binary_kl(student: Tensor, teacher: Tensor) -> Tensor:
+    entropy = functional.binary_cross_entropy_with_logits(teacher, teacher.sigmoid())
+    return functional.binary_cross_entropy_with_logits(student, teacher.sigmoid()) - entropy
+
+
+def one_logit(outputs: Any, labels: Tensor, **_: Any) -> Tensor:
+    return functional.binary_cross_entropy_with_logits(outputs.logits[:, 0], labels)
+
+
+@pytest.mark.parametrize(
+    ("num_labels", "label", "loss", "options", "expected"),
+    [
+        (1, lambda row: row[0] / 10, None, {}, functional.mse_loss),
+        (3, lambda row: [float(row[0] % 3 == place) for place in range(3)], None, {}, binary_kl),
+        (1, lambda row: float(row[0] % 2), one_logit, {"outputs": "multi-label"}, binary_kl),
+    ],
+    ids=["regression", "labels-that-look-like-classes", "said"],
+)
+def test_numbers_and_labels_have_their_own_loss(
+    num_labels: int, label: Any, loss: Any, options: dict[str, Any], expected: Any, site: Site, tmp_path: Path
+) -> None:
+    site.config = KL.model_copy(update={"gate_margin": 100.0})
+    student, teacher = (
+        varied(lambda: bert(BertForSequenceClassification, num_labels), seed) for seed in (1, 2)
+    )
+    site.teach(teacher)
+    rows = texts(label)
+    trainer = Trainer(student, arguments(tmp_path), train_dataset=rows, compute_loss_func=loss)
+    integration.codistil(trainer, **options)
+    trainer.train()
+    found = trainer.codistiller.last_distillation_loss
+    torch.testing.assert_close(found, expected(*logits_of(rows, student, teacher)), rtol=2e-2, atol=0)
+
+
+def test_what_a_model_guesses_from_labels_does_not_count_for_another_loss(site: Site, tmp_path: Path) -> None:
+    """Given floats, a model with one output takes its problem for regression."""
+
+    class Binary(Trainer):
+        def compute_loss(self, model: nn.Module, inputs: Any, *_: Any, **__: Any) -> Tensor:
+            return one_logit(model(**inputs), inputs["labels"])
+
+    rows = texts(lambda row: float(row[0] % 2))
+    trainer = Binary(bert(BertForSequenceClassification, 1), arguments(tmp_path), train_dataset=rows)
+    integration.codistil(trainer)
+    with pytest.raises(ConfigError, match=r"multi-label.*codistil"):
+        trainer.train()
+
+
+def test_a_model_for_segmentation_has_its_classes_second(site: Site, tmp_path: Path) -> None:
+    from transformers import SegformerConfig, SegformerForSemanticSegmentation
+
+    sizes = {
+        "depths": [1],
+        "sr_ratios": [1],
+        "hidden_sizes": [4],
+        "patch_sizes": [3],
+        "strides": [2],
+        "mlp_ratios": [1],
+    }
+    config = SegformerConfig(
+        num_encoder_blocks=1, num_attention_heads=[1], decoder_hidden_size=4, num_labels=3, **sizes
+    )
+    student, teacher = (varied(lambda: SegformerForSemanticSegmentation(config), seed) for seed in (1, 2))
+    site.config = KL.model_copy(update={"gate_margin": 100.0})
+    site.teach(teacher)
+    images, seen = torch.randn(8, 3, 8, 8), []
+    rows = [{"pixel_values": image, "labels": image.argmax(0)} for image in images]
+    trainer = Trainer(student, arguments(tmp_path, train_sampling_strategy="sequential"), train_dataset=rows)
+    integration.codistil(trainer)
+    student.register_forward_hook(lambda _, __, output: seen.append(output.logits.movedim(1, -1)))
+    trainer.train()
+    expected = kl(teacher.eval()(images).logits.movedim(1, -1), seen[0]) / (8 * 4 * 4)
+    torch.testing.assert_close(trainer.codistiller.last_distillation_loss, expected, rtol=2e-2, atol=0)
+
+
+def test_a_forward_and_a_criterion_serve_a_model_with_two_heads(site: Site, tmp_path: Path) -> None:
+    def forward(model: nn.Module, batch: Any, _: Any) -> tuple[Tensor, None]:
+        output = model(batch["input_ids"])
+        return torch.stack([output.start_logits, output.end_logits], 1), None
+
+    def criterion(logits: Tensor, labels: dict[str, Tensor]) -> Tensor:
+        judged.append(sorted(labels))
+        return functional.cross_entropy(logits[:, 0], labels["start_positions"])
+
+    judged: list[list[str]] = []
+    rows = [{"input_ids": row["input_ids"], "start_positions": 1, "end_positions": 2} for row in texts(len)]
+    student, teacher = (varied(lambda: bert(BertForQuestionAnswering), seed) for seed in (1, 2))
+    site.teach(teacher)
+    trainer = Trainer(student, arguments(tmp_path), train_dataset=rows)
+    integration.codistil(trainer, forward=forward, criterion=criterion)
+    trainer.train()
+    batch = {"input_ids": torch.tensor([row["input_ids"] for row in rows])}
+    expected = kl(forward(teacher, batch, None)[0], forward(student, batch, None)[0]) / 16
+    torch.testing.assert_close(trainer.codistiller.last_distillation_loss, expected, rtol=2e-2, atol=0)
+    assert judged[-1] == ["end_positions", "start_positions"]
+
+
+def test_shared_examples_are_keywords_of_the_model(site: Site, tmp_path: Path) -> None:
+    site.exchange = exchange = ScriptedExchange()
+    rows, student = texts(lambda row: row[0] % 3), varied(lambda: bert(BertForSequenceClassification), 1)
+    trainer = Trainer(student, arguments(tmp_path), train_dataset=rows)
+    integration.codistil(
+        trainer, shared=Shared({"input_ids": torch.tensor([row["input_ids"] for row in rows])})
+    )
+    trainer.train()
+    (table,) = exchange.published[-1].tensors.values()
+    torch.testing.assert_close(table.softmax(-1), logits_of(rows, student)[0].softmax(-1))
+
+
+@pytest.mark.parametrize("is_ruined", [False, True])
+def test_sites_that_only_average_judge_means_by_the_loss_of_dpo(
+    is_ruined: bool, site: Site, tmp_path: Path
+) -> None:
+    import peft
+    from datasets import Dataset
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+    from trl import DPOConfig, DPOTrainer
+
+    words = Tokenizer(models.WordLevel({word: index for index, word in enumerate("_.abc")}, "_"))
+    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+
+    def make(chosen: str, rejected: str, **options: Any) -> Trainer:
+        torch.manual_seed(0)
+        return DPOTrainer(
+            peft.get_peft_model(varied(llama, 0), peft.LoraConfig(r=2, target_modules="all-linear")),
+            args=DPOConfig(str(tmp_path), bf16=False, beta=5.0, **DEFAULTS | options),
+            train_dataset=Dataset.from_list([{"prompt": "a", "chosen": chosen, "rejected": rejected}] * 8),
+            processing_class=PreTrainedTokenizerFast(tokenizer_object=words, pad_token="_", eos_token="."),
+        )
+
+    other = make(*((" c", " b") if is_ruined else (" b", " c")), max_steps=3, learning_rate=0.1)
+    start = Start(ModelPart.of(other.model, "trained").read())
+    other.train()
+    site.board.exchange("tokyo", []).publish(
+        start.mark(ModelPart.of(other.model, "trained").take_snapshot(3))
+    )
+    site.config = KL.model_copy(update={"averaging_share": 0.5, "weight": 0.0})
+    trainer = make(" b", " c", max_steps=6)
+    integration.codistil(trainer)
+    trainer.train()
+    if is_ruined:
+        assert "the loss of their mean" in site.all(WeightsKept)[0].why and not site.all(WeightsAveraged)
+        assert {record["rewards/margins"] for record in trainer.state.log_history[:6]} == {0.0}, (
+            "trials leave no trace"
+        )
+    else:
+        (averaged,) = site.all(WeightsAveraged)
+        assert averaged.loss < averaged.student_loss == pytest.approx(0.693, abs=1e-3)
+
+
+def test_a_keyword_that_join_lacks_is_refused_at_once(site: Site, tmp_path: Path) -> None:
+    with pytest.raises(TypeError, match=r"no keyword 'output': it takes .*outputs"):
+        integration.codistil(Trainer(gpt2(), arguments(tmp_path)), output="numbers")
 
 
 def test_logits_are_compared_although_trl_does_not_compute_any(site: Site, tmp_path: Path) -> None:
@@ -449,7 +624,7 @@ def test_the_best_model_is_published_last(site: Site, tmp_path: Path) -> None:
     first, *_, last = exchange.published
     assert (first.step, last.step) == (1, 4)
     for name, tensor in last.tensors.items():
-        assert torch.equal(tensor, first.tensors[name])
+        assert name == START or torch.equal(tensor, first.tensors[name])
 
 
 def test_what_cannot_work_is_said_in_one_line(site: Site, tmp_path: Path) -> None:
@@ -481,7 +656,7 @@ def test_batches_without_labels_are_refused(site: Site, tmp_path: Path) -> None:
         del row["labels"]
     trainer = Trainer(bert(BertForQuestionAnswering), arguments(tmp_path), train_dataset=questions)
     integration.codistil(trainer)
-    with pytest.raises(ConfigError, match="no labels"):
+    with pytest.raises(ConfigError, match=r"no labels.*averaging_share.*outputs="):
         trainer.train()
 
 

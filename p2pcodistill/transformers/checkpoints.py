@@ -1,0 +1,83 @@
+"""A trainer's checkpoints under a node, which may start the script again at any time: which one to resume from."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import logging
+import os
+import zipfile
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import SafetensorError, safe_open
+from transformers.trainer import TRAINER_STATE_NAME
+
+from p2pcodistill.config.site import RUN_FOLDER_VARIABLE
+from p2pcodistill.errors import ConfigError
+
+STATE_FILE = "codistiller.pt"
+"""In each of the trainer's checkpoints: the codistiller's state, and which site and run it belongs to."""
+
+_logger = logging.getLogger("p2pcodistill")
+
+
+def choose_checkpoint(folder: Path, asked: str | bool | None, site: str | None) -> str | bool | None:
+    """The checkpoint in `folder` to resume from, given what `train` was `asked` for. `site` is None without a node.
+
+    A crash may have left the newest one unfinished, which is not used. Without being asked, a site only resumes from its own
+    checkpoints of this run.
+    """
+    if asked is False or (asked is None and site is None):
+        return asked
+    if isinstance(asked, str) and (Path(asked).parent != folder or _is_complete(Path(asked))):
+        return asked
+    steps = [path.name.removeprefix("checkpoint-") for path in folder.glob("checkpoint-*")]
+    for step in sorted(map(int, filter(str.isdigit, steps)), reverse=True):
+        checkpoint = folder / f"checkpoint-{step}"
+        if not _is_complete(checkpoint):
+            _logger.warning("%s is not complete, and is not used", checkpoint)
+        elif asked is not None or (
+            (checkpoint / STATE_FILE).exists() and load_state(checkpoint)["site"] == site
+        ):
+            _logger.warning("training resumes from %s", checkpoint)
+            return str(checkpoint)
+    return None if site else asked
+
+
+def load_state(checkpoint: Path) -> dict[str, Any]:
+    """What `STATE_FILE` holds."""
+    state: dict[str, Any] = torch.load(checkpoint / STATE_FILE, map_location="cpu", weights_only=True)
+    return state
+
+
+def _is_complete(checkpoint: Path) -> bool:
+    """Whether all files of a checkpoint were written to their end. The trainer writes its own state last."""
+    try:
+        json.loads((checkpoint / TRAINER_STATE_NAME).read_text(encoding="utf-8"))
+        for file in checkpoint.rglob("*"):
+            if file.suffix == ".safetensors":
+                with safe_open(file, "pt"):
+                    pass
+            elif file.suffix in (".pt", ".pth", ".bin") and not zipfile.is_zipfile(file):
+                return False
+    except (OSError, ValueError, SafetensorError):
+        return False
+    return True
+
+
+def lock(folder: Path) -> int:
+    """Keep other sites from writing their checkpoints into `folder`, until the returned descriptor is closed."""
+    folder.mkdir(parents=True, exist_ok=True)
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise ConfigError(
+            f"another site is training in {folder}: give each its own output_dir, for example one below "
+            f'os.environ["{RUN_FOLDER_VARIABLE}"]'
+        ) from None
+    except OSError:
+        pass  # not every file system has locks
+    return descriptor
