@@ -37,7 +37,9 @@ def scan(rows):
 
 
 def block(num_in, num_out, **options):
-    return nn.Sequential(nn.Conv2d(num_in, num_out, 3, padding=1, **options), nn.GroupNorm(4, num_out), nn.ReLU())
+    return nn.Sequential(
+        nn.Conv2d(num_in, num_out, 3, padding=1, **options), nn.GroupNorm(4, num_out), nn.ReLU()
+    )
 
 
 class UNet(nn.Module):
@@ -55,7 +57,9 @@ class UNet(nn.Module):
 @torch.no_grad()
 def evaluate():
     logits = model(validation[0])
-    found, true = (F.one_hot(labels, NUM_CLASSES).flatten(0, 2) for labels in (logits.argmax(1), validation[1]))
+    found, true = (
+        F.one_hot(labels, NUM_CLASSES).flatten(0, 2) for labels in (logits.argmax(1), validation[1])
+    )
     dice = (2 * (found * true).sum(0) / (found + true).sum(0))[1:].mean()
     return {"val_loss": F.cross_entropy(logits, validation[1]).item(), "dice": dice.item()}
 
