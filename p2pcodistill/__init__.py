@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from p2pcodistill.group.joining import join as join
     from p2pcodistill.strategies.base import Strategy as Strategy
     from p2pcodistill.strategies.shared_examples import Shared as Shared
+    from p2pcodistill.tasks.table.saved import load_table_model as load_table_model
 
     __version__: str
 
@@ -34,6 +35,7 @@ _HOMES = {
     "Strategy": "p2pcodistill.strategies.base",
     "evaluate_teachers": "p2pcodistill.group.evaluating",
     "join": "p2pcodistill.group.joining",
+    "load_table_model": "p2pcodistill.tasks.table.saved",
 }
 
 __all__ = [
@@ -44,6 +46,7 @@ __all__ = [
     "__version__",
     "evaluate_teachers",
     "join",
+    "load_table_model",
 ]
 
 

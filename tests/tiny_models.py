@@ -9,9 +9,7 @@ from typing import Any
 import tokenizers
 import torch
 import transformers
-
-from p2pcodistill.config.site import GroupSpec, NodeConfig
-from p2pcodistill.config.strict import parse_model
+from lone_sites import spec_of as spec_of
 
 CPU = torch.device("cpu")
 TEMPLATE = (
@@ -48,29 +46,6 @@ def save_causal_model(folder: Path, *, template: str | None = TEMPLATE) -> Path:
     )
     transformers.LlamaForCausalLM(config).save_pretrained(folder)
     return folder
-
-
-def spec_of(task: dict[str, Any], folder: Path = Path("unused"), **training: Any) -> GroupSpec:
-    """What the ranks of a lone site with this table `[task]` are told; `folder` is its run folder."""
-    config = parse_model(
-        NodeConfig, {"name": "berlin", "task": task, "training": training}, source="site.toml"
-    )
-    return GroupSpec(
-        site=config.name,
-        link_address="",
-        link_token="",
-        outbox_folder=folder,
-        training_folder=folder / "training",
-        model_path=folder / "model.safetensors",
-        error_path=folder / "error.txt",
-        teachers=({},),
-        num_students=1,
-        group=config.group,
-        task=config.task,
-        training=config.training,
-        codistillation=config.codistillation,
-        frames=config.frames,
-    )
 
 
 def run_card(folder: Path, **replaced: str) -> dict[str, Any]:

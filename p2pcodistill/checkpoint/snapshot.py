@@ -12,7 +12,8 @@ import math
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
+from urllib.parse import unquote
 
 import msgpack
 import torch
@@ -38,6 +39,7 @@ PREDICTIONS = "shared_predictions_"
 _DIGESTS = {
     PREDICTIONS: "exchange predictions on the same shared examples, in the same order and with the same classes",
     "classes_": "use the same classes, in the same order",
+    "columns_": "have the same columns, each with the same type and the same listed categories",
     FROZEN: "freeze the same weights of the same pretrained model, in the same revision and quantisation, "
     "and publish the same part of it",
     "tokenizer_": "use the same tokenizer",
@@ -45,6 +47,8 @@ _DIGESTS = {
 }
 """What sites must have in common if a tensor is missing whose name holds a digest of it. If several are, the first is the
 cause: a model for other classes also has other frozen weights, and another model often another tokenizer."""
+_COLUMN_MARK = re.compile(r"column:(numbers|categories):(.*)", re.DOTALL)
+_MAX_SHOWN_CHARS = 60
 _RECOMPUTED = "_checkpoint_wrapped_module."
 """What activation checkpointing adds to the names of parameters, though not to those in a state dict."""
 _SCHEMA_DOMAIN = b"p2pcodistill schema 1\0"
@@ -117,6 +121,7 @@ class Schema:
     def _check_tensors(self, theirs: Schema) -> None:
         if theirs == self:
             return
+        _check_columns(self, theirs)
         theirs_and_own = theirs.tensors.keys() | self.tensors.keys()
         for name in sorted(theirs_and_own, key=lambda name: (_rank_of(name), name)):
             there: tuple[Any, ...] | None = theirs.tensors.get(name)
@@ -307,6 +312,34 @@ def _require_plain(name: str, value: Any) -> None:
     else:
         return
     raise ConfigError(f"the model's {name!r} {why}")
+
+
+def column_mark(column: str, kind: Literal["numbers", "categories"]) -> str:
+    """The name of an empty buffer which says that a model reads this column of a table, so that sites are told if theirs
+    differ."""
+    return f"column:{kind}:{column[:_MAX_SHOWN_CHARS].replace('%', '%25').replace('.', '%2E')}"
+
+
+def _check_columns(own: Schema, theirs: Schema) -> None:
+    """Raise SchemaMismatchError, naming the column, if both models have marks of their columns, and one differs."""
+    here, there = (
+        {found[2]: found[1] for found in map(_COLUMN_MARK.fullmatch, schema.tensors) if found}
+        for schema in (own, theirs)
+    )
+    if here and there and (differing := sorted({*here.items()} ^ {*there.items()})):
+        name = differing[0][0]
+        is_there, is_here = (
+            f"has {kinds[name]}" if name in kinds else "is not used" for kinds in (there, here)
+        )
+        fix = (
+            "task.categories or task.scales"
+            if name in here and name in there
+            else "task.ignored_columns, or add it"
+        )
+        raise SchemaMismatchError(
+            f"the column {unquote(name)[:_MAX_SHOWN_CHARS]!r} {is_there} there, but {is_here} here: all sites must have the "
+            f"same columns, so list it in {fix}"
+        )
 
 
 def _rank_of(name: str) -> int:

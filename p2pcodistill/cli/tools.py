@@ -1,4 +1,4 @@
-"""The commands that train nothing: `status`, `report`, `topology`, `vocabulary` and `frame`."""
+"""The commands that train nothing: `evaluate`, `predict`, `status`, `report`, `topology`, `vocabulary` and `frame`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pcodistill.cli.evaluate import add_evaluate
+from p2pcodistill.cli.predict import add_predict
 from p2pcodistill.topology.density import CODEC_BITS, NUM_EXCHANGES, adaptive_bits
 
 if TYPE_CHECKING:
@@ -81,6 +83,8 @@ examples:
 
 def add_tools(commands: Commands) -> None:
     """Add these commands to those of the command line."""
+    add_evaluate(commands)
+    add_predict(commands)
     _add_status(commands)
     _add_report(commands)
     _add_topology(commands)

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 from p2pcodistill.config.tasks.models import TextClassificationConfig
 from p2pcodistill.data.docstrings import read_docstrings
@@ -19,10 +20,15 @@ from p2pcodistill.errors import DataError
 
 @dataclass(frozen=True, slots=True)
 class LabelledTexts:
-    """Texts, and the index of each one's class."""
+    """Texts, and the index of each one's class; with `multi_label`, a list of them."""
 
     texts: list[str]
-    labels: list[int]
+    labels: list[Any]
+
+    @property
+    def first_labels(self) -> list[int]:
+        """One number for each text, by which they can be dealt out evenly. With several labels, 0 stands for none."""
+        return [label if isinstance(label, int) else 1 + min(label, default=-1) for label in self.labels]
 
     def take(self, indices: Iterable[int]) -> LabelledTexts:
         """The texts with these indices."""
@@ -59,14 +65,14 @@ def read_labelled_texts(
     rows = labelled_rows(paths, config, keys or RowKeys()) if paths else read_docstrings(config.classes)
     for text, label in islice(rows, max_rows if paths else None):
         read.texts.append(text)
-        read.labels.append(label)
+        read.labels.append([label] if config.multi_label and not paths else label)
     return read
 
 
 def labelled_rows(
     paths: Sequence[Path], config: TextClassificationConfig, keys: RowKeys
-) -> Iterator[tuple[str, int]]:
-    """Yield the text and the class of each row, and add it to `keys`. Rows that lack a value are left out and counted.
+) -> Iterator[tuple[str, Any]]:
+    """Yield the text and the label of each row, and add it to `keys`. Rows that lack a value are left out and counted.
 
     Only data that are split must have the `group_column`. Raises DataError.
     """
@@ -74,6 +80,7 @@ def labelled_rows(
     group_column = config.group_column or ""
     needs_groups = bool(group_column) and tuple(paths) == config.data
     classes, left_out, num_kept = ClassFinder(config.classes), LeftOutRows(config.format), 0
+    find = classes.find_all if config.multi_label else classes.find
     for path in table_files(paths):
         table = open_table(path, config.format, wanted)
         columns = list(wanted.values())
@@ -81,7 +88,7 @@ def labelled_rows(
             columns.append(table.find(group_column, "task.group_column"))
         for row, (cell, name, *rest) in table.rows(columns):
             text = table.as_written(cell, row, config.text_column).strip()
-            label = classes.find(table, name, row, config.label_column)
+            label = find(table, name, row, config.label_column)
             group = table.as_text(rest[0], row, group_column) if rest else ""
             if table.is_missing(text):
                 left_out.add(table, row, config.text_column, is_example=label is not None)

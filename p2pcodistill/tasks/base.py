@@ -6,7 +6,7 @@ The group's specification names a task, whose folder is found by that name; see 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -17,6 +17,7 @@ from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.tasks.fine_tuning.hub import kept_commit
 from p2pcodistill.tasks.folder import offered
+from p2pcodistill.tasks.model_folder import describe_model
 from p2pcodistill.teachers.bank import State
 
 MAX_PREDICTIONS = 4096
@@ -51,9 +52,9 @@ class Predictions:
 class Task(Protocol):
     """One rank's data, and what to do with it.
 
-    These attributes are optional: `published` and `shared`, which are passed to `group.joining.join`; `fine_tuning` (see
-    `FineTuning`); and for the global model, `num_examples`, the site's training examples, and `class_counts`, how many of
-    them each class has.
+    These attributes are optional: `published`, `shared`, `outputs` and `class_axis`, which are passed to
+    `group.joining.join`; `fine_tuning` (see `FineTuning`); and for the global model, `num_examples`, the site's training
+    examples, and `class_counts`, how many of them each class has.
     """
 
     def make_model(self) -> nn.Module:
@@ -93,7 +94,7 @@ class Task(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class FineTuning:
-    """What a task that starts from a pretrained model tells the loop besides, in its attribute `fine_tuning`."""
+    """What a task whose model is saved as a folder, such as a pretrained one, tells the loop in `fine_tuning`."""
 
     description: Sequence[str]
     """Facts about the data and the model that the site's user should see before training: a line each."""
@@ -112,6 +113,13 @@ def load_task(spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.devic
         spec = spec.model_copy(update={"task": spec.task.model_copy(update={"revision": commit or revision})})
     make = offered(spec.task.name, "task", "make_task")
     task: Task = make(spec, rank=rank, num_ranks=num_ranks, device=device)
+    if spec.task.is_built_in and (fine_tuning := getattr(task, "fine_tuning", None)) is not None:
+
+        def save(model: nn.Module, folder: Path) -> None:
+            fine_tuning.save(model, folder)
+            describe_model(folder, spec.task)
+
+        task.fine_tuning = replace(fine_tuning, save=save)  # type: ignore[attr-defined]
     return task
 
 

@@ -29,13 +29,13 @@ def summarise_data(task: TaskConfig, *, batch_size: int, num_ranks: int) -> list
         return ["data: none is listed in task.data, so it trains on the examples that come with the task"]
     if any(map(is_hub_source, [*task.data, *task.held_out])):
         return []
-    with _noted_warnings() as warnings:
+    with noted_warnings() as warnings:
         summary = describe_data(task, batch_size=batch_size, num_ranks=num_ranks)
     return [f"data: {summary}", *warnings]
 
 
 @contextmanager
-def _noted_warnings() -> Iterator[list[str]]:
+def noted_warnings() -> Iterator[list[str]]:
     """What the readers warn of within this context; it is not printed."""
     handler = BufferingHandler(_MAX_WARNINGS)
     handler.setLevel(logging.WARNING)

@@ -3,6 +3,7 @@ folder.
 
 `config` has the keys that the model was trained with, and any that the user has changed, such as `label_column`. `path` is
 the folder that `FineTuning.save` wrote, or else the file of weights.
+The file may also have `recognise(folder)`, which returns the task's keys for a model's folder that does not list them.
 
 Axes of arrays: B rows of a batch, K classes.
 """
@@ -61,6 +62,12 @@ def label_columns(
         for row in (probabilities_BK >= 0.5).tolist()
     ]
     return {PREDICTION: predictions, **_probability_columns(probabilities_BK, classes)}
+
+
+def with_gaps(columns: Mapping[str, Sequence[Any]], has_cell: Sequence[bool]) -> dict[str, list[Any]]:
+    """`columns`, which only have cells for some rows, with None for the others."""
+    sources = {name: iter(cells) for name, cells in columns.items()}
+    return {name: [next(cells) if has else None for has in has_cell] for name, cells in sources.items()}
 
 
 def _probability_columns(

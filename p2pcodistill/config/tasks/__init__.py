@@ -22,6 +22,7 @@ from p2pcodistill.config.tasks.clicks import ClicksConfig, MalformedRows
 from p2pcodistill.config.tasks.custom import CustomTaskConfig
 from p2pcodistill.config.tasks.images import ImagesConfig
 from p2pcodistill.config.tasks.language_model import LanguageModelConfig
+from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.config.tasks.text_classification import TextClassificationConfig
 
 TASKS: dict[str, type[DataSource]] = {
@@ -31,6 +32,7 @@ TASKS: dict[str, type[DataSource]] = {
         ClicksConfig,
         ImagesConfig,
         TextClassificationConfig,
+        TableConfig,
         CustomTaskConfig,
     )
 }

@@ -14,6 +14,7 @@ from p2pcodistill.config.strict import (
 )
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.config.tasks.base import DataSource, for_fine_tuning, model_in, require_distinct
+from p2pcodistill.errors import ConfigError
 
 
 class TextClassificationConfig(DataSource):
@@ -45,6 +46,8 @@ class TextClassificationConfig(DataSource):
     """Rank of the adapters (LoRA) that are trained beside the weights of `pretrained`; 0: train all weights."""
     classes: Annotated[tuple[Annotated[str, Field(min_length=1)], ...], Field(min_length=2)]
     """The labels, in the same order at all sites. A site may lack examples of some."""
+    multi_label: bool = False
+    """Whether a text can have several labels, or none: a list, or one cell with `,` `;` or `|` between them."""
     text_column: str = "text"
     """Column with the texts."""
     label_column: str = "label"
@@ -82,6 +85,10 @@ class TextClassificationConfig(DataSource):
     @model_validator(mode="after")
     def _check_classes(self) -> Self:
         require_distinct("classes", self.classes)
+        if self.multi_label and (self.shared is not None or self.balances_classes):
+            raise ConfigError(
+                "multi_label does not go with task.shared or balances_classes: remove one of them"
+            )
         return self
 
     def located_in(self, base_folder: Path) -> Self:

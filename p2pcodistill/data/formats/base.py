@@ -6,7 +6,7 @@ import datetime
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from decimal import Decimal
 from functools import cached_property
 from itertools import islice
@@ -129,6 +129,14 @@ class Table(ABC):
                 'task.format.decimal to "." or ","'
             )
         return comma if self._decimal == "," else point
+
+    def as_numbers(self, values: Sequence[Any], rows: Sequence[int], column: str) -> list[float | None]:
+        """`as_number` for many values of a column. Plain ones take a fraction of the time."""
+        if self.format.missing is None and self._decimal != ",":
+            with suppress(TypeError, ValueError):
+                if "_" not in "".join(values):
+                    return [float(value) if value else math.nan for value in values]
+        return [self.as_number(value, row, column) for value, row in zip(values, rows, strict=True)]
 
     @cached_property
     def _decimal(self) -> str | None:

@@ -15,7 +15,7 @@ import logging
 import math
 import zlib
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -143,7 +143,7 @@ def describe_clicks(task: ClicksConfig) -> str:
 
 def count_rows(files: Sequence[Path]) -> int:
     """The number of rows in `files`, valid or not. Raises DataError for a file that cannot be read."""
-    return sum(1 for file in files for _ in _rows(file))
+    return sum(1 for file in files for _ in rows_in(file))
 
 
 def read_clicks(
@@ -161,9 +161,16 @@ def read_clicks(
     Raises DataError for malformed rows that are not skipped, naming the first one and their number, and for a file that
     cannot be read.
     """
+    return parse_clicks(_rows_of(files, wanted), num_buckets=num_buckets, malformed_rows=malformed_rows)
+
+
+def parse_clicks(
+    rows: Iterable[tuple[Path, int, str]], *, num_buckets: int, malformed_rows: MalformedRows = "error"
+) -> Clicks:
+    """Like `read_clicks`, for `rows` with tabs, each after its file and line number."""
     integers, buckets, labels = array("f"), array("i"), array("B")
     num_rows, num_padded, num_malformed, num_cut, first_fault = 0, 0, 0, 0, ""
-    for file, number, row in _rows_of(files, wanted):
+    for file, number, row in rows:
         num_rows += 1
         num_missing = NUM_COLUMNS - 1 - row.count("\t")
         if malformed_rows == "pad" and 0 < num_missing <= NUM_CATEGORIES:
@@ -212,7 +219,7 @@ def read_clicks(
 
 def _rows_of(files: Sequence[Path], wanted: NDArray[np.int64] | None) -> Iterator[tuple[Path, int, str]]:
     """Yield (file, line number, line) for the rows with the indices `wanted` (ascending; None: all)."""
-    rows = ((file, number, row) for file in files for number, row in _rows(file))
+    rows = ((file, number, row) for file in files for number, row in rows_in(file))
     if wanted is None:
         yield from rows
         return
@@ -222,7 +229,7 @@ def _rows_of(files: Sequence[Path], wanted: NDArray[np.int64] | None) -> Iterato
         next_index = index + 1
 
 
-def _rows(file: Path) -> Iterator[tuple[int, str]]:
+def rows_in(file: Path) -> Iterator[tuple[int, str]]:
     """Yield (line number from 1, values separated by tabs) for each line that is neither blank nor a header."""
     try:
         with opened(file) as content:

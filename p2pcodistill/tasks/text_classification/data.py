@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -23,7 +24,7 @@ _MIXED_SHARE = 10
 
 
 class ClassificationData:
-    """`train` and `held_out` are texts, `train_labels_N` and `held_out_labels_N` the indices of their classes.
+    """`train` and `held_out` are texts, `train_labels_N` and `held_out_labels_N` their `targets_of`.
 
     `shared` are those that all sites know.
     """
@@ -33,14 +34,28 @@ class ClassificationData:
         train, held_out, self.shared = split_texts(config)
         self.train = TokenizedTexts(train.texts, tokenizer, max_tokens=max_tokens)
         self.held_out = TokenizedTexts(held_out.texts, tokenizer, max_tokens=max_tokens)
-        self.train_labels_N, self.held_out_labels_N = map(torch.tensor, (train.labels, held_out.labels))
-        num_by_class = Counter(train.labels)
+        self.train_labels_N, self.held_out_labels_N = (
+            targets_of(part.labels, config) for part in (train, held_out)
+        )
+        num_by_class = Counter(chain(*train.labels) if config.multi_label else train.labels)
         counts = ", ".join(f"{name}: {num_by_class[index]}" for index, name in enumerate(config.classes))
+        if config.multi_label:
+            counts += f"; without any label: {train.labels.count([])}"
         num_cut, num_texts = self.train.num_cut + self.held_out.num_cut, len(self.train) + len(self.held_out)
         self.description = (
             f"{len(self.train)} texts to train on ({counts}), {len(self.held_out)} held out",
             f"{num_cut} of {num_texts} texts are cut after {max_tokens} tokens",
         )
+
+
+def targets_of(labels: Sequence[Any], config: TextClassificationConfig) -> torch.Tensor:
+    """The index of each text's class; with `multi_label`, a row with 1 for each of its labels, and 0 for the others."""
+    if not config.multi_label:
+        return torch.tensor(labels, device="cpu")
+    targets_NK = np.zeros((len(labels), len(config.classes)), np.float32)
+    for targets_K, own in zip(targets_NK, labels, strict=True):
+        targets_K[own] = 1
+    return torch.from_numpy(targets_NK)
 
 
 def split_texts(config: TextClassificationConfig) -> tuple[LabelledTexts, LabelledTexts, LabelledTexts]:
@@ -62,12 +77,15 @@ def split_texts(config: TextClassificationConfig) -> tuple[LabelledTexts, Labell
     held_out_keys = RowKeys()
     held_out = read_labelled_texts(config.held_out, config, keys=held_out_keys)
     keys.warn_of_overlap(held_out_keys, config)
-    chosen = held_out.take(_held_out_rows(held_out.labels, config.max_held_out_examples))
+    chosen = held_out.take(_held_out_rows(held_out.first_labels, config.max_held_out_examples))
     return known.take(split.train), chosen, shared
 
 
 def _split(known: LabelledTexts, keys: RowKeys, config: TextClassificationConfig) -> ExampleSplit:
-    hashes, labels = np.asarray(keys.texts) if keys.texts else _hashes_of(known.texts), np.array(known.labels)
+    hashes, labels = (
+        np.asarray(keys.texts) if keys.texts else _hashes_of(known.texts),
+        np.array(known.first_labels),
+    )
     rest, held_out = np.arange(len(labels)), None
     if keys.groups and not config.held_out:
         rest, held_out = split_validation(keys.groups, labels, max_rows=config.max_held_out_examples)

@@ -17,6 +17,7 @@ from torch.nn import functional
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks import TextClassificationConfig
 from p2pcodistill.data.examples import ExampleOrder, spread_evenly
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.device import to_device
 from p2pcodistill.metrics.calibration import calibration_error
 from p2pcodistill.strategies.shared_examples import Shared
@@ -65,7 +66,13 @@ class TextClassificationTask:
         max_tokens = min(spec.task.max_tokens, max_tokens)
         self._data = ClassificationData(spec.task, self._tokenizer, max_tokens=max_tokens)
         self.num_examples = len(self._data.train)
-        self.class_counts = self._data.train_labels_N.bincount(minlength=len(spec.task.classes)).tolist()
+        self.outputs = "multi-label" if spec.task.multi_label else "classes"
+        if not spec.task.multi_label:
+            self.class_counts = self._data.train_labels_N.bincount(minlength=len(spec.task.classes)).tolist()
+        elif spec.training.label_smoothing:
+            raise ConfigError(
+                "training.label_smoothing is for one class a text, not for multi_label: remove it"
+            )
         self._log_shares_K = torch.zeros(len(spec.task.classes), device=device)
         if spec.task.balances_classes:
             num_by_class = torch.tensor(self.class_counts) + 1.0
@@ -104,12 +111,14 @@ class TextClassificationTask:
             "AutoModelForSequenceClassification",
             id2label=dict(enumerate(config.classes)),
             label2id={name: index for index, name in enumerate(config.classes)},
+            **({"problem_type": "multi_label_classification"} if config.multi_label else {}),
         )
         # Causal models look for the last token before it.
         network.config.pad_token_id = self._tokenizer.pad_token_id
         if config.adapter_rank:
             network = add_adapters(network, config.adapter_rank, new, "SEQ_CLS")
-        classes = hashlib.sha256(json.dumps(config.classes).encode()).hexdigest()
+        meaning = {"labels": config.classes} if config.multi_label else config.classes
+        classes = hashlib.sha256(json.dumps(meaning).encode()).hexdigest()
         for kind, digest in zip(_MARKS, (tokenizer_digest(self._tokenizer), classes), strict=True):
             mark(network, kind, digest)
         return TextClassifier(network).to(self._device).train()
@@ -117,7 +126,7 @@ class TextClassificationTask:
     def next_batch(self) -> tuple[tuple[Tensor, Tensor], Tensor]:
         """Return ((tokens_BT, mask_BT), labels_B) on the task's device."""
         indices_B = self._order.next_indices()
-        return self._read(self._data.train, indices_B), to_device(
+        return _read(self._data.train, indices_B, self._device), to_device(
             self._data.train_labels_N[indices_B], self._device
         )
 
@@ -127,13 +136,25 @@ class TextClassificationTask:
 
     def loss(self, logits_BK: Tensor, labels_B: Tensor) -> Tensor:
         """Mean nats per text, a float32 scalar. With `balances_classes`, the classes' shares at this site explain a part of
-        the labels, which the model need not learn (Menon et al. 2021, arXiv 2007.07314)."""
+        the labels, which the model need not learn (Menon et al. 2021, arXiv 2007.07314). With `multi_label`, per label."""
+        if self._config.multi_label:
+            return functional.binary_cross_entropy_with_logits(logits_BK.float(), labels_B)
         return functional.cross_entropy(logits_BK.float() + self._log_shares_K, labels_B)
 
     def evaluate(self, model: nn.Module) -> Evaluation:
-        """The mean loss in nats per held-out text, the accuracy, its mean over the classes, and the calibration error."""
+        """The mean loss in nats per held-out text, the accuracy, its mean over the classes, and the calibration error.
+        With `multi_label`, the share of texts whose labels are all right, and the F1 of all labels together."""
         logits_NK = self._classify(model, torch.arange(len(self._data.held_out)))
         labels_N = self._data.held_out_labels_N
+        if self._config.multi_label:
+            is_predicted_NK, is_true_NK = logits_NK >= 0, labels_N > 0
+            num_hits, num_marked = (
+                int((is_predicted_NK & is_true_NK).sum()),
+                int(is_predicted_NK.sum() + is_true_NK.sum()),
+            )
+            accuracy = float((is_predicted_NK == is_true_NK).all(dim=1).double().mean())
+            metrics = {"accuracy": accuracy} | ({"micro_f1": 2 * num_hits / num_marked} if num_marked else {})
+            return Evaluation(float(self.loss(logits_NK, labels_N)), metrics)
         probabilities_NK = logits_NK.softmax(1)
         is_right_N = (logits_NK.argmax(1) == labels_N).double()
         num_by_class, num_right_by_class = labels_N.bincount(), labels_N.bincount(is_right_N)
@@ -145,15 +166,16 @@ class TextClassificationTask:
         return Evaluation(float(functional.cross_entropy(logits_NK, labels_N)), metrics)
 
     def predict(self, model: nn.Module) -> Predictions:
-        """Class probabilities for at most `MAX_PREDICTIONS` held-out texts, evenly spread over all of them."""
-        chosen_N = spread_evenly(MAX_PREDICTIONS, len(self._data.held_out))
+        """Class probabilities for at most `MAX_PREDICTIONS` held-out texts, evenly spread over all of them. With
+        `multi_label`, each label of a text counts as an example with two classes."""
+        num_per_text = len(self._config.classes) if self._config.multi_label else 1
+        chosen_N = spread_evenly(max(1, MAX_PREDICTIONS // num_per_text), len(self._data.held_out))
         tokens_BT, _ = self._data.held_out.read(chosen_N[:_EVALUATION_BATCH_SIZE])
         digest = hashlib.sha256(tokens_BT.numpy().tobytes()).hexdigest()
-        return Predictions(
-            self._classify(model, chosen_N).softmax(1),
-            self._data.held_out_labels_N[chosen_N],
-            f"tokens:{digest}",
-        )
+        logits_NK, labels_N = self._classify(model, chosen_N), self._data.held_out_labels_N[chosen_N]
+        if self._config.multi_label:
+            logits_NK, labels_N = functional.pad(logits_NK.reshape(-1, 1), (1, 0)), labels_N.flatten().long()
+        return Predictions(logits_NK.softmax(1), labels_N, f"tokens:{digest}")
 
     def state_dict(self) -> dict[str, Any]:
         """This rank's position in its data."""
@@ -166,19 +188,22 @@ class TextClassificationTask:
     def _save(self, model: nn.Module, folder: Path) -> None:
         save_network(model.network, self._tokenizer, folder, _MARKS)
 
-    @torch.no_grad()
     def _classify(self, model: nn.Module, indices_N: Tensor) -> Tensor:
-        """The logits_NK of held-out texts, as float32 on the CPU."""
-        logits_NK = torch.empty(len(indices_N), len(self._config.classes))
-        # Sorted by length, batches need little padding.
-        by_length_N = self._data.held_out.lengths_N[indices_N].argsort()
-        for places_B in torch.split(by_length_N, _EVALUATION_BATCH_SIZE):
-            logits_NK[places_B] = model(*self._read(self._data.held_out, indices_N[places_B])).float().cpu()
-        return logits_NK
+        return classify(model, self._data.held_out, indices_N, self._device)
 
-    def _read(self, texts: TokenizedTexts, indices_B: Tensor) -> tuple[Tensor, Tensor]:
-        tokens_BT, mask_BT = texts.read(indices_B)
-        return to_device(tokens_BT, self._device), to_device(mask_BT, self._device)
+
+@torch.no_grad()
+def classify(model: nn.Module, texts: TokenizedTexts, indices_N: Tensor, device: torch.device) -> Tensor:
+    """The logits_NK of these texts, as float32 on the CPU."""
+    by_length_N = texts.lengths_N[indices_N].argsort()  # so batches need little padding
+    batches = torch.split(indices_N[by_length_N], _EVALUATION_BATCH_SIZE)
+    logits = [model(*_read(texts, indices_B, device)).float().cpu() for indices_B in batches]
+    return torch.cat(logits)[by_length_N.argsort()]
+
+
+def _read(texts: TokenizedTexts, indices_B: Tensor, device: torch.device) -> tuple[Tensor, Tensor]:
+    tokens_BT, mask_BT = texts.read(indices_B)
+    return to_device(tokens_BT, device), to_device(mask_BT, device)
 
 
 make_task = TextClassificationTask

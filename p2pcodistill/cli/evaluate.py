@@ -1,0 +1,121 @@
+"""The command `evaluate`: how good a model is on labelled data, with confidence intervals."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from p2pcodistill.cli.using import add_arguments, data_of, load_model, progress_bar
+from p2pcodistill.errors import escaped
+
+if TYPE_CHECKING:
+    from p2pcodistill.cli.tools import Commands
+    from p2pcodistill.metrics.scores import Estimate, Scores
+
+_MAX_MATRIX_CLASSES = 12
+_MAX_CONFUSIONS = 10
+_NAMES = {"auc": "AUC", "f1": "F1", "micro_f1": "micro F1", "rmse": "RMSE", "mae": "MAE", "r2": "R²"}
+_EPILOG = """\
+examples:
+  p2pcodistill evaluate runs/run-berlin test.csv
+  p2pcodistill evaluate model test.csv --json --set task.label_column=outcome
+"""
+
+
+def add_evaluate(commands: Commands) -> None:
+    """Add the command to those of the command line."""
+    parser = commands.add_parser(
+        "evaluate",
+        help="measure a trained model on labelled data",
+        description="Measure a model on labelled DATA: accuracy, AUC, F1, sensitivity, specificity, the confusion matrix\n"
+        "and calibration, or what else suits its task, with 95 % confidence intervals.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add_arguments(parser)
+    parser.add_argument("--json", action="store_true", help="print one JSON object instead of text")
+    parser.set_defaults(call=_evaluate)
+
+
+def _evaluate(options: argparse.Namespace) -> int:
+    from p2pcodistill.tasks.data_summary import noted_warnings
+
+    data, model = data_of(options), load_model(options)
+    with noted_warnings() as warnings, progress_bar("evaluating", data) as advance:
+        scores = model.evaluate(data, advance)
+    scores = replace(scores, notes=(*scores.notes, *warnings))
+    if options.json:
+        print(json.dumps(scores.as_json()))
+    else:
+        print("\n".join(map(escaped, describe_scores(scores))))
+    return 0
+
+
+def describe_scores(scores: Scores) -> Iterator[str]:
+    """The lines that the command prints."""
+    from p2pcodistill.metrics.scores import few_rows_caveat, show
+
+    few = ": too few for reliable figures" if few_rows_caveat(scores.num_rows) else ""
+    yield f"{scores.num_rows:,} row{'s' * (scores.num_rows != 1)}{few}. In brackets are 95 % confidence intervals."
+    yield ""
+    yield from _aligned([[_name_of(name), str(estimate)] for name, estimate in scores.metrics.items()])
+    if scores.by_class and len(scores.confusion) != 2:
+        names = [*dict.fromkeys(name for metrics in scores.by_class.values() for name in metrics)]
+        rows = [
+            [label, *(_brief(metrics.get(name)) for name in names)]
+            for label, metrics in scores.by_class.items()
+        ]
+        yield ""
+        yield from _aligned([["class", *map(_name_of, names)], *rows])
+        if any(estimate.caveat for metrics in scores.by_class.values() for estimate in metrics.values()):
+            yield "* rests on few rows"
+    if scores.confusion:
+        yield ""
+        yield from _confusion(scores)
+    if scores.calibration:
+        rows = [[show(part.predicted), str(part.observed)] for part in scores.calibration]
+        yield ""
+        yield from _aligned([["predicted probability", "how often it came true"], *rows])
+    if scores.notes:
+        yield ""
+        yield from scores.notes
+
+
+def _confusion(scores: Scores) -> Iterator[str]:
+    if len(scores.confusion) <= _MAX_MATRIX_CLASSES:
+        rows = [[label, *(f"{count:,}" for count in row.values())] for label, row in scores.confusion.items()]
+        return _aligned([["true \\ predicted", *scores.confusion], *rows], has_counts=True)
+    mistakes = [
+        (count, label, other)
+        for label, row in scores.confusion.items()
+        for other, count in row.items()
+        if count and other != label
+    ]
+    rows = [
+        [f"{label} for {other}", f"{count:,}"]
+        for count, label, other in sorted(mistakes, reverse=True)[:_MAX_CONFUSIONS]
+    ]
+    return _aligned([["most often taken", "rows"], *rows], has_counts=True)
+
+
+def _name_of(metric: str) -> str:
+    return _NAMES.get(metric, metric.replace("_", " "))
+
+
+def _brief(estimate: Estimate | None) -> str:
+    if estimate is None:
+        return "-"
+    interval = "" if estimate.low is None else f" ({estimate.low:.2f}-{estimate.high:.2f})"
+    return f"{estimate.value:.2f}{interval}{'*' if estimate.caveat else ''}"
+
+
+def _aligned(rows: Sequence[Sequence[str]], *, has_counts: bool = False) -> Iterator[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        cells = enumerate(zip(row, widths, strict=True))
+        yield "  ".join(
+            cell.rjust(width) if place and has_counts else cell.ljust(width) for place, (cell, width) in cells
+        ).rstrip()

@@ -1,0 +1,106 @@
+"""What the commands `evaluate` and `predict` share: their arguments, the model, and a progress bar."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pcodistill.errors import ConfigError, DataError
+
+if TYPE_CHECKING:
+    from p2pcodistill.tasks.saved import SavedModel
+
+_WITH_LINES = {".csv": 1, ".tsv": 1, ".jsonl": 0, ".ndjson": 0}
+"""Files whose lines are about their rows, with the lines of their header."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments that `load_model` and `data_of` read."""
+    parser.add_argument(
+        "model", metavar="RUN_OR_MODEL", type=Path, help="a site's run folder, or the folder of a model"
+    )
+    parser.add_argument(
+        "data",
+        metavar="DATA",
+        type=Path,
+        nargs="+",
+        help="files or folders, of the kinds that the task trains on",
+    )
+    parser.add_argument(
+        "--set",
+        metavar="KEY=VALUE",
+        action="append",
+        default=[],
+        help="read the data otherwise than in training, such as task.label_column=outcome; may be repeated",
+    )
+    parser.add_argument(
+        "--device",
+        choices=("auto", "cpu", "cuda"),
+        default="auto",
+        help="where to compute (default: a GPU if there is one)",
+    )
+
+
+def data_of(options: argparse.Namespace) -> list[Path]:
+    """The data of the command. Raises DataError if some are missing."""
+    from p2pcodistill.config.tasks import is_hub_source
+
+    for path in options.data:
+        if not is_hub_source(path) and not path.exists():
+            raise DataError(f"no such file or folder: {path}")
+    return list(options.data)
+
+
+def load_model(options: argparse.Namespace) -> SavedModel:
+    """The model that the command names, on its device. Raises ConfigError."""
+    from p2pcodistill.tasks.model_folder import find_model
+
+    config, path = find_model(options.model, options.set)
+
+    import torch
+
+    from p2pcodistill.tasks.folder import offered
+
+    load = offered(config.name, "saved", "load")
+    if load is None:
+        raise ConfigError(
+            f"{options.model} has a model of the task {config.name}, but this command is for built-in tasks with labels or "
+            f"answers: load {path} in Python"
+        )
+    has_gpu = options.device != "cpu" and torch.cuda.is_available()
+    if options.device == "cuda" and not has_gpu:
+        raise ConfigError("--device cuda: PyTorch finds no GPU on this machine: leave it out")
+    model: SavedModel = load(config, path, torch.device("cuda" if has_gpu else "cpu"))
+    return model
+
+
+@contextmanager
+def progress_bar(what: str, data: Sequence[Path]) -> Iterator[Callable[[int], None]]:
+    """A function to tell how many more rows are done. The bar is on standard error, and only if that is a terminal."""
+    if not sys.stderr.isatty():
+        yield lambda num_rows: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
+
+    columns = (TextColumn(what), BarColumn(), TextColumn("{task.completed:,} rows"), TimeRemainingColumn())
+    with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False) as progress:
+        task = progress.add_task(what, total=_estimate_rows(data))
+        yield lambda num_rows: progress.advance(task, num_rows)
+
+
+def _estimate_rows(data: Sequence[Path]) -> int | None:
+    """None if that would take a reader of the format."""
+    if not all(path.is_file() and path.suffix.lower() in _WITH_LINES for path in data):
+        return None
+    num_rows = 0
+    for path in data:
+        with path.open("rb") as file:
+            while piece := file.read(1 << 20):
+                num_rows += piece.count(b"\n")
+        num_rows -= _WITH_LINES[path.suffix.lower()]
+    return num_rows if num_rows > 0 else None

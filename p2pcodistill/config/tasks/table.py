@@ -1,0 +1,123 @@
+"""The keys of the task `table`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import BeforeValidator, Field, FiniteFloat, model_validator
+
+from p2pcodistill.config.strict import PositiveFloat, PositiveInt
+from p2pcodistill.config.table_format import TableFormat, simplified
+from p2pcodistill.config.tasks.base import DataSource, require_distinct
+from p2pcodistill.errors import ConfigError
+
+MAX_CATEGORIES = 1 << 14
+"""The most categories that can be listed, and the most buckets for the others. Together, they fit into 15 bits."""
+
+Value = Annotated[
+    str,
+    BeforeValidator(lambda value: str(value).lower() if isinstance(value, int) else value),
+    Field(min_length=1),
+]
+"""A class or a category. Whole numbers, `true` and `false` need no quotes."""
+
+
+class TableConfig(DataSource):
+    """The table task: predicts a class or a number from the other columns of a row."""
+
+    local_keys = frozenset(
+        {
+            *("label_column", "features", "ignored_columns", "group_column", "format"),
+            *("shard_by", "max_examples", "max_held_out_examples"),
+        }
+    )
+
+    name: Literal["table"]
+    """A linear model or a small network for numbers, categories and gaps. Without `data`, it trains on scikit-learn's breast
+    cancer data (classes `benign` and `malignant`), or without classes on its diabetes data."""
+    label_column: str = "label"
+    """The column to predict."""
+    classes: tuple[Value, ...] = ()
+    """The labels, in the same order at all sites; of two, the second is the positive one. Empty: the label is a number."""
+    features: tuple[str, ...] = ()
+    """The columns to predict from; empty: all but the label, `group_column` and `ignored_columns`."""
+    ignored_columns: tuple[str, ...] = ()
+    """Columns not to predict from, such as ids, dates and notes. A table may lack them."""
+    categories: dict[str, tuple[Value, ...]] = Field(default_factory=dict)
+    """Columns of categories, each with all its values, or with `[]` to allow any: `{ chest_pain = [1, 2, 3, 4] }`. Other
+    columns count as numbers or as categories by what their first rows hold."""
+    scales: dict[str, tuple[FiniteFloat, PositiveFloat]] = Field(default_factory=dict)
+    """Columns of numbers, each with a rough mean and standard deviation: `{ age = [55, 10] }`. For the others, these are
+    measured, and the other sites see them. The label may be listed, too."""
+    hidden_sizes: tuple[PositiveInt, ...] = ()
+    """Widths of the hidden layers, such as `[64, 64]` for many thousand rows; empty: logistic or linear regression."""
+    num_buckets: Annotated[int, Field(ge=2, le=MAX_CATEGORIES)] = 4096
+    """Categories that are not listed are hashed into this many buckets, so sites need not tell each other theirs."""
+    group_column: str | None = None
+    """A column such as the patient's id: rows that agree in it are all held out, or none of them."""
+    shard_by: Literal["hash", "label", "mostly-label"] = "hash"
+    """How rows are split into shards: at random (`hash`), by label (`label`), or nine tenths by label (`mostly-label`)."""
+    max_examples: PositiveInt | None = None
+    """Train on at most this many rows of each shard."""
+    max_held_out_examples: PositiveInt = 20_000
+    """Evaluate on at most about this many rows."""
+    format: TableFormat = TableFormat()
+    """How the tables were saved; see `[task.format]`."""
+
+    @property
+    def starts_alike(self) -> bool:
+        """See `DataSource`."""
+        return True
+
+    @property
+    def measured_columns(self) -> tuple[str, ...] | None:
+        """The columns whose type, categories or scale follow from the data; None if even the columns do. If there are none,
+        the model depends on the data only through its gradients."""
+        if not self.features:
+            return None
+        listed = [*self.scales, *(name for name, values in self.categories.items() if values)]
+        given = {*map(simplified, listed)}
+        columns = self.features if self.classes else (*self.features, self.label_column)
+        return tuple(name for name in columns if simplified(name) not in given)
+
+    def suggested(self) -> Mapping[str, Mapping[str, Any]]:
+        """See `DataSource`."""
+        return {
+            "training": {
+                "num_steps": 1000 if self.hidden_sizes else 500,
+                "learning_rate": 3e-3 if self.hidden_sizes else 2e-2,
+                "learning_rate_schedule": "linear",
+                "weight_decay": 0.01,
+                "precision": "float32",
+            },
+            "codistillation": {"burn_in_steps": 50, "weight": 0.3, "exchange_interval_steps": 25},
+        }
+
+    @model_validator(mode="after")
+    def _check_columns(self) -> Self:
+        if self.shared is not None:
+            raise ConfigError("the task table exchanges weights, and no predictions: remove task.shared")
+        if len(self.classes) == 1:
+            raise ConfigError("classes needs two labels or more, even if this site has only one of them")
+        require_distinct("classes", self.classes)
+        require_distinct("features", self.features)
+        require_distinct("categories, with scales,", [*self.categories, *self.scales])
+        for name, values in self.categories.items():
+            require_distinct(f"categories.{name}", values)
+        if sum(len(values) + 1 for values in self.categories.values()) > MAX_CATEGORIES:
+            raise ConfigError(f"categories lists more than {MAX_CATEGORIES} values: write [] for long lists")
+        features = {*map(simplified, self.features)}
+        others = {simplified(name): "in ignored_columns" for name in self.ignored_columns}
+        others |= {simplified(self.group_column): "the group_column"} if self.group_column else {}
+        others |= {simplified(self.label_column): "the label_column"}
+        for key in ("features", "categories", "scales"):
+            for name in getattr(self, key):
+                plain = simplified(name)
+                if key == "scales" and not self.classes and plain == simplified(self.label_column):
+                    continue
+                if plain in others or (features and plain not in features):
+                    raise ConfigError(
+                        f"{key} lists {name!r}, which is {others.get(plain, 'not in features')}: correct one of the two"
+                    )
+        return self

@@ -1,0 +1,36 @@
+"""Reads a table a few rows at a time, column by column."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+from p2pcodistill.data.formats.base import Table
+
+_MAX_ROWS, _MAX_CELLS = 512, 100_000
+
+
+@dataclass(frozen=True, slots=True)
+class RowBatch:
+    """Consecutive rows of a `table`: their numbers, and their cells by the names of the columns as the table spells them."""
+
+    table: Table
+    rows: Sequence[int]
+    columns: dict[str, Sequence[Any]]
+
+    def cells(self, column: str) -> Sequence[Any]:
+        """The cells of a column that was read, whatever the case and spaces of its name."""
+        return self.columns[self.table.find(column)]
+
+
+def row_batches(table: Table, columns: Sequence[str] | None = None) -> Iterator[RowBatch]:
+    """Yield all rows of `table` with these `columns`, or with all. Raises DataError like `Table.rows`."""
+    names = table.names if columns is None else [*dict.fromkeys(map(table.find, columns))]
+    num_rows = max(1, min(_MAX_ROWS, _MAX_CELLS // max(1, len(names))))
+    with closing(table.rows(names)) as rows:
+        while batch := list(islice(rows, num_rows)):
+            numbers, values = zip(*batch, strict=True)
+            yield RowBatch(table, numbers, dict(zip(names, zip(*values, strict=True), strict=True)))

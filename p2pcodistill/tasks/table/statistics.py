@@ -1,0 +1,118 @@
+"""What a site measures of its columns, so that all sites can scale them alike, and notice where they differ.
+
+A column's *moments* are the means of three things over all rows: whether there is a value, the value, and its square, with 0
+for gaps. The mean of several sites' moments, weighted by their rows, is therefore that of their pooled data.
+
+Axes of tensors: M columns of numbers (with the label last, if it is one), C columns of categories.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pcodistill.config.table_format import simplified
+from p2pcodistill.config.tasks.table import TableConfig
+from p2pcodistill.tasks.table.data import SiteRows
+from p2pcodistill.tasks.table.features import Features
+
+MIN_ROWS = 5
+"""Nothing is told of a column or a category that fewer rows have."""
+_NUM_FREQUENT = 8
+_BATCH_CELLS = 1 << 18
+_SAMPLE_ROWS = 100_000
+_MAX_DISTANCE = 3.0
+"""Means that are more standard deviations apart than this suggest different units."""
+_MAX_SPREAD_RATIO = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class Statistics:
+    """`frequent_CF` has 15 bits of the hashes of each column's most frequent categories, and 0 where there are fewer."""
+
+    moments_3M: Tensor
+    frequent_CF: Tensor
+
+    @classmethod
+    def unknown(cls, features: Features, config: TableConfig) -> Statistics:
+        """Those of no rows."""
+        num_scaled = len(features.numbers) + (not config.classes)
+        return cls(
+            torch.zeros(3, num_scaled, dtype=torch.float64, device="cpu"),
+            torch.zeros(len(features.categories), _NUM_FREQUENT, dtype=torch.int32, device="cpu"),
+        )
+
+
+def measure(site: SiteRows, features: Features, config: TableConfig, gap_codes: Sequence[int]) -> Statistics:
+    """The statistics of the training rows. Of columns that `config` describes, nothing is measured."""
+    statistics, rows, train = Statistics.unknown(features, config), site.rows, site.train
+    sums_3M = statistics.moments_3M.numpy()
+    batch_rows = max(1, _BATCH_CELLS // max(1, sums_3M.shape[1]))
+    for start in range(0, len(train), batch_rows):
+        chosen = train[start : start + batch_rows]
+        values_BM = rows.numbers_ND[chosen].astype(np.float64)
+        if not config.classes:
+            values_BM = np.column_stack([values_BM, rows.labels_N[chosen]])
+        sums_3M += [
+            (~np.isnan(values_BM)).sum(axis=0),
+            np.nansum(values_BM, axis=0),
+            np.nansum(values_BM**2, axis=0),
+        ]
+    sums_3M *= (sums_3M[0] >= MIN_ROWS) / len(train)
+    scales = {simplified(name): scale for name, scale in config.scales.items()}
+    for place, name in enumerate([*features.numbers, simplified(config.label_column)][: sums_3M.shape[1]]):
+        if name in scales:
+            mean, deviation = scales[name]
+            sums_3M[:, place] = 1, mean, mean**2 + deviation**2
+    sample = train[:: 1 + len(train) // _SAMPLE_ROWS]
+    for place, values in enumerate(features.categories.values()):
+        if not values:
+            counts = Counter(rows.codes_NC[sample, place].tolist())
+            del counts[gap_codes[place]]
+            frequent = sorted(
+                1 + code % 32749 for code, count in counts.most_common(_NUM_FREQUENT) if count >= MIN_ROWS
+            )
+            statistics.frequent_CF.numpy()[place, : len(frequent)] = frequent
+    return statistics
+
+
+def mean_and_deviation(moments_3M: Tensor) -> tuple[Tensor, Tensor]:
+    """Of each column. The standard deviation is 0 if it has no values, or if they differ by no more than rounding does."""
+    mean_M, square_M = moments_3M[1:] / moments_3M[0].clamp(min=1e-300)
+    variance_M = square_M - mean_M.square()
+    return mean_M, torch.where(variance_M > 1e-13 * square_M, variance_M, 0).sqrt()
+
+
+def differences(own: Statistics, theirs: Statistics, features: Features, member: str) -> Iterator[str]:
+    """A warning for each column that seems to mean something else at the site `member`."""
+    here, there = (
+        torch.stack([each.moments_3M[0], *mean_and_deviation(each.moments_3M)]).T.tolist()
+        for each in (own, theirs)
+    )
+    names = [*(f"the column {name!r}" for name in features.numbers), "the label"]
+    for name, (has, mean, deviation), (they_have, their_mean, their_deviation) in zip(
+        names, here, there, strict=False
+    ):
+        narrow, wide = sorted([deviation, their_deviation])
+        if (
+            has
+            and they_have
+            and (abs(mean - their_mean) > _MAX_DISTANCE * wide or wide > _MAX_SPREAD_RATIO * narrow > 0)
+        ):
+            yield (
+                f"{name} is {mean:.3g} ± {deviation:.2g} here, but {their_mean:.3g} ± {their_deviation:.2g} at {member}: "
+                "check that both sites use the same unit, and no number for a missing value"
+            )
+    for name, ours, others in zip(
+        features.categories, own.frequent_CF.tolist(), theirs.frequent_CF.tolist(), strict=True
+    ):
+        if any(ours) and any(others) and not {*ours} & {*others} - {0}:
+            yield (
+                f"the column {name!r} has other categories here than at {member}: check that both sites spell them alike, "
+                "or leave it out with task.ignored_columns"
+            )

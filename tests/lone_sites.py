@@ -1,0 +1,49 @@
+"""A site without peers, which trains a built-in task in the test's own process."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from p2pcodistill.config.site import GroupSpec, NodeConfig
+from p2pcodistill.config.strict import parse_model
+from p2pcodistill.runfolder import CONFIG_FILE
+from p2pcodistill.trainer.loop import Training
+
+
+def spec_of(task: dict[str, Any], folder: Path = Path("unused"), **training: Any) -> GroupSpec:
+    """What the ranks of a lone site with this table `[task]` are told; `folder` is its run folder."""
+    config = parse_model(
+        NodeConfig, {"name": "berlin", "task": task, "training": training}, source="site.toml"
+    )
+    return GroupSpec(
+        site=config.name,
+        link_address="",
+        link_token="",
+        outbox_folder=folder,
+        training_folder=folder / "training",
+        model_path=folder / "model.safetensors",
+        error_path=folder / "error.txt",
+        teachers=({},),
+        num_students=1,
+        group=config.group,
+        task=config.task,
+        training=config.training,
+        codistillation=config.codistillation,
+        frames=config.frames,
+    )
+
+
+def train_alone(task: dict[str, Any], folder: Path, **training: Any) -> Training:
+    """Train to the end, which leaves the model in the run folder `folder`."""
+    spec = spec_of(task, folder, precision="float32", **training)
+    spec.training_folder.mkdir(parents=True)
+    (folder / CONFIG_FILE).write_text(
+        json.dumps({"members": [spec.site], "task": spec.task.model_dump(mode="json")})
+    )
+    finished = Training(spec, torch.device("cpu"), None)
+    finished.run()
+    return finished
