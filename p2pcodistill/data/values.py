@@ -15,6 +15,7 @@ MISSING = frozenset(
 
 _MAX_NUMBER_CHARS = 64
 _GROUP_MARKS = " '’\u00a0\u202f"
+_WIDE = str.maketrans("０１２３４５６７８９．，＋－−", "0123456789.,+--")
 _NUMBERS = {
     mark: re.compile(
         rf"[+-]?(?:(?:\d+|[1-9]\d{{0,2}}(?:[{other}{_GROUP_MARKS}]\d{{3}})+)(?:[{mark}]\d*)?|[{mark}]\d+)(?:[eE][+-]?\d+)?",
@@ -30,7 +31,7 @@ _PLAIN = {
 
 def parse_number(text: str, decimal: str) -> float | None:
     """The number that `text` spells with this `decimal` mark, perhaps with thousands set apart; None if it spells none."""
-    text = text.strip().replace("−", "-")
+    text = text.strip() if text.isascii() else text.translate(_WIDE).strip()
     if len(text) > _MAX_NUMBER_CHARS or not _NUMBERS[decimal].fullmatch(text):
         return None
     return float(text.translate(_PLAIN[decimal]))

@@ -167,6 +167,16 @@ def test_a_footer_is_left_out_with_a_warning(tmp_path: Path, caplog: pytest.LogC
     assert "a.csv, row 5" in caplog.text
 
 
+def test_units_and_totals_are_left_out_with_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    path = save(tmp_path, "a.csv", "id,weight,ward\n,kg,\na,1,x\nb,2,x\nc,3,x\nTotal,6,\n")
+    assert read(path, "weight") == [["1"], ["2"], ["3"]]
+    assert "row 2, which has units" in caplog.text and "row 6, which has totals" in caplog.text
+    path = save(tmp_path, "a.csv", "surgery,age,days\nTotal,<5,\nTotal,1,2\nHalf,2,2\nTotal,3,2\n")
+    assert read(path, "age") == [["<5"], ["1"], ["2"], ["3"]]
+
+
 def test_a_wide_table_is_read_and_few_of_its_names_are_shown(tmp_path: Path) -> None:
     names = [f"questionnaire_item_{index}" for index in range(4000)]
     path = save(tmp_path, "a.csv", ",".join([*names, "text"]) + "\n" + "1," * 4000 + "well\n")
@@ -212,7 +222,7 @@ def test_parquet_has_bytes_and_decimals_and_its_bad_rows_are_named(tmp_path: Pat
     ("cells", "numbers"),
     [
         (["1,5", "1.234", "1.234,5", "−2"], [1.5, 1234, 1234.5, -2]),
-        (["1.5", "1,234", "1e3", "1 234"], [1.5, 1234, 1000, 1234]),
+        (["1.5", "1,234", "1e3", "1 234", "７．５"], [1.5, 1234, 1000, 1234, 7.5]),
         (["NA", "?", "", "<5", "1_0", "None"], [math.nan, math.nan, math.nan, None, None, None]),
     ],
 )

@@ -187,10 +187,9 @@ class DelimitedTable(GridTable):
             return fix
         return f"{fix}; it has one column, unless task.format.separator names another than , ; | and tab"
 
-    def _rows(self, names: Sequence[str]) -> Rows:
-        places, width, header = self._places_of(names), self._num_named, self._header
+    def _whole_rows(self) -> Rows:
+        width, header = self._num_named, self._header
         quotes, first_name = self._quotes, header.names[0]
-        is_whole = places == list(range(width))
         lone_rows: list[int] = []  # with a single cell: a footer, unless more rows follow
         short = (0, 0)  # the number and the cells of the last row that had too few
         with opened_text(self._path, self.format.encoding) as text:
@@ -215,13 +214,12 @@ class DelimitedTable(GridTable):
                         raise self._broken(lone_rows[0], 1)
                     if len(cells) > width:
                         self._require_no_spill(records, cells)
-                        del cells[width:]
                     elif len(cells) < width:
                         if short == (number - 1, width + 1 - len(cells)):
                             raise self._broken(*short)
                         short = (number, len(cells))
                         cells += [""] * (width - len(cells))
-                    yield number, cells if is_whole else [cells[index] for index in places]
+                    yield number, cells
             except csv.Error as error:
                 raise self._badly_quoted(records, error) from None
         if lone_rows:

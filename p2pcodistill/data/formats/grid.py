@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 import re
+from abc import abstractmethod
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from itertools import islice
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from p2pcodistill.config.table_format import TableFormat, simplified
 from p2pcodistill.data.columns import MAX_COLUMNS, ColumnNames, Columns, is_short
-from p2pcodistill.data.formats.base import Table
-from p2pcodistill.data.values import is_number
+from p2pcodistill.data.formats.base import Rows, Table
+from p2pcodistill.data.values import MISSING, is_number
 from p2pcodistill.errors import DataError
 
 Record: TypeAlias = tuple[int, list[str]]
@@ -21,6 +24,10 @@ Record: TypeAlias = tuple[int, list[str]]
 _HEADER_ROWS = 20
 """A header may follow a title and notes, but not later than this."""
 _TOP_ROWS, _TOP_CELLS, _TOP_CHARS = 60, 500_000, 1 << 22
+_MIN_NUMBERS = 3
+_UNIT = re.compile(r"\s*[^\d\s<>=+-]")
+_TOTALS = frozenset(("total", "totals", "grand total", "sum", "summe", "gesamt", "average", "mean"))
+_logger = logging.getLogger("p2pcodistill")
 _DATE = re.compile(r"\d{1,4}[-./]\d{1,2}[-./]\d{1,4}\b")
 
 
@@ -36,6 +43,8 @@ class Header:
     """How many rows at the top have the usual number of cells; 0 if these do not look like columns."""
     is_data: bool
     """Whether it looks like data, which messages do not show."""
+    units_row: int | None = None
+    """The row below it, if that has the units of the columns."""
 
 
 def top_of(records: Iterable[Record], format: TableFormat) -> list[Record]:
@@ -76,7 +85,22 @@ def find_header(top: Sequence[Record], wanted: Columns, format: TableFormat, sou
     index = first if found is None else found
     number, cells = top[index]
     names = [cell.strip().lstrip("\ufeff") for cell in cells]
-    return Header(number, names, found is not None, num_alike, _is_data(names, top[index + 1 :]))
+    below = top[index + 1 :]
+    return Header(number, names, found is not None, num_alike, _is_data(names, below), _units_row(below))
+
+
+def _units_row(below: Sequence[Record]) -> int | None:
+    """The number of the first row if it has no number or date, but words above the columns of numbers and gaps beside."""
+    if len(below) <= _MIN_NUMBERS or any(map(_is_value, below[0][1])):
+        return None
+    (number, cells), rest = below[0], [row for _, row in below[1:]]
+    num_units = sum(
+        bool(_UNIT.match(cell))
+        and cell.strip() not in MISSING
+        and all(index < len(row) and is_number(row[index]) for row in rest[:_MIN_NUMBERS])
+        for index, cell in enumerate(cells)
+    )
+    return number if num_units > (1 if all(cells) else 0) and all(map(is_short, cells)) else None
 
 
 def _plain(cell: str) -> str:
@@ -119,6 +143,14 @@ def _is_data(cells: Sequence[str], below: Sequence[Record]) -> bool:
     )
 
 
+def _is_total(cells: Sequence[Any]) -> bool:
+    """Whether a row is a word such as "Total" before numbers and gaps. Before one number, that is a text with its label."""
+    word = cells[0]
+    if not isinstance(word, str) or len(cells) < 3 or word[:20].lower().rstrip(": ") not in _TOTALS:
+        return False
+    return all(cell is None or cell == "" or is_number(str(cell)) for cell in cells[1:])
+
+
 class GridTable(Table):
     """A table whose columns are named by a row of its own, or by `format.columns`."""
 
@@ -126,10 +158,29 @@ class GridTable(Table):
         super().__init__(source, format)
         self._header, self._columns = header, ColumnNames(header.names)
 
-    def _places_of(self, names: Sequence[str]) -> list[int]:
-        """The index of each column in a row; of the last, if several have exactly the same name."""
-        places = {name: index for index, name in enumerate(self._header.names)}
-        return [places[name] for name in names]
+    @abstractmethod
+    def _whole_rows(self) -> Rows:
+        """Yield the rows below the header that are not blank, with a cell for every named column."""
+
+    def _rows(self, names: Sequence[str]) -> Rows:
+        place_of = {name: index for index, name in enumerate(self._header.names)}
+        places = [place_of[name] for name in names]
+        total: tuple[int, list[Any]] | None = None  # held back until it is known to be the last row
+        may_have_total = True
+        with closing(self._whole_rows()) as rows:
+            for number, cells in rows:
+                if total is not None:
+                    yield total
+                    total, may_have_total = None, False
+                row = number, [cells[index] for index in places]
+                if number == self._header.units_row:
+                    _logger.warning("left out: %s, which has units and no numbers", self.place(number))
+                elif may_have_total and _is_total(cells):
+                    total = row
+                else:
+                    yield row
+        if total is not None:
+            _logger.warning("left out: %s, which has totals", self.place(total[0]))
 
     def _instead_of(self, name: str, key: str) -> str:
         if not self._header.is_data:

@@ -36,7 +36,7 @@ def opened_text(path: Path, encoding: str | None) -> Iterator[io.TextIOWrapper]:
 def _require_text(head: bytes, encoding: str, path: Path) -> None:
     if packed := packed_as(head):
         raise DataError(f"{path} is {packed}: unpack it, or give it the ending of its format, such as .xlsx")
-    if b"\0" in head and not encoding.startswith(("utf-16", "utf-32")):
+    if head.count(0) > len(head) // 16 and not encoding.startswith(("utf-16", "utf-32")):
         raise DataError(
             f"{path} is not text, or UTF-16 without a byte-order mark: save it as UTF-8, or set task.format.encoding = "
             '"utf-16-le"'

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import warnings
 import zipfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import islice
 from pathlib import Path
@@ -65,14 +65,14 @@ class SheetTable(GridTable):
         super().__init__(f"{path}, sheet {title!r}", format, header)
         self._path, self._title = path, title
 
-    def _rows(self, names: Sequence[str]) -> Rows:
-        places = self._places_of(names)
+    def _whole_rows(self) -> Rows:
+        width = len(self._header.names)
         with _opened(self._path) as book, closing(_cells_of(book[self._title])) as rows:
             for number, cells in rows:
                 if number > self._header.row and any(
                     cell is not None and str(cell).strip() for cell in cells
                 ):
-                    yield number, [cells[index] if index < len(cells) else None for index in places]
+                    yield number, cells + [None] * (width - len(cells))
 
 
 def _cells_of(sheet: Any) -> Rows:
