@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.cli.tools import add_tools
-from p2pcodistill.errors import ConfigError, MachineError, UserError, may_pass
+from p2pcodistill.errors import ConfigError, MachineError, UserError, escaped, may_pass
 
 if TYPE_CHECKING:
     from p2pcodistill.config.site import NodeConfig
@@ -90,7 +90,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _drop_output()
         return 128 + signal.SIGPIPE
     except OSError as error:  # for example a full disk, a missing permission, or a folder in place of a file
-        where = f"{error.filename}: " if error.filename else ""
+        where = escaped(f"{error.filename}: ") if error.filename else ""
         print(f"p2pcodistill: {where}{error.strerror or error}", file=sys.stderr)
         return MachineError.exit_status if may_pass(error) else USER_ERROR_STATUS
     except KeyboardInterrupt:  # while starting or reporting; a running node handles signals itself
@@ -404,7 +404,7 @@ def _check_node(config: NodeConfig, base_folder: Path, *, tries_peers: bool) -> 
 
     plan = SitePlan(config, base_folder=base_folder)
     for told in check_site(config, plan):
-        print(told, flush=True)
+        print(escaped(told), flush=True)
     status = try_peers(config, plan, sys.stdout) if tries_peers else 0
     print(what_must_agree(config, plan))
     return status

@@ -10,6 +10,7 @@ from typing import TextIO
 from rich.console import Console, RenderableType
 from rich.text import Text
 
+from p2pcodistill.errors import escaped
 from p2pcodistill.report.summary import Summary
 
 SUMMARY_FILE = "summary.json"
@@ -35,6 +36,6 @@ def tell(tables: Sequence[RenderableType], notes: Sequence[str], folder: Path, s
         console.width = max(console.width, _MIN_PIPED_WIDTH)
     console.print(*tables)
     for note in notes:
-        console.print(Text(note), soft_wrap=not console.is_terminal)
+        console.print(Text(escaped(note)), soft_wrap=not console.is_terminal)
     # Not through the console, which would wrap the paths.
     print(f"summary: {folder / SUMMARY_FILE}\nreport:  {folder / REPORT_FILE}", file=stream)

@@ -243,3 +243,12 @@ def test_the_torus_file_is_a_torus():
         str(FOLDER / "torus-of-nine.json"), default_members(str(FOLDER / "torus-of-nine.json"))
     )
     assert topology.digest == build_topology("torus:3x3", topology.members).digest
+
+
+@pytest.mark.parametrize(
+    ("name", "line"), [("a.edgelist", "s{0} t{0}\n"), ("a.gml", "node [ id {0} ] node [ id -{0} ]\n")]
+)
+def test_a_graph_of_too_many_sites_is_refused(tmp_path, name, line):
+    (tmp_path / name).write_text("".join(map(line.format, range(1, 5002))))
+    with pytest.raises(TopologyError, match="more than 10,000 sites"):
+        read_graph_file(tmp_path / name)

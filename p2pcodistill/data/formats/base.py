@@ -142,7 +142,7 @@ class Table(ABC):
     def _decimal(self) -> str | None:
         if self.format.decimal is not None:
             return self.format.decimal
-        names = [name for name in self._columns.names if name]
+        names = [name for name in self._columns.names if len(self._columns.spellings(name)) == 1]
         with closing(self._rows(names)) as rows:
             cells = (cell for _, values in islice(rows, SAMPLE_ROWS) for cell in values)
             return decimal_mark_of(islice(cells, _MAX_SAMPLE_CELLS))

@@ -99,6 +99,8 @@ def open_delimited(path: Path, format: TableFormat, wanted: Columns) -> Delimite
     for separator in (given,) if given else SEPARATORS:
         if top := _top_of_file(path, format, separator):
             layouts.append((find_header(top, wanted, format, path), separator, top))
+    if not layouts and format.header_row:
+        raise DataError(f"{path} has no row {format.header_row}: correct task.format.header_row")
     if not layouts:
         raise DataError(f"{path} is empty: add rows, or remove it from the data")
     header, separator, top = max(layouts, key=lambda layout: (layout[0].num_alike, len(layout[0].names) > 1))
@@ -207,7 +209,7 @@ class DelimitedTable(GridTable):
                     if len(records.lines) > 1 and self.format.quotes is None:
                         self._require_one_row(records, cells)
                     if len(cells) == 1 < width:
-                        if not first.startswith("#"):
+                        if not first.startswith("# "):
                             lone_rows.append(number)
                         continue
                     if lone_rows:

@@ -93,6 +93,8 @@ def _units_row(below: Sequence[Record]) -> int | None:
     """The number of the first row if it has no number or date, but words above the columns of numbers and gaps beside."""
     if len(below) <= _MIN_NUMBERS or any(map(_is_value, below[0][1])):
         return None
+    if {cell.strip() for cell in below[0][1]} <= {"", "-"}:
+        return below[0][0]
     (number, cells), rest = below[0], [row for _, row in below[1:]]
     num_units = sum(
         bool(_UNIT.match(cell))

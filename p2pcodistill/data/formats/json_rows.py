@@ -75,11 +75,15 @@ class JsonTable(Table):
         return self._rows([name if name in self._spellings else self.find(name) for name in names])
 
     def _rows(self, names: Sequence[str]) -> Rows:
+        wanted = set(names)
+        # In a row with no other keys than these, a name that is not there has no other spelling either.
+        plain = {name for name, spellings in self._spellings.items() if len(spellings) == 1}
+        plain = plain if wanted <= plain else set()
         with closing(self._objects()) as objects:
             for number, row in objects:
-                try:
-                    values = [row[name] for name in names]
-                except KeyError:
+                if row.keys() >= wanted or row.keys() <= plain:
+                    values = [row.get(name) for name in names]
+                else:
                     own = ColumnNames(list(row))
                     places = (own.index(name, self.place(number)) for name in names)
                     values = [None if index is None else row[own.names[index]] for index in places]

@@ -14,6 +14,7 @@ from typing import Protocol, Self, TextIO
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.live import Live
 
+from p2pcodistill.errors import escaped
 from p2pcodistill.report.terminal.plain import PlainView, time_stamp
 from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.report.terminal.screen import Groups, screen
@@ -45,7 +46,7 @@ def make_view(title: str, stream: TextIO) -> View:
     """The view that suits `stream`: redrawn in place on a terminal, plain lines with time stamps elsewhere."""
     if stream.isatty() and os.environ.get("TERM", "dumb") != "dumb":
         return LiveView(title, Console(file=stream))
-    return PlainView(title, stream, stamp=time_stamp)
+    return PlainView(escaped(title), stream, stamp=time_stamp)
 
 
 class LiveView:

@@ -11,6 +11,7 @@ from rich import box
 from rich.table import Table
 from rich.text import Text
 
+from p2pcodistill.errors import escaped
 from p2pcodistill.report.reaching import Point
 from p2pcodistill.report.table import ABSENT, byte_count, number, percent
 from p2pcodistill.report.terminal.columns import Column, FittedTable, markdown_table
@@ -230,7 +231,7 @@ def claims_table(comparison: Comparison) -> Table:
     table.add_column("verdict")
     for settled in comparison.settled:
         table.add_row(
-            Text(f"{settled.claim.text} ({measure_in_words(settled)})"),
+            Text(f"{escaped(settled.claim.text)} ({measure_in_words(settled)})"),
             Text(with_spread(settled.figure)),
             Text(bound_in_words(settled.claim)),
             Text(outcome_in_words(settled)),
