@@ -64,7 +64,9 @@ def holds_rows(path: Path, format: TableFormat | None = None, *, is_named: bool 
     has_cells = format is not None and bool(format.separator or format.columns or format.header_row)
     if is_named and (suffix in (".json", ".zip") or has_cells):
         return True
-    return why_not_text(path) == IS_TABLE if suffix in (".json", *MAYBE_DELIMITED) else is_table(path)
+    if suffix in (".json", *MAYBE_DELIMITED) and path.exists():
+        return why_not_text(path) == IS_TABLE
+    return is_table(path)
 
 
 def _has_objects(text: str, *, is_cut: bool) -> bool:

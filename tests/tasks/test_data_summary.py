@@ -53,7 +53,7 @@ def test_rows_without_text_are_counted(tmp_path: Path) -> None:
     path = tmp_path / "rows.csv"
     path.write_text("id,text\n1,\n" + "".join(f"{i},{f'row {i} ' * 9}\n" for i in range(200)) + "2, \n")
     _, left_out = summarise_data(LanguageModelConfig(data=(path,)), batch_size=4, num_ranks=1)
-    assert left_out == f"left out: 2 row(s) with nothing in 'text', the first in {path}, line 2"
+    assert left_out == f"left out: 2 of 202 rows have no value in 'text', the first in {path}, row 2"
 
 
 def test_a_site_without_data_is_told_what_it_trains_on() -> None:
