@@ -157,7 +157,7 @@ class SharedPredictions:
                 f"the model cannot be run on the shared examples ({type(error).__name__}: {reason}): "
                 "give them as your model takes its inputs, or give p2pcodistill.join a forward="
             ) from error
-        self.table = PredictionTable(shared.digest, shared.num_examples, logits_BC.shape[1], self._device)
+        self.table = PredictionTable(shared.digest, shared.num_examples, logits_BC.shape[1], logits_BC.device)
         """The model's predictions when they were last renewed."""
         self.part = ModelPart.of(self.table)
         """All that leaves the site."""
@@ -201,17 +201,17 @@ class SharedPredictions:
         rows = torch.arange(rank, self.examples.num_examples, num_ranks, device="cpu")
         logits_NC = torch.zeros(self.table.logits_NC.shape, device="cpu")
         if len(rows):
-            logits_NC[rows] = self._predict_all(rows, RENEWAL_BATCH_SIZE)
+            logits_NC[rows] = self._predict_all(rows, RENEWAL_BATCH_SIZE).cpu()
         add_up(logits_NC)
         self.table.logits_NC.copy_(logits_NC)
         self.is_renewed = True
 
     @torch.no_grad()
     def _predict_all(self, rows: Tensor, batch_size: int) -> Tensor:
-        """Centred log-probabilities, on the CPU."""
+        """Centred log-probabilities, on the device of the model's last layer."""
         with in_eval_mode(self.student):
             logits_BC = torch.cat(
-                [self.predict(rows_B).float().cpu() for rows_B in torch.split(rows, batch_size)]
+                [self.predict(rows_B).float() for rows_B in torch.split(rows, batch_size)]
             )
         if logits_BC.ndim != 2 or logits_BC.shape[1] < 2 or len(logits_BC) != len(rows):
             raise ValueError(
