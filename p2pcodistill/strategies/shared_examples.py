@@ -210,9 +210,7 @@ class SharedPredictions:
     def _predict_all(self, rows: Tensor, batch_size: int) -> Tensor:
         """Centred log-probabilities, on the device of the model's last layer."""
         with in_eval_mode(self.student):
-            logits_BC = torch.cat(
-                [self.predict(rows_B).float() for rows_B in torch.split(rows, batch_size)]
-            )
+            logits_BC = torch.cat([self.predict(rows_B).float() for rows_B in torch.split(rows, batch_size)])
         if logits_BC.ndim != 2 or logits_BC.shape[1] < 2 or len(logits_BC) != len(rows):
             raise ValueError(
                 f"it returns {tuple(logits_BC.shape)} for {len(rows)} examples, not logits of two or more classes for each"

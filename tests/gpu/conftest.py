@@ -1,11 +1,13 @@
 """Tests in this folder run on a pretended GPU: see `pretended.py`."""
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import torch._dynamo  # noqa: F401  # it lists PyTorch's functions when it is imported, and must find the real ones
 from gpu.hardware import Machine
 from gpu.pretended import pretended_cuda
+from gpu.sites import Sites
 
 
 @pytest.fixture
@@ -13,3 +15,16 @@ def gpu() -> Iterator[Machine]:
     """A machine with two pretended GPUs, for the whole test."""
     with pretended_cuda() as machine:
         yield machine
+
+
+@pytest.fixture
+def sites(
+    gpu: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> Iterator[Sites]:
+    """Two sites on it. The threads of their exchange survive any error, but it fails the test."""
+    made = Sites(gpu, tmp_path, monkeypatch)
+    yield made
+    made.close()
+    assert not [record.exc_info for record in caplog.get_records("call") if record.exc_info]
+    for wire in made.wires.values():
+        assert not wire.names_of_events() & {"SnapshotSkipped", "TeacherRefused"}, wire.events

@@ -103,11 +103,8 @@ class _Allocation:
         self.written: Work | None = None
         self.read: Work | None = None
         """Of pinned memory: its last copy to a device."""
+        self._key = PINNED if device == HOST else str(device)
         machine.count(self._key, num_bytes)
-
-    @property
-    def _key(self) -> str:
-        return PINNED if self.device == HOST else str(self.device)
 
     def __del__(self) -> None:
         self._machine.count(self._key, -self._num_bytes)
@@ -118,13 +115,15 @@ def _storage_of(tensor: Tensor) -> Any:
 
 
 def _allocation_of(tensor: Tensor) -> _Allocation | None:
-    return getattr(_storage_of(tensor), "pretended", None)
+    return _storage_of(tensor).__dict__.get("pretended")
 
 
 def device_of(tensor: Tensor) -> torch.device:
     """Where a tensor is pretended to be."""
     allocation = _allocation_of(tensor)
-    return tensor.device if allocation is None else allocation.device
+    if allocation is None:
+        return HOST if tensor.is_cpu else tensor.device
+    return allocation.device
 
 
 def is_pinned(tensor: Tensor) -> bool:
@@ -164,7 +163,7 @@ class Machine:
         """The device that an argument names, with an index if it is a GPU."""
         device = torch.device("cuda", device) if isinstance(device, int) else torch.device(device)
         if device.type != "cuda":
-            return torch.device(device.type)
+            return HOST if device.type == "cpu" else device
         index = self.thread.index if device.index is None else device.index
         if index >= self.num_gpus:
             self.fail(f"there is no cuda:{index}")
@@ -194,7 +193,9 @@ class Machine:
     # --- order -------------------------------------------------------------------------------------------------------
 
     def current_stream(self, device: Any = None) -> Stream:
-        gpu = self.resolve("cuda" if device is None else device)
+        return self._stream_on(self.resolve("cuda" if device is None else device))
+
+    def _stream_on(self, gpu: torch.device) -> Stream:
         return self.thread.streams.get(gpu) or self._streams[gpu.index]
 
     def wait(self, work: Work, why: str) -> None:
@@ -212,7 +213,7 @@ class Machine:
         if allocation is None or allocation.written is None:
             return
         if stream is None and allocation.device != HOST:
-            stream = self.current_stream(allocation.device)
+            stream = self._stream_on(allocation.device)
         if not allocation.written.is_done_for(stream):
             reader = "the host" if stream is None else "another stream"
             self.fail(f"{reader} reads a tensor without having waited for the stream that writes it")
@@ -223,7 +224,7 @@ class Machine:
         if allocation is None:
             return
         if allocation.device != HOST:
-            allocation.written = self.current_stream(allocation.device).queue()
+            allocation.written = self._stream_on(allocation.device).queue()
         elif any(work and not work.is_done_for(None) for work in (allocation.read, allocation.written)):
             self.fail("the host changes pinned memory without having waited for its copy")
 

@@ -16,10 +16,11 @@ operators behind these, also inside of layers and autograd: all memory, and all 
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import functools
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 from unittest import mock
 
@@ -31,22 +32,49 @@ from torch.utils._device import DeviceContext, _device_constructors
 from torch.utils._python_dispatch import TorchDispatchMode
 
 _FROM_DATA = {"tensor", "as_tensor", "asarray", "new_tensor"}
-_ANY_DEVICES = {"_has_compatible_shallow_copy_type", "view_as", "expand_as", "reshape_as", "is_set_to"}
+_PASSED_ON = {
+    *(
+        "__set__",
+        "_parse_to",
+        "device",
+        "_has_compatible_shallow_copy_type",
+        "view_as",
+        "expand_as",
+        "is_set_to",
+    ),
+    *(
+        "__len__",
+        "dim",
+        "size",
+        "numel",
+        "is_floating_point",
+        "is_complex",
+        "detach",
+        "view",
+        "_set_grad_enabled",
+    ),
+}
+"""They touch no values. The second line is only here because it saves time."""
 _NO_HOST_SCALARS = {"cat", "concat", "stack"}
 _CHECKED_ON_CPU_ONLY = {"one_hot"}
 """These look at their values on the CPU, and leave that to the kernel on a GPU."""
 
 
-def _tensors_in(value: Any) -> list[Tensor]:
-    if isinstance(value, Tensor):
-        return [value]
-    if isinstance(value, dict):
-        value = list(value.values())
-    return [t for part in value for t in _tensors_in(part)] if isinstance(value, list | tuple) else []
+def _tensors_in(values: Iterable[Any]) -> list[Tensor]:
+    found = []
+    for value in values:
+        if isinstance(value, Tensor):
+            found.append(value)
+        elif isinstance(value, (list, tuple)):
+            found += _tensors_in(value)
+    return found
 
 
 def _gpu_among(tensors: list[Tensor]) -> torch.device | None:
-    return next((device for device in map(device_of, tensors) if device.type == "cuda"), None)
+    for tensor in tensors:
+        if (device := device_of(tensor)) is not HOST and not tensor.is_meta:
+            return device
+    return None
 
 
 @contextlib.contextmanager
@@ -65,12 +93,16 @@ class _Operators(TorchDispatchMode):
         """The name and device of the program's call that is under way. In a backward pass, there is none."""
         self._last_gpu = HOST
 
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # nothing is compiled here, and keeping the compiler out takes time
+
     def __torch_dispatch__(self, operator: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         with torch._C.DisableTorchFunction():
             if operator.is_view:
                 return operator(*args, **kwargs)
-            name, inputs = operator.__name__.partition(".")[0], _tensors_in([args, kwargs])
+            name, inputs = operator.__name__.partition(".")[0], _tensors_in((*args, *kwargs.values()))
             gpu = _gpu_among(inputs)
             if inputs:
                 self._last_gpu = gpu or HOST
@@ -83,7 +115,7 @@ class _Operators(TorchDispatchMode):
             result = operator(*args, **kwargs)
             for tensor in _written_by(operator, args, kwargs):
                 self._machine.write(tensor)
-            for index, tensor in enumerate(_tensors_in(result)):
+            for index, tensor in enumerate(_tensors_in([result])):
                 if not shares_memory(tensor, inputs):
                     self._machine.place(tensor, device_of(inputs[index]) if "_foreach" in name else device)
                     self._machine.write(tensor)
@@ -96,20 +128,24 @@ def _needs_values(operator: Any, name: str, args: Any, kwargs: Any) -> bool:
         masks = [index for index in _tensors_in(args[1]) if index.dtype == torch.bool]
         is_fill = name != "index" and len(_tensors_in(args[1])) == 1 and not _gpu_among([args[2]])
         return bool(_gpu_among(masks)) and not is_fill
-    if kwargs.get("output_size") is not None:
-        return False
+    return _depends_on_values(operator) and kwargs.get("output_size") is None
+
+
+@functools.cache
+def _depends_on_values(operator: Any) -> bool:
     tags = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
-    return name == "is_nonzero" or not tags.isdisjoint(operator.tags)
+    return operator is torch.ops.aten.is_nonzero.default or not tags.isdisjoint(operator.tags)
 
 
 def _written_by(operator: Any, args: Any, kwargs: Any) -> list[Tensor]:
-    return _tensors_in(
-        [
-            args[index] if index < len(args) else kwargs.get(argument.name)
-            for index, argument in enumerate(operator._schema.arguments)
-            if argument.alias_info is not None and argument.alias_info.is_write
-        ]
-    )
+    return _tensors_in(args[i] if i < len(args) else kwargs.get(name) for i, name in _outputs_of(operator))
+
+
+@functools.cache
+def _outputs_of(operator: Any) -> list[tuple[int, str]]:
+    """The places and names of the arguments that it writes."""
+    arguments = enumerate(operator._schema.arguments)
+    return [(i, one.name) for i, one in arguments if one.alias_info is not None and one.alias_info.is_write]
 
 
 class _Transfer(torch.autograd.Function):
@@ -146,7 +182,7 @@ class _Calls(TorchFunctionMode):
         with torch._C.DisableTorchFunction():
             if name == "__get__":
                 return _attribute(function, *args)
-            if name in ("__set__", "_parse_to", "device", *_ANY_DEVICES):
+            if name in _PASSED_ON:
                 return function(*args, **kwargs)
             if function in _device_constructors() and kwargs.get("device") is None:
                 modes = _get_current_function_mode_stack()
@@ -158,7 +194,7 @@ class _Calls(TorchFunctionMode):
             return self._compute(function, args, kwargs)
 
     def _compute(self, function: Any, args: Any, kwargs: Any, device: torch.device | None = None) -> Any:
-        name, inputs = getattr(function, "__name__", ""), _tensors_in([args, kwargs])
+        name, inputs = getattr(function, "__name__", ""), _tensors_in((*args, *kwargs.values()))
         if kwargs.get("device") is not None:
             device = self._machine.resolve(kwargs["device"])
             kwargs["device"] = HOST if device.type == "cuda" else device
@@ -177,22 +213,18 @@ class _Calls(TorchFunctionMode):
             result = function(*args, **kwargs)
         finally:
             self._operators.call = before
-        for tensor in _tensors_in(result):  # a deep copy, for one, is made by no operator
-            if not shares_memory(tensor, inputs):
-                self._machine.place(tensor, device, pinned=pinned)
+        if pinned or name == "__deepcopy__":  # of which operators know nothing
+            self._machine.place(result, device, pinned=pinned)
         return result
 
     def _common_device(self, name: str, tensors: list[Tensor]) -> torch.device:
         """Scalars of the host may meet tensors of any device, unless they are written or joined."""
         is_in_place = name in ("__iadd__", "__isub__", "__imul__") or (name[-1:] == "_" and name[-2:] != "__")
-        devices = {
-            device_of(tensor)
-            for index, tensor in enumerate(tensors)
-            if tensor.ndim
-            or device_of(tensor) != HOST
-            or name in _NO_HOST_SCALARS
-            or (is_in_place and not index)
-        }
+        devices = set()
+        for index, tensor in enumerate(tensors):
+            device = device_of(tensor)
+            if device is not HOST or tensor.ndim or name in _NO_HOST_SCALARS or (is_in_place and not index):
+                devices.add(device)
         if len(devices) > 1:
             self._machine.fail(f"{name} got tensors of {' and '.join(sorted(map(str, devices)))}")
         return devices.pop() if devices else HOST
@@ -242,7 +274,7 @@ class _Calls(TorchFunctionMode):
         if gpu := _gpu_among(data):
             self._machine.wait_for(gpu, "tensors are read as numbers")
         made = self._compute(function, args, kwargs, HOST)
-        return self._move(made.clone() if device is not None and made.requires_grad else made, device)
+        return self._move(made.detach(), device).requires_grad_(made.requires_grad)
 
     def _on_copy(self, function: Any, target: Tensor, source: Any, non_blocking: bool = False) -> Tensor:
         if not isinstance(source, Tensor) or device_of(source) == device_of(target) or target.is_meta:
@@ -324,12 +356,15 @@ def _cuda_functions(machine: Machine) -> dict[str, Any]:
         finally:
             machine.thread.streams = before
 
+    def of_machine(kind: type) -> type:
+        return type(kind.__name__, (kind,), {"__init__": functools.partialmethod(kind.__init__, machine)})
+
     def set_device(device: Any) -> None:
         machine.thread.index = machine.resolve(device).index
 
     return {
-        "Event": functools.partial(Event, machine),
-        "Stream": functools.partial(Stream, machine),
+        "Event": of_machine(Event),
+        "Stream": of_machine(Stream),
         "stream": stream,
         "current_stream": machine.current_stream,
         "synchronize": lambda device=None: machine.current_stream(device).synchronize(),
@@ -341,6 +376,17 @@ def _cuda_functions(machine: Machine) -> dict[str, Any]:
         ),  # slow on most processors, and an LSTM lacks it
         "get_rng_state": lambda device="cuda": torch.get_rng_state(),
         "set_rng_state": lambda state, device="cuda": torch.set_rng_state(state),
+    }
+
+
+def _group_by_device(lists: list[list[Any]], with_indices: bool) -> dict[Any, Any]:
+    """For optimizers and clipping, which ask PyTorch's C++ for the devices of many tensors at once."""
+    places = collections.defaultdict(list)
+    for index, tensor in enumerate(lists[0]):
+        places[tensor.device, tensor.dtype].append(index)
+    return {
+        key: ([[one[i] for i in indices] if one else [] for one in lists], indices if with_indices else [])
+        for key, indices in places.items()
     }
 
 
@@ -403,6 +449,8 @@ def pretended_cuda(num_gpus: int = 2) -> Iterator[Machine]:
         ),
         mock.patch.object(torch.autocast, "__init__", _on_cpu_instead(torch.autocast.__init__)),
         mock.patch.object(torch.autograd, "_engine_run_backward", _run_backward),
+        mock.patch.object(torch._C, "_group_tensors_by_device_and_dtype", _group_by_device),
+        mock.patch.object(torch.backends.cudnn, "is_acceptable", lambda _: False),
         mock.patch.object(threading.Thread, "start", start),
         in_this_thread(),
     ):

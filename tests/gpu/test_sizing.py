@@ -1,0 +1,99 @@
+"""What the manual's page on sizing says of memory, held against the tensors on the pretended GPU."""
+
+import gc
+
+import pytest
+import torch
+from gpu.hardware import PINNED
+from gpu.sites import NAMES
+from torch import nn
+from torch.nn import functional as F
+
+import p2pcodistill
+
+WIDTH, NUM_LAYERS = 128, 8
+NUM_PARAMETERS = NUM_LAYERS * WIDTH**2
+INTERVALS = {
+    "burn_in_steps": 0,
+    "exchange_interval_steps": 4,
+    "agreement_interval_steps": 1,
+    "gate_margin": 100.0,
+}
+
+
+def measure(sites, gpu, *, tables, options=dict, num_frozen=0):
+    """Bytes per parameter beyond training alone: what berlin keeps on its GPU, its peak there, and a site's pinned peak."""
+    tables = tables | {"codistillation": INTERVALS | tables.get("codistillation", {})}
+
+    def script(name, device):
+        torch.manual_seed(0)
+        model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(NUM_LAYERS))).to(device)
+        model[:num_frozen].requires_grad_(False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        codistiller = None
+        if name is not None:
+            sites.launch(name, **tables)
+            codistiller = p2pcodistill.join(model, **options())
+
+        def step():
+            inputs, targets = torch.ones(2, WIDTH, device=device), torch.zeros(2, dtype=int, device=device)
+            optimizer.zero_grad(set_to_none=False)
+            logits = model(inputs)
+            loss = F.cross_entropy(logits, targets)
+            (loss + codistiller.loss(logits, inputs, targets) if codistiller else loss).backward()
+            optimizer.step()
+            if codistiller:
+                codistiller.step()
+
+        return step
+
+    alone = script(None, "cuda:0")
+    alone(), alone()
+    kept_alone, peak_alone = gpu.num_bytes["cuda:0"], gpu.peak_bytes["cuda:0"]
+    del alone
+    gc.collect()
+    assert gpu.num_bytes["cuda:0"] == 0
+    steps = {name: script(name, f"cuda:{index}") for index, name in enumerate(NAMES)}
+    for _ in range(11):
+        for name, step in steps.items():
+            sites.step(name, step)
+    found = (
+        gpu.num_bytes["cuda:0"] - kept_alone,
+        gpu.peak_bytes["cuda:0"] - peak_alone,
+        gpu.peak_bytes[PINNED] / len(NAMES),
+    )
+    return [num_bytes / NUM_PARAMETERS for num_bytes in found]
+
+
+def distilling(**keys):
+    return {"tables": {"codistillation": keys}}
+
+
+def on_shared_examples():
+    return {"shared": p2pcodistill.Shared(torch.ones(8, WIDTH))}
+
+
+# The settings; bytes per parameter that stay, and at the peak; how many layers in float32 may come on top of that.
+CASES = {
+    "a teacher": (distilling(), 4, 4, 0),
+    "in bfloat16": (distilling(teacher_precision="bfloat16"), 2, 2, 2),
+    "in int8": (distilling(teacher_precision="int8"), 1, 1, 2),
+    "a quarter is trained": (
+        distilling() | {"num_frozen": 6, "options": lambda: {"published": "trained"}},
+        1,
+        1,
+        0,
+    ),
+    "frames made on the GPU": ({"tables": {"frames": {"device": "model"}}}, 4 + 2, 4 + 6, 5),
+    "averaging": (distilling(averaging_share=0.5), 4 + 4, 4 + 4, 0),
+    "shared examples": (distilling() | {"options": on_shared_examples}, 0, 0, 0),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_memory_is_what_the_manual_says(name, sites, gpu):
+    case, kept_bytes, peak_bytes, num_layers = CASES[name]
+    kept, peak, pinned = measure(sites, gpu, **case)
+    assert kept == pytest.approx(kept_bytes, abs=0.1)
+    assert peak_bytes <= peak <= peak_bytes + num_layers * 4 / NUM_LAYERS + 0.1
+    assert pinned <= 4 + 2, "a snapshot on its way out, and a checkpoint on its way in"

@@ -1,0 +1,173 @@
+"""Each strategy, in a user's own loop on the pretended GPU: it works, and never waits in a step without an exchange."""
+
+import importlib
+import io
+import pkgutil
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+import torch
+from gpu.sites import INTERVAL_STEPS, NAMES
+from torch import nn
+from torch.nn import functional as F
+
+import p2pcodistill
+import p2pcodistill.strategies
+from examples.fedprox import FedProx
+from p2pcodistill.strategies import base
+from p2pcodistill.teachers.bank import map_tensors
+
+NUM_STEPS = INTERVAL_STEPS + 8
+LOSSES = {
+    "classes": lambda logits, labels: F.cross_entropy(logits, labels),
+    "multi-label": F.binary_cross_entropy_with_logits,
+    "numbers": F.mse_loss,
+}
+
+
+@dataclass
+class Way:
+    """The `strategy` that it is about, what selects that, and an `event` that shows it at work."""
+
+    strategy: str
+    tables: dict[str, Any] = field(default_factory=dict)
+    options: Callable[[], dict[str, Any]] = dict
+    event: str = "TeacherSwapped"
+
+
+def distilling(**keys):
+    return Way("Distillation", {"codistillation": keys})
+
+
+def shared_examples(device, *, has_labels):
+    inputs = torch.randn(64, 8, generator=torch.Generator().manual_seed(0), device="cpu").to(device)
+    return {"shared": p2pcodistill.Shared(inputs, inputs[:, :4].argmax(1) if has_labels else None)}
+
+
+AVERAGING = {"averaging_share": 0.5, "final_average_wait_s": 3600.0}
+WAYS = {
+    "distillation": distilling(),
+    "averaging": Way("Averaging", {"codistillation": AVERAGING}, event="WeightsAveraged"),
+    "shared examples": Way("SharedDistillation", options=lambda: shared_examples("cpu", has_labels=False)),
+}
+VARIANTS = {
+    "int8 teachers on half a batch": distilling(teacher_precision="int8", teacher_batch_share=0.5, loss="kl"),
+    "frames made on the GPU": Way("Distillation", {"frames": {"device": "model"}}),
+    "labelled examples on the GPU": Way(
+        "SharedDistillation", options=lambda: shared_examples("cuda", has_labels=True)
+    ),
+}
+RARER = {
+    "a published average": distilling(published_average_decay=0.5, teacher_precision="bfloat16"),
+    "several labels": Way("Distillation", options=lambda: {"outputs": "multi-label"}),
+    "numbers": Way("Distillation", options=lambda: {"outputs": "numbers"}),
+    "averaging on the GPU": Way(
+        "Averaging", {"codistillation": AVERAGING, "frames": {"device": "model"}}, event="WeightsAveraged"
+    ),
+    "one of the user's": Way(
+        "Averaging", {"codistillation": AVERAGING}, lambda: {"strategies": [FedProx(0.1)]}
+    ),
+}
+
+
+def all_strategies():
+    for module in pkgutil.walk_packages(p2pcodistill.strategies.__path__, "p2pcodistill.strategies."):
+        for kind in vars(importlib.import_module(module.name)).values():
+            is_defined_here = isinstance(kind, type) and kind.__module__ == module.name != base.__name__
+            if is_defined_here and issubclass(kind, base.Strategy):
+                yield kind
+
+
+class Network(nn.Module):
+    """Its two halves may be on two devices."""
+
+    def __init__(self, first, second):
+        super().__init__()
+        self.body = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.ReLU()).to(first)
+        self.head = nn.Linear(16, 4).to(second)
+
+    def forward(self, inputs):
+        return self.head(self.body(inputs).to(self.head.weight.device))
+
+
+class Script:
+    """What a user would write."""
+
+    def __init__(self, sites, name, way, second_device):
+        sites.launch(name, **way.tables)
+        torch.manual_seed(0)
+        self.model, options = Network("cuda:0", second_device), way.options()
+        self.optimizer = torch.optim.Adam(self.model.parameters(), lr=0.02)
+        self.outputs = options.get("outputs", "classes")
+        self.codistiller = p2pcodistill.join(self.model, **options)
+
+    def measure(self):
+        inputs = torch.randn(32, 8, device="cuda:0")
+        logits = self.model(inputs)
+        targets = inputs[:, :4].to(logits.device)
+        targets = targets.argmax(1) if self.outputs == "classes" else (targets > 0).float()
+        return LOSSES[self.outputs](logits, targets), (logits, inputs, targets)
+
+    def step(self):
+        loss, batch = self.measure()
+        self.optimizer.zero_grad()
+        (loss + self.codistiller.loss(*batch)).backward()
+        self.optimizer.step()
+        self.codistiller.step()
+
+    @torch.no_grad()
+    def evaluate(self):
+        return self.measure()[0].item()
+
+    def save_and_load(self):
+        """As users do who let `torch.load` put everything on their GPU."""
+        torch.save(self.codistiller.state_dict(), file := io.BytesIO())
+        state = torch.load(io.BytesIO(file.getvalue()))
+        self.codistiller.load_state_dict(map_tensors(lambda tensor: tensor.to("cuda"), state))
+
+
+def train(sites, way, monkeypatch, second_device="cuda:0"):
+    (kind,) = (kind for kind in all_strategies() if kind.__name__ == way.strategy)
+    set_up, setup = [], kind.setup
+    monkeypatch.setattr(kind, "setup", lambda self, context: (set_up.append(self), setup(self, context)))
+    scripts = {name: Script(sites, name, way, second_device) for name in NAMES}
+    assert len(set_up) == len(NAMES)
+    losses_before = [script.evaluate() for script in scripts.values()]
+    for step in range(NUM_STEPS):
+        for name, script in scripts.items():
+            sites.step(name, script.step, is_counted=step > 0)  # the first batch is looked at
+    for name, script in scripts.items():
+        script.save_and_load()
+        script.codistiller.publish()
+        sites.wires[name].tell_finished()
+    for name, script in scripts.items():
+        while script.codistiller.try_final_mean(script.evaluate) is None:
+            sites.wires[name].settle()
+    for (name, script), before in zip(scripts.items(), losses_before, strict=True):
+        script.codistiller.close()
+        assert script.evaluate() < 0.8 * before
+        assert way.event in sites.wires[name].names_of_events(), sites.wires[name].events
+    assert sites.num_plain_steps >= NUM_STEPS
+    assert not sites.waits_in_plain_steps
+
+
+def test_no_strategy_is_left_out():
+    assert {way.strategy for way in WAYS.values()} == {kind.__name__ for kind in all_strategies()}
+
+
+@pytest.mark.parametrize("name", [*VARIANTS, *(pytest.param(name, marks=pytest.mark.soak) for name in RARER)])
+def test_other_settings(name, sites, monkeypatch):
+    train(sites, (VARIANTS | RARER)[name], monkeypatch)
+
+
+@pytest.mark.parametrize("name", WAYS)
+def test_with_a_model_on_two_gpus(name, sites, monkeypatch):
+    train(sites, WAYS[name], monkeypatch, "cuda:1")
+
+
+@pytest.mark.parametrize("name", WAYS)
+def test_with_the_gpu_as_the_default_device(name, sites, monkeypatch):
+    with torch.device("cuda"):  # what `torch.set_default_device` enters for good
+        train(sites, WAYS[name], monkeypatch)

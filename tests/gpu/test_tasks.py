@@ -1,0 +1,118 @@
+"""Each task in the reference loop on the pretended GPU: two sites teach each other, evaluate, resume and save models."""
+
+import json
+from pathlib import Path
+
+import pytest
+import tiny_models
+from gpu.sites import INTERVAL_STEPS, NAMES
+
+from p2pcodistill.config.tasks import TASKS
+from p2pcodistill.group.device import choose_device
+from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured
+from p2pcodistill.trainer.loop import Training
+
+NUM_STEPS = INTERVAL_STEPS
+NOT_OURS = (
+    "transformers/masking_utils.py",  # in each forward pass, it looks whether a batch has any padding
+    "examples/rings.py",  # to stay short, it copies its batches without pinning them
+)
+WORDS = ("snow", "sand")
+
+
+def write_rows(folder, make_row):
+    path = folder / "rows.jsonl"
+    path.write_text("".join(f"{json.dumps(make_row(row, WORDS[row % 2]))}\n" for row in range(60)))
+    return [str(path)]
+
+
+def language_model(folder, **keys):
+    path = folder / "text.txt"
+    path.write_text("".join(f"line {index} of the text\n" for index in range(400)))
+    sizes = {"embedding_size": 8, "hidden_size": 8, "num_layers": 1, "num_heads": 2}
+    return {"data": [str(path)], "window_tokens": 4, "max_held_out_bytes": 64, **sizes, **keys}
+
+
+def text_classification(folder):
+    return {
+        "pretrained": str(tiny_models.save_encoder(folder / "base")),
+        "classes": list(WORDS),
+        "max_tokens": 16,
+        "data": write_rows(folder, lambda row, word: {"text": f"{word} {row}", "label": word}),
+    }
+
+
+TABLES = {
+    "language-model": language_model,
+    "clicks": lambda _: {"num_generated_examples": 400, "num_buckets": 8, "hidden_sizes": [8]},
+    "images": lambda _: {
+        "width": 2,
+        "crop_padding": 1,
+        "flip": True,
+        "max_held_out_examples": 20,
+        "max_examples": 40,
+    },
+    "text-classification": text_classification,
+    "table": lambda folder: {
+        "classes": list(WORDS),
+        "hidden_sizes": [4],
+        "num_buckets": 8,
+        "data": write_rows(
+            folder, lambda row, word: {"age": row % 7, "ground": WORDS[row % 3 % 2], "label": word}
+        ),
+    },
+    "custom": lambda _: {"task": "examples.rings:Rings", "options": {"noise": 0.1}},
+}
+VARIANTS = {
+    "a transformer with smoothed labels and an average": (
+        "language-model",
+        lambda folder: language_model(folder, model="transformer"),
+        {"label_smoothing": 0.1, "label_smoothing_prior": "unigram", "average_decay": 0.5},
+    ),
+}
+CASES = {name: (name, table, {}) for name, table in TABLES.items()} | VARIANTS
+
+
+def test_no_task_is_left_out():
+    assert TABLES.keys() == TASKS.keys()
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_two_sites_train(case, sites, tmp_path):
+    name, make_table, keys = CASES[case]
+    task = {"name": name, **make_table(tmp_path)}
+    training = {"num_steps": NUM_STEPS, "batch_size": 4, "report_interval_steps": NUM_STEPS, **keys}
+
+    def start(site):
+        spec = sites.launch(
+            site,
+            task=task,
+            training=training | {"seed": NAMES.index(site), "initialisation_seed": 0},
+            codistillation={"gate_margin": 100.0},
+        )
+        begun = Training(
+            spec, choose_device(spec.group, num_local_ranks=1, local_rank=0), None, may_diverge=False
+        )
+        begun.begin()
+        return begun
+
+    trainings = {site: start(site) for site in NAMES}
+    for step in range(NUM_STEPS):
+        if step == NUM_STEPS - 2:
+            trainings["berlin"].end()
+            sites.wires["berlin"].close()
+            trainings["berlin"] = start("berlin")
+            assert trainings["berlin"].num_steps == step
+        for site, one in trainings.items():
+            sites.step(
+                site, one.advance, is_counted=step not in (0, NUM_STEPS - 2)
+            )  # first batches are looked at
+    for site, one in trainings.items():
+        one.end()
+        sites.wires[site].close()
+        assert all(weights.is_cuda for weights in one.model.parameters())
+        last = {type(event): event for event in sites.wires[site].events}
+        assert last[StepMeasured].distillation_loss > 0 and last[Evaluated].val_loss > 0
+        assert list(Path(tmp_path, site).glob("model*"))
+    assert sites.num_plain_steps >= NUM_STEPS
+    assert not [wait for wait in sites.waits_in_plain_steps if not any(place in wait for place in NOT_OURS)]
