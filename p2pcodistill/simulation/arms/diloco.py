@@ -8,6 +8,9 @@ With an outer learning rate of 1 and no momentum, the mean replaces all models: 
 federated averaging (McMahan et al. 2017) in which all sites take part in each round. Each site's own optimizer keeps its
 state. With an interval of one step and an optimizer without state, it is synchronous SGD.
 
+Sites can also be weighted by size, as in that paper. FedProx (Li et al. 2020) adds mu / 2 times the squared distance from
+the common model to each site's loss. FedAdam (Reddi et al. 2021) has Adam as its outer optimizer.
+
 Models travel by a ring all-reduce, the averaging method that sends the least. With codes of a few bits, partial sums are
 assumed to take the same number of bits. If what they send is relative to a common model, sites that do not start alike first
 exchange whole models.
@@ -18,12 +21,14 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from p2pcodistill.simulation.arms.learner import wait_for_each_other
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.simulation.arms.learner import Learner, wait_for_each_other
 from p2pcodistill.simulation.arms.replica import Replica
 from p2pcodistill.simulation.arms.rounds import start_learners, train_in_rounds
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.weights import (
     count_all_reduce,
+    gradients_of,
     mean,
     num_bytes,
     num_parameter_tensors,
@@ -34,6 +39,8 @@ from p2pcodistill.simulation.arms.weights import (
 
 DEFAULT_OUTER_LEARNING_RATE = 0.7
 DEFAULT_OUTER_MOMENTUM = 0.9
+_ADAPTIVITY = 1e-3
+"""The tau of FedAdam, as its paper recommends."""
 
 
 def run(arm: ArmRun) -> None:
@@ -50,7 +57,19 @@ def run(arm: ArmRun) -> None:
     common = mean(models)
     # These share memory with `common`.
     parameters = [nn.Parameter(tensor) for tensor in common[:num_parameters]]
-    outer = torch.optim.SGD(parameters, lr=rate, momentum=momentum, nesterov=momentum > 0)
+    outer: torch.optim.Optimizer
+    if arm.config.outer_optimizer == "adam":
+        outer = torch.optim.Adam(parameters, lr=rate, betas=(momentum, 0.99), eps=_ADAPTIVITY)
+    else:
+        outer = torch.optim.SGD(parameters, lr=rate, momentum=momentum, nesterov=momentum > 0)
+    sizes = [_size_of(learner) for learner in learners] if arm.config.weighting == "size" else None
+
+    def pull_back(learner: Learner) -> None:
+        """Add the gradient of FedProx's term."""
+        gradients = gradients_of(learner.model)
+        own = weights_of(learner.model)[:num_parameters]
+        for gradient, weights, target in zip(gradients, own, common[:num_parameters], strict=True):
+            gradient.add_(weights - target, alpha=arm.config.proximal_weight or 0.0)
 
     def all_reduce(size: int) -> None:
         wait_for_each_other(learners)
@@ -65,7 +84,7 @@ def run(arm: ArmRun) -> None:
 
     def step_outside(_index: int) -> None:
         all_reduce(max(replica.follow(weights) for replica, weights in zip(replicas, models, strict=True)))
-        averaged = mean([replica.weights for replica in replicas])
+        averaged = mean([replica.weights for replica in replicas], sizes)
         is_last = learners[0].num_steps == arm.training.num_steps
         num_outer = 0 if is_last else num_parameters
         if not is_last:
@@ -77,4 +96,15 @@ def run(arm: ArmRun) -> None:
             put(common, weights)
             replica.move_to(common)
 
-    train_in_rounds(arm, learners, step_outside)
+    train_in_rounds(
+        arm, learners, step_outside, before_update=pull_back if arm.config.proximal_weight else None
+    )
+
+
+def _size_of(learner: Learner) -> float:
+    size = learner.training.num_examples
+    if size is None:
+        raise ConfigError(
+            'weighting = "size" needs a task with the attribute num_examples: add it, or remove the key'
+        )
+    return size

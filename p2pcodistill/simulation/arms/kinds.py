@@ -35,7 +35,8 @@ OF_GROUPS = frozenset({"num_workers", "gradient_staleness_steps"})
 KINDS = {
     "codistilled": ArmKind(
         "together",
-        frozenset({"codistillation", "frames", "topology", "links", "faults", "site_tasks"}) | OF_GROUPS,
+        frozenset({"codistillation", "frames", "global_model", "topology", "links", "faults", "site_tasks"})
+        | OF_GROUPS,
     ),
     "alone": ArmKind("apart", frozenset({"site_tasks"}) | OF_GROUPS),
     "pooled": ArmKind("one", OF_GROUPS),
@@ -48,11 +49,15 @@ KINDS = {
         "one", frozenset({"num_members", "teacher_steps", "codistillation", "frames"}), "two_phase"
     ),
     "fedavg": ArmKind(
-        "together", frozenset({"interval_steps", "precision", "links"}), "diloco", starts_alike=True
+        "together",
+        frozenset({"interval_steps", "precision", "links", "weighting", "proximal_weight"}),
+        "diloco",
+        starts_alike=True,
     ),
     "diloco": ArmKind(
         "together",
-        frozenset({"interval_steps", "precision", "links", "outer_learning_rate", "outer_momentum"}),
+        frozenset({"interval_steps", "precision", "links", "weighting"})
+        | {"outer_optimizer", "outer_learning_rate", "outer_momentum"},
         "diloco",
         starts_alike=True,
     ),

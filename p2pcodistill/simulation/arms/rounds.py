@@ -20,8 +20,16 @@ def start_learners(arm: ArmRun) -> list[Learner]:
     return learners
 
 
-def train_in_rounds(arm: ArmRun, learners: Sequence[Learner], exchange: Callable[[int], None]) -> None:
+def train_in_rounds(
+    arm: ArmRun,
+    learners: Sequence[Learner],
+    exchange: Callable[[int], None],
+    *,
+    before_update: Callable[[Learner], None] | None = None,
+) -> None:
     """Train what `start_learners` returned in lockstep. `exchange` is called with its index when one is due and at the end.
+
+    `before_update` may change a learner's gradient.
 
     Evaluations that are due at the same step come after the exchange. After a long interval, a mean can be worse than its
     parts, and no steps follow the last exchange to correct that. In this case, sites keep the models that they had before
@@ -33,6 +41,8 @@ def train_in_rounds(arm: ArmRun, learners: Sequence[Learner], exchange: Callable
     for step in range(1, arm.training.num_steps + 1):
         for learner in learners:
             learner.compute_gradient()
+            if before_update is not None:
+                before_update(learner)
             learner.training.update()
         is_last = step == arm.training.num_steps
         if is_last or arm.exchange_is_due(step):

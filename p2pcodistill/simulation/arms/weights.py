@@ -55,11 +55,12 @@ def rounded(tensors: Sequence[Tensor], precision: Precision) -> list[Tensor]:
     return [tensor.to(_dtype(precision)).to(tensor.dtype) for tensor in tensors]
 
 
-def mean(tensors_N: Sequence[Sequence[Tensor]]) -> list[Tensor]:
-    """The mean of N lists of tensors, tensor by tensor."""
-    total = [tensor / len(tensors_N) for tensor in tensors_N[0]]
-    for tensors in tensors_N[1:]:
-        torch._foreach_add_(total, list(tensors), alpha=1 / len(tensors_N))
+def mean(tensors_N: Sequence[Sequence[Tensor]], weights_N: Sequence[float] | None = None) -> list[Tensor]:
+    """The mean of N lists of tensors, tensor by tensor. By default, all have the same weight."""
+    weights_N = weights_N or [1] * len(tensors_N)
+    total = [tensor / (sum(weights_N) / weights_N[0]) for tensor in tensors_N[0]]
+    for tensors, weight in zip(tensors_N[1:], weights_N[1:], strict=True):
+        torch._foreach_add_(total, list(tensors), alpha=weight / sum(weights_N))
     return total
 
 

@@ -73,7 +73,10 @@ class ArmConfig(StrictModel):
     the same with an outer optimizer, except for the last round. `gossip-averaging`: local steps, then each site averages
     with its neighbours (D-PSGD), and is evaluated by itself.
 
-    All but the first three need virtual time. If there are several arms of one kind, the headline compares the first.
+    `global-model` is short for `codistilled` with a table `global_model`: all sites end with the same model. All kinds
+    but this one and the first three need virtual time.
+
+    If there are several arms of one kind, the headline compares the first.
     """
     training: dict[str, Any] = Field(default_factory=dict)
     """Keys of `[training]` that differ in this arm, such as `num_steps` to train for longer."""
@@ -92,6 +95,8 @@ class ArmConfig(StrictModel):
     """Keys of `[codistillation]` that differ in this arm."""
     frames: dict[str, Any] = Field(default_factory=dict)
     """Keys of `[frames]` that differ in this arm."""
+    global_model: dict[str, Any] | None = None
+    """The sites of this arm train a global model, with these keys of `[global_model]`; none: as the scenario says."""
     topology: str | None = None
     """Overrides the scenario's `topology`."""
     links: tuple[LinkConfig, ...] | None = None
@@ -103,6 +108,12 @@ class ArmConfig(StrictModel):
     precision: Precision | None = None
     """Precision in which gradients or weights are sent; none: float32. `4-bit` is for weights only: their changes since the
     last exchange are sent, in codes that take about 3 bits after compression."""
+    weighting: Literal["equal", "size"] | None = None
+    """How the sites count in a mean of weights: equally, or by their numbers of training examples; none: equally."""
+    proximal_weight: PositiveFloat | None = None
+    """The factor mu of FedProx (Li et al. 2020), which pulls each site towards the last common model; none: FedAvg."""
+    outer_optimizer: Literal["nesterov", "adam"] | None = None
+    """With `adam`, this is FedAdam (Reddi et al. 2021), which needs a far lower `outer_learning_rate`; none: `nesterov`."""
     outer_learning_rate: PositiveFloat | None = None
     """Learning rate of the outer optimizer; none: 0.7."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
@@ -130,6 +141,13 @@ class ArmConfig(StrictModel):
         """The properties of the arm's kind."""
         return KINDS[self.kind]
 
+    @model_validator(mode="before")
+    @classmethod
+    def _spell_out(cls, table: Any) -> Any:
+        if isinstance(table, dict) and table.get("kind") == "global-model":
+            return {"global_model": {}} | table | {"kind": "codistilled"}
+        return table
+
     @model_validator(mode="after")
     def _check(self) -> ArmConfig:
         for key in SAME_FOR_ALL_ARMS:
@@ -145,7 +163,8 @@ class ArmConfig(StrictModel):
             )
         optional = set().union(*(kind.keys for kind in KINDS.values()))
         for key in type(self).model_fields:
-            if key in optional - self.of_kind.keys and getattr(self, key) not in (None, {}):
+            is_set = getattr(self, key) not in ((None,) if key == "global_model" else (None, {}))
+            if key in optional - self.of_kind.keys and is_set:
                 others = [name for name, kind in KINDS.items() if key in kind.keys]
                 raise ConfigError(
                     f"the arm {self.name!r} is {self.kind}: remove its {key}, which is for arms of the kind "
