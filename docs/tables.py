@@ -22,6 +22,7 @@ import p2pcodistill
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.config import site as config
 from p2pcodistill.config import tasks as task_configs
+from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.strict import StrictModel
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.simulation.report import claim_config
@@ -45,6 +46,7 @@ TABLES: dict[str, dict[str, type[StrictModel]]] = {
         "`[task.shared]`": task_configs.SharedExamplesConfig,
         "`[training]`": config.TrainingConfig,
         "`[codistillation]`": config.CodistillationConfig,
+        "`[global_model]`": GlobalModelConfig,
         "`[frames]`": config.FramesConfig,
     },
     "scenarios.md": {

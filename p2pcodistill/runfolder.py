@@ -14,6 +14,8 @@
   training/          training checkpoints, from which restarted workers resume
   model.safetensors  the final model
   model/             the final model instead, if a pretrained one was fine-tuned: a folder for `from_pretrained`
+  global-model.json  which contributions went into a global model; inside of model/ if there is that folder
+  own-model          beside a global model, in the same form: the site's own, if it is better on its validation data
   predictions.safetensors  its predictions on held-out examples
   vocabulary.json    its word pieces, if it is a language model that has any
 """
@@ -35,6 +37,8 @@ from p2pcodistill.files.atomic import write_durably
 
 CONFIG_FILE = "config.json"
 EVENTS_FILE = "events.jsonl"
+OWN_MODEL_FILE = "own-model.safetensors"
+GLOBAL_MODEL_FILE = "global-model.json"
 PREDICTIONS_FILE = "predictions.safetensors"
 _TRAINING = "training"
 _GLANCE_S = 0.05

@@ -34,7 +34,7 @@ from p2pcodistill.codistill.selection import Predictions, select_strategies
 from p2pcodistill.codistill.training_log import Number, TrainingLog, to_float
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.strategies.base import Batch, Context, Strategy, Teaching
+from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, Strategy, Teaching, unmeasured
 from p2pcodistill.teachers.bank import Forward, TeacherBank, forward_stateless
 from p2pcodistill.teachers.criterion import Criterion
 from p2pcodistill.teachers.gate import Gate
@@ -44,9 +44,12 @@ from p2pcodistill.teachers.part import ModelPart, Published
 from p2pcodistill.teachers.sharding import has_shards
 from p2pcodistill.teachers.staleness import Limits
 from p2pcodistill.telemetry.event import Event
+from p2pcodistill.telemetry.training_events import GlobalModelFinished
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
 """How long the other ranks wait while rank 0 evaluates. If a rank dies, torchrun notices immediately."""
+POLL_S = 0.01
+"""How often a site that waits for other members looks for their contributions."""
 
 
 class Codistiller:
@@ -68,7 +71,8 @@ class Codistiller:
     versions belong to. With `published="trained"`, only what needs a gradient travels; with `shared`, only predictions on
     shared examples. `teacher_models` has a model of its own kind for each teacher whose definition differs from the
     student's. `make_teacher` builds a model like the student's, if that cannot be copied. `strategies` are called after
-    those that `config` and `shared` select.
+    those that `config` and `shared` select. Without `sleep`, as in virtual time, nothing here waits: the caller
+    has to `poll` while the student `is_held`.
 
     Memory: one copy of the model per teacher, smaller with a lower `teacher_precision`; with `published_average_decay`, one
     for the average on rank 0. On the host, the exchange also keeps the fp16 reference of each chain.
@@ -95,6 +99,7 @@ class Codistiller:
         teacher_models: Mapping[str, nn.Module | ModelPart] = MappingProxyType({}),
         make_teacher: Callable[[], nn.Module] | None = None,
         strategies: Sequence[Strategy] = (),
+        sleep: Callable[[float], None] | None = time.sleep,
     ) -> None:
         has_ranks = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
         if process_group is None and exchange is not None and has_ranks:
@@ -104,7 +109,10 @@ class Codistiller:
         stand_in = next((each.stand_in for each in strategies if each.stand_in is not None), None)
         self._exchanges_weights = stand_in is None
         mixes_weights = any(each.tries_weights for each in strategies)
-        schedule = [dict(table) for table in teachers] if exchange else []
+        self._exchanging = next((each for each in strategies if isinstance(each, Exchanging)), None)
+        self._sleep = sleep
+        self._finishing: Evaluate | None = None
+        schedule = [dict(table) for table in teachers] if exchange and not self._exchanging else []
         if not all(0 < weight < float("inf") for table in schedule for weight in table.values()):
             raise ValueError("the weights of teachers must be positive and finite")
         names = list(dict.fromkeys(name for table in schedule for name in table))
@@ -145,7 +153,7 @@ class Codistiller:
         self._ages = AgeClock(clock)
         self._limits = Limits(config)
         self._exchanger: Exchanger | None = None
-        if exchange is not None:
+        if exchange is not None and self._exchanging is None:
             self._exchanger = Exchanger(
                 exchange,
                 *(config, strategies, self._agreement, self._bank, self._gate, self._ages, self._limits),
@@ -169,6 +177,8 @@ class Codistiller:
             link=self._exchanger,
             clock=clock,
             report=self.report,
+            forward=forward or forward_stateless,
+            exchange=exchange if self._exchanging else None,
         )
         for strategy in strategies:
             strategy.setup(context)
@@ -193,7 +203,7 @@ class Codistiller:
                     "shared= is for classifiers, with one class for each example: exchange weights instead"
                 )
             said = Outputs("classes")
-        if said.kind == "none" and self.distils and len(self._strategies) == 1:
+        if said.kind == "none" and self.distils and len(self._strategies) == 1 and not self._exchanging:
             raise ConfigError(
                 'with outputs="none", no predictions are compared, so this site would learn nothing from its teachers: set '
                 "averaging_share under [codistillation], or add the table [global_model]"
@@ -203,7 +213,7 @@ class Codistiller:
     @property
     def distils(self) -> bool:
         """Whether the site's file has this student learn from the predictions of its teachers."""
-        return self.has_teachers and self._config.weight > 0
+        return self._exchanging.distils if self._exchanging else self.has_teachers and self._config.weight > 0
 
     @property
     def num_steps(self) -> int:
@@ -218,7 +228,30 @@ class Codistiller:
     @property
     def stop_requested(self) -> bool:
         """Whether the ranks have agreed to stop after this step, because the node asked them to."""
+        if self._exchanging is not None:
+            return self._exchanging.stop_requested
         return self._exchanger is not None and self._exchanger.rounds.stop_requested
+
+    @property
+    def has_global_model(self) -> bool:
+        """Whether the site's file has the table `[global_model]`."""
+        return self._exchanging is not None
+
+    @property
+    def global_model(self) -> GlobalModelFinished | None:
+        """On rank 0, after `finish`: the digest of the global model, and whose contributions went into it."""
+        return None if self._exchanging is None else self._exchanging.result
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the site has to wait for other members of the global model. `step` and `finish` do that by themselves."""
+        is_held = self._exchanging is not None and self._exchanging.is_held
+        return (is_held or self._finishing is not None) and not self.stop_requested
+
+    @property
+    def logit_shift(self) -> Tensor | None:
+        """What `correct` adds to the logits of each class; None if it adds nothing."""
+        return None if self._exchanging is None else self._exchanging.logit_shift
 
     @property
     def teacher_versions(self) -> dict[str, Version]:
@@ -297,6 +330,22 @@ class Codistiller:
         ]
         return sum(terms[1:], terms[0]) if terms else logits.new_zeros((), dtype=torch.float32)
 
+    def correct(self, logits: Tensor) -> Tensor:
+        """The logits for the loss on labels, corrected for label shift if `join` was given `class_counts`.
+
+        The global model then predicts for the class frequencies of all members. Give `loss` the logits as they were.
+        """
+        shift_K = self.logit_shift
+        if shift_K is None:
+            return logits
+        axis = self._gate.outputs.class_axis
+        if logits.shape[axis] != len(shift_K):
+            raise ConfigError(
+                f"class_counts= has {len(shift_K)} classes, and the logits have {logits.shape[axis]}: count every class, "
+                "also those that this site lacks"
+            )
+        return (logits.movedim(axis, -1) + shift_K.to(logits.device, non_blocking=True)).movedim(-1, axis)
+
     def step(self, *, is_last: bool = False) -> None:
         """Call this after every update, on every rank. When it is time, it publishes a snapshot, votes, and swaps
         teachers.
@@ -304,10 +353,49 @@ class Codistiller:
         With an `averaging_share`, `is_last` saves `publish` a checkpoint that only tells that this update was the last.
         """
         self._num_steps += 1
+        start_s = time.perf_counter()
         for strategy in self._strategies:
             strategy.after_update(self._num_steps)
         if self._exchanger is not None:
             self.exchange_s += self._exchanger.step(self._num_steps, is_last=is_last)
+        elif self._exchanging is not None:
+            self.wait()
+            self.exchange_s += time.perf_counter() - start_s
+
+    def poll(self) -> None:
+        """While the site `is_held`, on every rank: look for what it waits for, once."""
+        if self._finishing is not None:
+            if self.try_final_mean(self._finishing) is not None:
+                self._finishing = None
+        elif self._exchanging is not None and self._exchanging.is_held:
+            self._exchanging.poll()
+
+    def wait(self) -> None:
+        """On every rank: return when the site is no longer held. Before the first update, this is optional: it gives the
+        model the others' contributions, which `step` otherwise does at the cost of that update."""
+        self.poll()
+        while self.is_held and self._sleep is not None:
+            self._sleep(POLL_S)
+            self.poll()
+
+    def skip_published_steps(self) -> int:
+        """After a restart and `wait`, on every rank: count on from the last step that this site has contributed to the
+        global model, if that is later than its training checkpoint. Returns `num_steps`."""
+        if self._exchanging is not None and self._exchanging.published_steps > self._num_steps:
+            self._count_from(self._exchanging.published_steps)
+        return self._num_steps
+
+    def finish(self, evaluate: Evaluate = unmeasured) -> None:
+        """After the last update, on every rank: publish, wait for the other members, and leave the global model in the
+        model. Save it afterwards. Does not wait if training was stopped early.
+
+        `evaluate` returns the validation loss of the model as it is then. With it, members that make the global model much
+        worse at this site are named. Without `[global_model]`, this publishes and, given `evaluate`, does `try_final_mean`.
+        """
+        self.publish()
+        if self._exchanging is not None or evaluate is not unmeasured:
+            self._finishing = evaluate
+            self.wait()
 
     def start_from_teacher(self, *, last_step: int) -> int | None:
         """Before the first update, on every rank: give the student the weights of a teacher's newest checkpoint; of several
@@ -356,6 +444,8 @@ class Codistiller:
         """
         if self._exchanger is not None:
             self.exchange_s += self._exchanger.publish(self._num_steps, has_changed=has_changed)
+        elif self._exchanging is not None:
+            self._exchanging.before_last_publish(self._num_steps)
 
     @property
     def may_take_final_mean(self) -> bool:
@@ -401,7 +491,7 @@ class Codistiller:
             )
         if val_loss is not None and self._gate.criterion is None:
             self.note_held_out_loss(val_loss)
-        if self._exchanger is not None and self._exchanger.rounds.is_lead:
+        if self._exchange is not None and self._agreement.place[0] == 0:
             self._log.add(
                 self._num_steps,
                 loss=loss,

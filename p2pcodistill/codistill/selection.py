@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
+from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.averaging import Averaging
-from p2pcodistill.strategies.base import Strategy
+from p2pcodistill.strategies.base import Exchanging, Strategy
 from p2pcodistill.strategies.distillation import Distillation
+from p2pcodistill.strategies.global_model.member import Roster
+from p2pcodistill.strategies.global_model.strategy import GlobalModel, LocalTraining
 from p2pcodistill.strategies.shared_distillation import SharedDistillation
 from p2pcodistill.strategies.shared_examples import SharedPredictions
 
@@ -33,11 +36,16 @@ def select_strategies(
     strategies: list[Strategy] = []
     if shared is not None:
         config.require_no_weights()
-    strategies.append(Distillation() if shared is None else SharedDistillation(shared))
-    if config.averaging_share > 0:
-        strategies.append(Averaging())
     if not isinstance(added, Sequence):
         raise ConfigError(f"strategies= takes a list: write strategies=[{type(added).__name__}(...)]")
+    if not any(isinstance(strategy, Exchanging) for strategy in added):
+        strategies.append(Distillation() if shared is None else SharedDistillation(shared))
+        if config.averaging_share > 0:
+            strategies.append(Averaging())
+    elif shared is not None:
+        raise ConfigError(
+            "with shared examples, no weights travel, but [global_model] needs them: remove one of the two"
+        )
     for strategy in added:
         if not isinstance(strategy, Strategy):
             raise ConfigError(f"strategies= takes instances of p2pcodistill.Strategy, not {strategy!r}")
@@ -47,3 +55,19 @@ def select_strategies(
             )
         strategies.append(strategy)
     return strategies
+
+
+def add_global_model(
+    added: Sequence[Strategy],
+    config: GlobalModelConfig | None,
+    site: str,
+    schedule: Sequence[Mapping[str, float]],
+    local: LocalTraining,
+) -> Sequence[Strategy]:
+    """The `added` strategies, after the global model if `site` has that table. Its `schedule` names the other members.
+
+    Raises ConfigError.
+    """
+    if config is None or not isinstance(added, Sequence):
+        return added
+    return [GlobalModel(config, Roster(site, [*schedule[0]]), local), *added]

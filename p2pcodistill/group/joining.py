@@ -9,14 +9,18 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import fields
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
+import torch
 import torch.distributed as dist
 from torch import nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.codistill.selection import add_global_model
+from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, CodistillationConfig, GroupSpec
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, GroupError, UserError, may_pass
@@ -25,6 +29,7 @@ from p2pcodistill.group.job.attach import attach, told_in_one_line
 from p2pcodistill.group.job.key import is_in_job, read_job
 from p2pcodistill.group.orphans import die_with_parent
 from p2pcodistill.strategies.base import Strategy
+from p2pcodistill.strategies.global_model.strategy import LocalTraining
 from p2pcodistill.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.teachers.bank import Forward
 from p2pcodistill.teachers.criterion import Criterion
@@ -53,6 +58,10 @@ def join(
     classes: Sequence[str] | None = None,
     vocabulary: Mapping[str, int] | None = None,
     strategies: Sequence[Strategy] = (),
+    optimizer: torch.optim.Optimizer | None = None,
+    weight: float | None = None,
+    class_counts: Sequence[float] | torch.Tensor | None = None,
+    num_steps: int | None = None,
 ) -> Codistiller:
     """Create this rank's `Codistiller` for the model that it trains. Call it once, on every rank, at the same point.
 
@@ -84,6 +93,11 @@ def join(
 
     `strategies` are ways of learning of your own (see `Strategy`), besides those that the site's file selects.
 
+    The last four keywords only count if the site's file has the table `[global_model]`. `weight` is the site's number of
+    training examples, unless that table gives one. The second moments of the `optimizer` say which weights matter to this
+    site; without them, shares go by `weight` alone. `class_counts` has the training examples of each class, for
+    `Codistiller.correct`. Give `num_steps`, the updates that the site will make, if sites make different numbers of them.
+
     A script that you launch yourself attaches to the node that P2PCODISTILL_NODE names, with the key in the file
     P2PCODISTILL_JOB_KEY. Without these, and if no node has started it, it runs alone: the same loop, without teachers.
 
@@ -99,6 +113,7 @@ def join(
         "make_teacher": make_teacher,
         "strategies": strategies,
     }
+    local = LocalTraining(optimizer, weight, class_counts, num_steps)
     launch = read_group_spec()
     if launch is None and not is_in_job():
         _logger.warning("no p2pcodistill node has started this script: it trains alone, without teachers")
@@ -126,6 +141,7 @@ def join(
     others = {name: part_of(other) for name, other in teacher_models.items()}
     exchange = connect(launch, part, others, is_lead=is_lead)
     spec = exchange.spec
+    options["strategies"] = add_global_model(strategies, spec.global_model, spec.site, spec.teachers, local)
     return Codistiller(
         part,
         spec.codistillation,
@@ -147,9 +163,15 @@ def make_codistiller(
     shared: Shared | None = None,
     classes: Sequence[str] | None = None,
     vocabulary: Mapping[str, int] | None = None,
+    site: str = "",
+    global_model: GlobalModelConfig | None = None,
     **options: Any,
 ) -> Codistiller:
     """What `join` does without a node. `options` are its other keywords, and those of `Codistiller` about the exchange."""
+    local = LocalTraining(**{field.name: options.pop(field.name, None) for field in fields(LocalTraining)})
+    options["strategies"] = add_global_model(
+        options.get("strategies", ()), global_model, site, options["teachers"], local
+    )
     if shared is not None:
         return Codistiller(
             model, config, shared=predictions_of(model, shared, options.get("forward")), **options

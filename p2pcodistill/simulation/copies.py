@@ -26,7 +26,7 @@ from __future__ import annotations
 import hashlib
 import random
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -34,6 +34,7 @@ from torch import nn
 
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig
 from p2pcodistill.errors import GroupError
 from p2pcodistill.group.joining import Join, make_codistiller
@@ -45,6 +46,7 @@ from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.simulation.virtual.run import Shapes, VirtualRun
 from p2pcodistill.simulation.virtual.surroundings import OnEvent, VirtualSettings
 from p2pcodistill.simulation.virtual.wiring import VirtualExchange
+from p2pcodistill.topology.flooded import FloodedTopology
 from p2pcodistill.topology.graph import Topology
 from p2pcodistill.trainer.rng import random_states, restore_random_states
 
@@ -77,6 +79,9 @@ class Copies:
     (virtual seconds, site, event). `forget` has to delete what a site's student has saved; it is called when a new machine
     takes the site's place.
 
+    With `global_model`, students train one. Nothing waits in virtual time: while its site is held, a student is not called.
+    Its last update calls `Codistiller.finish`, and its model is the global one when `run` returns.
+
     Each student has its own random states of Python, torch and its model's device, derived from `settings.seed` and its
     site's name.
     """
@@ -88,6 +93,7 @@ class Copies:
         *,
         codistillation: CodistillationConfig | None = None,
         frames: FramesConfig | None = None,
+        global_model: GlobalModelConfig | None = None,
         step_time_s: float | Mapping[str, float] | Callable[[str], float] = 0.1,
         teacher_time_ratio: float = 0.0,
         name: str = "run",
@@ -98,6 +104,8 @@ class Copies:
         on_fault: Callable[[float, FaultConfig], None] = lambda _time_s, _fault: None,
         forget: Callable[[str], None] = lambda _site: None,
     ) -> None:
+        if global_model is not None:
+            topology = FloodedTopology(topology)
         self.network = VirtualRun(
             topology,
             name=name,
@@ -117,8 +125,7 @@ class Copies:
                 topology,
                 make_student,
                 forget,
-                codistillation or CodistillationConfig(),
-                frames or FramesConfig(),
+                _Tables(codistillation or CodistillationConfig(), frames or FramesConfig(), global_model),
                 _step_times(step_time_s, site.name),
                 teacher_time_ratio,
                 self.network.clock,
@@ -128,6 +135,7 @@ class Copies:
 
         self._progress: list[tuple[int, int]] = []
         self._progress_s = 0.0
+        self._max_wait_s = 0.0 if global_model is None else global_model.wait_s
         self._ranks = {member: ranks_of(site, member) for member, site in self.network.sites.items()}
         for member, site in self.network.impostors.items():
             ranks_of(site, impostor_of(member))
@@ -159,7 +167,7 @@ class Copies:
         if progress != self._progress or self.network.has_pending_faults:
             self._progress, self._progress_s = progress, self.now_s
         unfinished = [member for member in self._expected if not self._ranks[member].has_finished]
-        if unfinished and self.now_s - self._progress_s > STUCK_S:
+        if unfinished and self.now_s - self._progress_s > STUCK_S + self._max_wait_s:
             raise GroupError(
                 f"{', '.join(unfinished)} will never finish, as nobody has made a step for an hour: do they wait for a "
                 'checkpoint of a site that has none? See the faults with start = "teacher"'
@@ -185,6 +193,12 @@ def _device_of(model: nn.Module) -> torch.device:
     return next((parameter.device for parameter in model.parameters()), _CPU)
 
 
+class _Tables(NamedTuple):
+    codistillation: CodistillationConfig
+    frames: FramesConfig
+    global_model: GlobalModelConfig | None
+
+
 class _TrainingRanks:
     """The `Ranks` of a site with a student that really trains."""
 
@@ -195,8 +209,7 @@ class _TrainingRanks:
         topology: Topology,
         make_student: MakeStudent,
         forget: Callable[[str], None],
-        codistillation: CodistillationConfig,
-        frames: FramesConfig,
+        tables: _Tables,
         step_time_s: Callable[[], float],
         teacher_time_ratio: float,
         clock: VirtualClock,
@@ -205,7 +218,7 @@ class _TrainingRanks:
     ) -> None:
         self._site, self._name, self._topology = site, student, topology
         self._make_student, self._forget = make_student, forget
-        self._codistillation, self._frames = codistillation, frames
+        self._codistillation, self._frames, self._global_model = tables
         self._step_time_s, self._teacher_time_ratio = step_time_s, teacher_time_ratio
         self._clock, self._seed = clock, seed
         self._factor = 1.0
@@ -216,7 +229,7 @@ class _TrainingRanks:
         self._random_states: dict[str, Any] = {}
         self._on_stopped: Callable[[], None] | None = None
         self.student: Student | None = None
-        self.has_finished = False
+        self.has_finished = self._has_updated_last = False
 
     @property
     def num_launches(self) -> int:
@@ -232,8 +245,10 @@ class _TrainingRanks:
         """See `virtual.ranks.Ranks`."""
         self._launch += 1
         self._on_stopped = None
-        self.has_finished = False
-        self._exchange = VirtualExchange(self._site, self._frames, offers)
+        self.has_finished = self._has_updated_last = False
+        self._exchange = VirtualExchange(
+            self._site, self._frames, offers, is_global=self._global_model is not None
+        )
         torch.manual_seed(self._seed)
         random.seed(self._seed)
         np.random.seed(self._seed)
@@ -281,6 +296,9 @@ class _TrainingRanks:
             teachers=self._topology.schedule_of(name),
             num_students=len(self._topology.students_of(name)),
             clock=lambda: self._clock.now_s,
+            site=name,
+            global_model=self._global_model,
+            sleep=None,
             **options,
         )
         return self._codistiller
@@ -295,13 +313,17 @@ class _TrainingRanks:
         if launch != self._launch or self.student is None:
             return
         restore_random_states(self._random_states, self._device)
-        goes_on = self.student.update()
+        codistiller = self._codistiller
+        if codistiller is not None:
+            codistiller.poll()
+        if not self._has_updated_last and not (codistiller is not None and codistiller.is_held):
+            self._has_updated_last = not self.student.update()
         self._random_states = random_states(self._device)
-        if goes_on:
+        if not self._has_updated_last or (codistiller is not None and codistiller.is_held):
             self._wait()
             return
-        if self._codistiller is not None:
-            self._codistiller.close()
+        if codistiller is not None:
+            codistiller.close()
         on_stopped, self._on_stopped = self._on_stopped, None
         if on_stopped is not None:
             on_stopped()

@@ -153,7 +153,10 @@ def scenario_toml(scenario: ScenarioConfig) -> str:
             table["data"].pop(key, None)
     # There can be thousands of links, and files have a maximum size.
     table["links"] = [link.model_dump(mode="json", exclude_defaults=True) for link in scenario.links]
-    table["arms"] = [{key: value for key, value in arm.items() if value != {}} for arm in table["arms"]]
+    table["arms"] = [
+        {key: value for key, value in arm.items() if value != {} or key == "global_model"}
+        for arm in table["arms"]
+    ]
     if "num_threads" not in scenario.group.model_fields_set:
         del table["group"]["num_threads"]
     if scenario.mode != "virtual":
@@ -299,6 +302,7 @@ def _node_config(
         training=seeded_training(scenario.training, job.arm, job.seed),
         codistillation=scenario.codistillation.model_copy(update={"start": _start_of(site, job, scenario)}),
         frames=scenario.frames,
+        global_model=scenario.global_model,
     )
 
 

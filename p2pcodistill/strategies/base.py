@@ -15,20 +15,34 @@ its strategies. Every `step` is the number of completed updates.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 from torch import Tensor, nn
 
 from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.config.site import CodistillationConfig
-from p2pcodistill.teachers.bank import TeacherBank
+from p2pcodistill.teachers.bank import Forward, TeacherBank
 from p2pcodistill.teachers.gate import Gate
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.teachers.staleness import Limits
 from p2pcodistill.telemetry.event import Event
+from p2pcodistill.telemetry.training_events import GlobalModelFinished
+
+if TYPE_CHECKING:
+    from p2pcodistill.codistill.exchange import Exchange
+
+
+Evaluate: TypeAlias = Callable[[], float]
+"""Returns the student's loss on validation data as it is then; the value on rank 0 counts."""
+
+
+def unmeasured() -> float:
+    """The `Evaluate` of a site without validation data."""
+    return math.nan
 
 
 class Batch(NamedTuple):
@@ -107,6 +121,10 @@ class Context:
     """Monotonic seconds, which are virtual in simulations. Ranks read different times."""
     report: Callable[[Event], None]
     """Adds an event to the site's log. Does nothing on ranks other than 0."""
+    forward: Forward
+    """Runs a model like the student on the inputs of a batch."""
+    exchange: Exchange | None
+    """The connection to the node, for an `Exchanging` strategy; None for all others."""
 
     def trusted_teachers(self) -> dict[str, nn.Module]:
         """The loaded teachers with the student's definition that are not gated, expired or revoked. Do not change them."""
@@ -178,7 +196,7 @@ class Strategy:
         """Whether `finish` is to be called; by default, if a subclass defines it."""
         return type(self).finish is not Strategy.finish
 
-    def finish(self, evaluate: Callable[[], float], step: int) -> bool | None:
+    def finish(self, evaluate: Evaluate, step: int) -> bool | None:
         """After the last update and publication: return whether this has changed the student, or None to be called again.
 
         `evaluate` returns the student's loss on validation data as it is then; the value on rank 0 counts.
@@ -206,3 +224,41 @@ class Teaching(Strategy):
     def running(self, step: int) -> Collection[str]:
         """The models besides the student that run in the next update; the same on every rank."""
         return ()
+
+
+class Exchanging(Teaching):
+    """A strategy that decides by itself what travels, through `Context.exchange`, and may hold its site back.
+
+    The student then has no teachers, and the codistiller publishes nothing. All properties are the same on every rank.
+    """
+
+    result: GlobalModelFinished | None = None
+    """On rank 0, once `finish` is done: what went into the model."""
+
+    @property
+    def distils(self) -> bool:
+        """Whether it may need the student's outputs at any time."""
+        return False
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the next update has to wait."""
+        return False
+
+    def poll(self) -> None:
+        """Called on every rank, again and again, while the site `is_held`."""
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether the ranks have agreed to stop."""
+        return False
+
+    @property
+    def published_steps(self) -> int:
+        """The updates of this site that the others know of, including those of earlier launches."""
+        return 0
+
+    @property
+    def logit_shift(self) -> Tensor | None:
+        """What is to be added to the logits of each class in the loss on labels; None: nothing."""
+        return None

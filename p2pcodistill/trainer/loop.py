@@ -11,6 +11,7 @@ resume is just as complete, but cuDNN may compute different last bits.
 from __future__ import annotations
 
 import contextlib
+import numbers
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -28,7 +29,7 @@ from p2pcodistill.errors import GroupError
 from p2pcodistill.group.device import choose_precision, require_same_device
 from p2pcodistill.group.joining import Join as Join
 from p2pcodistill.group.joining import join
-from p2pcodistill.runfolder import CONFIG_FILE, PREDICTIONS_FILE
+from p2pcodistill.runfolder import CONFIG_FILE, OWN_MODEL_FILE, PREDICTIONS_FILE
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import Evaluation, FineTuning, Predictions, Task, load_task
 from p2pcodistill.teachers.bank import State, map_tensors
@@ -37,6 +38,7 @@ from p2pcodistill.teachers.part import Published
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
+    OwnModelCompared,
     StartAwaited,
     TaskDescribed,
     TrainingCheckpointed,
@@ -46,8 +48,9 @@ from p2pcodistill.telemetry.training_events import (
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.meter import Meter
-from p2pcodistill.trainer.model_file import require_writable, save_model
+from p2pcodistill.trainer.model_file import describe_global_model, remove_model, require_writable, save_model
 from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_step
+from p2pcodistill.trainer.own_model import MAX_OWN_LOSS_RATIO, OwnModel
 from p2pcodistill.trainer.predictions import save_predictions
 from p2pcodistill.trainer.rng import random_states, restore_random_states, seed_random_states
 
@@ -142,6 +145,12 @@ class Training:
             forward=self._task.forward,
             **_meaning_of(self._task, is_custom=isinstance(spec.task, CustomTaskConfig)),
             published=self._published,
+            optimizer=self._optimizer,
+            weight=self.num_examples,
+            class_counts=None
+            if getattr(spec.task, "balances_classes", False)
+            else getattr(self._task, "class_counts", None),
+            num_steps=config.num_steps,
             shared=shared if isinstance(shared, Shared) else None,
             teacher_models={
                 name: self._task.make_model(task)  # type: ignore[call-arg]  # only for built-in ones
@@ -158,6 +167,9 @@ class Training:
         """Whether training still waits for a teacher's checkpoint to start from."""
         self.seeks_mean = False
         """Whether training is over but for a mean with the teachers' last weights."""
+        self.seeks_members = self._codistiller.has_global_model
+        """Whether training still waits for the other members of the global model, and for their contributions."""
+        self._own_model = OwnModel(self._model, lambda: self.predict(self._model))
         self._student: nn.Module = self._model
         if control_group is not None:
             device_ids = [device.index] if device.type == "cuda" else None
@@ -176,7 +188,7 @@ class Training:
             self.begin()
             while self.is_under_way:
                 self.advance()
-                if self.seeks_start or self.seeks_mean:
+                if self.seeks_start or self.seeks_mean or self.seeks_members:
                     time.sleep(SEEK_INTERVAL_S)
             self.end()
         finally:
@@ -196,6 +208,12 @@ class Training:
         """The number of completed updates."""
         return self._step
 
+    @property
+    def num_examples(self) -> float | None:
+        """The site's training examples; None if its task does not tell."""
+        num_examples = getattr(self._task, "num_examples", None)
+        return float(num_examples) if isinstance(num_examples, numbers.Real) else None
+
     def count_loss(self, loss: Tensor) -> None:
         """Include a batch's loss in the next report, although its gradient was computed elsewhere."""
         self._meter.add(loss, None)
@@ -203,11 +221,16 @@ class Training:
     @property
     def is_under_way(self) -> bool:
         """Whether `advance` has more to do: training has not ended, and the ranks have not agreed to stop."""
-        is_over = self._step >= self._config.num_steps and not self.seeks_mean
+        is_over = self._step >= self._config.num_steps and not (self.seeks_mean or self.seeks_members)
         return not is_over and not self._codistiller.stop_requested
 
     def begin(self) -> None:
         """Do what comes before the first update. `run` is this, then `advance` while training `is_under_way`, then `end`."""
+        if self.seeks_members:
+            if self._step >= self._config.num_steps and self._rank == 0:
+                self._own_model.keep()
+            self._report_start()
+            return
         if self._step >= self._config.num_steps:
             self._codistiller.publish()
             self._evaluate()
@@ -230,6 +253,8 @@ class Training:
         While training waits for a teacher's checkpoint to start from, or after the last update for their last ones, this
         looks for these instead.
         """
+        if self.seeks_members and not self._seek_members():
+            return
         if self.seeks_mean:
             self._seek_mean()
             return
@@ -239,6 +264,17 @@ class Training:
         self.compute_gradient()
         self.update()
         self.conclude_step()
+
+    def _seek_members(self) -> bool:
+        """Look for the other members of the global model. Returns whether training can begin."""
+        self._codistiller.poll()
+        if self._codistiller.is_held or self._codistiller.stop_requested:
+            return False
+        self.seeks_members = False
+        self._step = min(self._codistiller.skip_published_steps(), self._config.num_steps)
+        self._meter = Meter(self._clock, self._codistiller.exchange_s)
+        self.seeks_mean = self._step == self._config.num_steps
+        return True
 
     def _seek_start(self) -> None:
         start_step = self._codistiller.start_from_teacher(last_step=self._config.num_steps - 1)
@@ -263,12 +299,32 @@ class Training:
             return
         self.seeks_mean = False
         if is_taken:
-            self._saved_step = 0  # the checkpoint has other weights
-            self._evaluate()
+            if not self._codistiller.has_global_model:  # which its members' frames hold
+                self._saved_step = 0  # the checkpoint has other weights
+            loss = self._evaluate()
             self._save_results()
+            if (finished := self._codistiller.global_model) is not None:
+                describe_global_model(self._model_path, finished)
+                self._save_own_model(loss)
 
     def _measure_held_out_loss(self) -> float:
-        return float(self.evaluate(self._model).loss) if self._rank == 0 else 0.0
+        if self._rank != 0:
+            return 0.0
+        # Otherwise, every member with other labels would seem to do harm.
+        with self._own_model.with_class_frequencies(self._codistiller.logit_shift):
+            return float(self.evaluate(self._model).loss)
+
+    def _save_own_model(self, global_loss: float) -> None:
+        """Save the site's own model beside the global one, if it is better on the site's validation data."""
+        path = self._model_path.with_name(OWN_MODEL_FILE)
+        with self._own_model.in_place(self._codistiller.logit_shift):
+            own = self.evaluate(self._model)
+            if is_better := bool(own.loss < MAX_OWN_LOSS_RATIO * global_loss):
+                save_model(self._model, path, self._fine_tuning)
+            else:
+                remove_model(path)
+        metrics = {name: float(value) for name, value in own.metrics.items()}
+        self.report(OwnModelCompared(float(own.loss), global_loss, is_better, metrics))
 
     def note_replacement(self) -> None:
         """An arm has given the model other weights, which are no step of this training: its average begins anew."""
@@ -288,11 +344,13 @@ class Training:
             self._report_progress()
         if is_last or self._step % config.evaluation_interval_steps == 0:
             self._evaluate()
-        if is_last:
+        if is_last and not self._codistiller.has_global_model:
             self._save_results()
+        elif is_last and self._rank == 0:
+            self._own_model.keep()
         if is_last or (self._step % config.checkpoint_interval_steps == 0 and self._may_save()):
             self._save_checkpoint()
-        self.seeks_mean = is_last and self._may_take_mean
+        self.seeks_mean = is_last and (self._may_take_mean or self._codistiller.has_global_model)
 
     def _may_save(self) -> bool:
         """Whether a checkpoint is due that is worth the time for which all ranks wait; they agree on this."""
@@ -315,7 +373,8 @@ class Training:
     def end(self) -> None:
         """Do what comes after the last update of this process."""
         self._save_checkpoint()
-        finished = self._step >= self._config.num_steps
+        lacks_model = self._codistiller.has_global_model and (self.seeks_mean or self.seeks_members)
+        finished = self._step >= self._config.num_steps and not lacks_model
         exchange_s = self._codistiller.exchange_s
         self.report(TrainingEnded(self._step, finished, exchange_s, self._duration_s))
 
@@ -344,9 +403,10 @@ class Training:
         inputs, targets = self._task.next_batch()
         with torch.autocast(self._device.type, torch.bfloat16, enabled=self._dtype == torch.bfloat16):
             logits, state = self._task.forward(self._student, inputs, self._state)
-            loss = self._task.loss(logits, targets)
+            corrected = self._codistiller.correct(logits)
+            loss = self._task.loss(corrected, targets)
             distillation = self._codistiller.loss(logits, inputs, targets)
-        smoothed = self._smoothing.smooth(loss, logits, targets)
+        smoothed = self._smoothing.smooth(loss, corrected, targets)
         self._optimizer.zero_grad()
         (smoothed + distillation).backward()  # type: ignore[no-untyped-call]
         self._state = map_tensors(Tensor.detach, state)
@@ -369,10 +429,10 @@ class Training:
         rate = learning_rate(self._config, self._step - 1, num_workers=self._num_workers)
         self.report(self._meter.measure(self._step, rate, self._codistiller.exchange_s))
 
-    def _evaluate(self) -> None:
-        """Evaluate on rank 0, while the other ranks go on to the next all-reduce."""
+    def _evaluate(self) -> float:
+        """Evaluate on rank 0, while the other ranks go on to the next all-reduce. Returns the loss; 0 on other ranks."""
         if self._rank != 0:
-            return
+            return 0.0
         start_s = self._clock()
         evaluation = self.evaluate(self.kept_model)
         self._codistiller.note_held_out_loss(float(evaluation.loss))
@@ -387,6 +447,7 @@ class Training:
         # A user's task may return NumPy numbers.
         metrics = {name: float(value) for name, value in metrics.items()}
         self.report(Evaluated(self._step, float(evaluation.loss), duration_s, metrics))
+        return float(evaluation.loss)
 
     def evaluate(self, model: nn.Module) -> Evaluation:
         """Evaluate `model` on held-out data, in the precision of this training."""

@@ -38,6 +38,7 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
+from p2pcodistill.telemetry.state.global_model import GLOBAL_MODEL_EVENTS, event_in_words
 from p2pcodistill.telemetry.state.site import SiteState, printable
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
@@ -210,6 +211,8 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return wait_in_words(event)
         case FinalMeanTried():
             return final_mean_in_words(event)
+        case _ if isinstance(event, GLOBAL_MODEL_EVENTS):
+            return event_in_words(event, progress.site)
         case PeerSuspected():
             return f"{event.peer} has not answered for {event.silent_s:.0f} s: others are asked first"
         case PeerRecovered():

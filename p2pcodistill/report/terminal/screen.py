@@ -21,6 +21,7 @@ from p2pcodistill.report.terminal.progress import (
     synthetic_steps_behind,
 )
 from p2pcodistill.report.terminal.run_progress import RunProgress
+from p2pcodistill.telemetry.state.global_model import state_in_words
 from p2pcodistill.telemetry.state.site import ENDED, SiteState, State, printable
 
 Groups: TypeAlias = dict[str, dict[str, SiteState]]
@@ -323,6 +324,13 @@ def _warning_lines(groups: Groups) -> list[Text]:
         for group, sites in groups.items()
         for site, progress in sites.items()
         if progress.mean_awaited is not None and progress.state == "averaging"
+    ]
+    lines += [
+        printable(f"! {site} ({group}) {told}")
+        for group, sites in groups.items()
+        for site, progress in sites.items()
+        if progress.global_model is not None
+        for told in state_in_words(progress.global_model, site)
     ]
     lines += [
         f"! {site} ({group}): {stall_in_words(progress.stalled)}"

@@ -26,6 +26,7 @@ from p2pcodistill.report.terminal.progress import (
 )
 from p2pcodistill.runfolder import EVENTS_FILE, is_locked
 from p2pcodistill.telemetry.state.ending import ending_of
+from p2pcodistill.telemetry.state.global_model import state_in_words
 from p2pcodistill.telemetry.state.saving import read_state
 from p2pcodistill.telemetry.state.site import ENDED, SiteState, printable
 from p2pcodistill.telemetry.state.teachers import TeacherState
@@ -171,6 +172,9 @@ class SiteStatus:
             yield "weights", wait_in_words(state.mean_awaited)
         if state.final_mean is not None:
             yield "weights", final_mean_in_words(state.final_mean)
+        if state.global_model is not None:
+            for told in state_in_words(state.global_model, state.site):
+                yield "global model", printable(told)
         if state.students or state.num_published:
             age_s = self.age_s(state.published_s)
             last = "" if age_s is None else f", the last {duration(age_s)} ago"

@@ -12,6 +12,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
+from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupConfig, TrainingConfig
 from p2pcodistill.config.strict import NonNegativeInt, StrictModel, parse_model
 from p2pcodistill.config.tasks.models import LanguageModelConfig, TaskConfig, take_suggestions
@@ -85,6 +86,8 @@ class ScenarioConfig(StrictModel):
     training: TrainingConfig = TrainingConfig()
     codistillation: CodistillationConfig = CodistillationConfig()
     frames: FramesConfig = FramesConfig()
+    global_model: GlobalModelConfig | None = None
+    """With this table, all codistilled arms train a global model; none: only those of the kind `global-model` do."""
     links: tuple[LinkConfig, ...] = ()
     faults: tuple[FaultConfig, ...] = ()
     virtual: VirtualConfig = VirtualConfig()
@@ -131,9 +134,17 @@ class ScenarioConfig(StrictModel):
                 "topology": arm.topology or self.topology,
                 "links": self.links if arm.links is None else arm.links,
                 "faults": faults if arm.kind == "codistilled" else (),
+                "global_model": self._global_model_of(arm),
                 **dict(self._sections_of(arm)),
             }
         )
+
+    def _global_model_of(self, arm: ArmConfig) -> GlobalModelConfig | None:
+        if arm.global_model is None:
+            return self.global_model if arm.kind == "codistilled" else None
+        common = {} if self.global_model is None else self.global_model.model_dump(exclude_unset=True)
+        source = f"global_model of the arm {arm.name!r}"
+        return parse_model(GlobalModelConfig, common | arm.global_model, source=source)
 
     def of_site(self, arm: ArmConfig, site: str) -> ScenarioConfig:
         """The scenario as this site runs it in the arm."""

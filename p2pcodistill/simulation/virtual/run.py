@@ -26,6 +26,7 @@ from p2pcodistill.simulation.virtual.hostile import HostileEndpoint
 from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.simulation.virtual.surroundings import OnEvent, Surroundings, VirtualSettings
 from p2pcodistill.simulation.virtual.wires import VirtualLink
+from p2pcodistill.topology.flooded import flooded_neighbours
 from p2pcodistill.topology.graph import Topology
 from p2pcodistill.transport.shaper import UploadCaps
 
@@ -64,6 +65,7 @@ class VirtualRun:
         identities = {member: seeded_identity(settings.seed, member) for member in topology.members}
         members = {member: identity.public for member, identity in identities.items()}
         students_of = {member: topology.students_of(member) for member in members}
+        neighbours_of = flooded_neighbours(topology)
         self._roles = {
             member: Role(
                 member,
@@ -75,6 +77,7 @@ class VirtualRun:
                 students_of=students_of,
                 topology_digest=topology.digest,
                 caps=settings.caps.get(member, UploadCaps()),
+                neighbours_of=neighbours_of,
             )
             for member in members
         }

@@ -25,7 +25,8 @@ def spec_of(place: NodeFiles) -> GroupSpec:
         num_students=0,
         group=config.group,
         task=config.task.located_in(place.node_file.parent),
-        training=config.training.of_site(config.name, starts_alike=config.task.starts_alike),
+        training=config.training.of_site(config.name, starts_alike=config.starts_alike),
         codistillation=config.codistillation,
         frames=config.frames,
+        global_model=config.global_model,
     )

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pcodistill.errors import HelloMismatchError, NoRoomError, RevokedError, UnknownPeerError
+from p2pcodistill.telemetry.state.global_model import shortfalls_of
 from p2pcodistill.telemetry.state.site import SiteState, printable
 from p2pcodistill.telemetry.state.teachers import TeacherState
 
@@ -58,6 +59,9 @@ def ending_of(state: SiteState) -> Ending:
             ),
             is_fault=True,
         )
+    if state.global_model is not None:
+        missing = shortfalls_of(state.global_model, state.site)
+        return Ending(tuple(printable(text) for text, _ in missing), any(is_fault for _, is_fault in missing))
     unlearnt = [found for teacher in state.teachers if (found := _unlearnt(state, teacher)) is not None]
     learnt_nothing = bool(state.teachers) and len(unlearnt) == len(state.teachers)
     burn_in_steps = state.learning.burn_in_steps

@@ -38,6 +38,7 @@ from p2pcodistill.telemetry.node_events import (
 from p2pcodistill.telemetry.records import Record, from_record
 from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.telemetry.state.fetched import Fetched, fp16_ratio, note_fetched
+from p2pcodistill.telemetry.state.global_model import GLOBAL_MODEL_EVENTS, GlobalModelState
 from p2pcodistill.telemetry.state.refusals import Refusals
 from p2pcodistill.telemetry.state.teachers import TeacherTracker
 from p2pcodistill.telemetry.state.totals import TrafficTotals
@@ -46,6 +47,7 @@ from p2pcodistill.telemetry.training_events import (
     EvaluatingStarted,
     FinalMeanAwaited,
     FinalMeanTried,
+    GlobalModelJoined,
     SnapshotSkipped,
     StartAwaited,
     StepMeasured,
@@ -139,6 +141,8 @@ class SiteState:
     """For whose last weights the site waits; None if it does not."""
     final_mean: FinalMeanTried | None = None
     """Whether the site ended with the mean of its own and its teachers' weights."""
+    global_model: GlobalModelState | None = None
+    """None unless the site trains one."""
     num_published: int = 0
     """Checkpoints that this site has published."""
     published_s: float | None = None
@@ -290,6 +294,10 @@ class SiteState:
                 self.mean_awaited = event
             case FinalMeanTried():
                 self.final_mean, self.mean_awaited = event, None
+            case GlobalModelJoined():
+                self.global_model = GlobalModelState(event)
+            case _ if self.global_model is not None and isinstance(event, GLOBAL_MODEL_EVENTS):
+                self.global_model.update(event)
             case FaultInjected():
                 self.num_faults += 1
                 factor = "" if event.factor is None else f" by {event.factor:g}"

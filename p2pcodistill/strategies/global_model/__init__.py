@@ -1,0 +1,17 @@
+"""One global model without a server or rounds: asynchronous federated averaging with shares for each weight.
+
+    global model = start + the sum over all members j of contribution[j]
+
+Each site writes only its own contribution, and publishes it as a signed chain of frames, of which the newest counts. So
+whoever holds the same versions holds the same model. At each exchange, site i does this, weight by weight:
+
+    progress         = its weights - the global model as it knows it
+    share            = size[i] * importance[i] / the sum over j of size[j] * importance[j]
+    contribution[i] += share * progress
+    its weights      = the global model as it knows it now
+
+With equal timing and without importance, this is FedAvg (McMahan et al. 2017). Importance is the root of Adam's second
+moment, as in Fisher merging (Matena and Raffel 2022). Label shift is corrected by logit adjustment (Menon et al. 2021).
+
+Begin with `strategy`, which every rank runs, and `member`, which decides on rank 0.
+"""

@@ -1,0 +1,95 @@
+"""Takes the members' contributions out of the exchange as they arrive, and refuses those that do not fit."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator
+from concurrent.futures import Future
+from typing import TYPE_CHECKING
+
+from p2pcodistill.checkpoint.codec.reference import Reference
+from p2pcodistill.checkpoint.initial_weights import Start
+from p2pcodistill.checkpoint.manifest import is_overtaken
+from p2pcodistill.checkpoint.offer import Offer
+from p2pcodistill.checkpoint.snapshot import START
+from p2pcodistill.errors import MalformedError, RefusedError, SchemaMismatchError
+from p2pcodistill.strategies.global_model.contribution import Contribution, Layout
+
+if TYPE_CHECKING:
+    from p2pcodistill.codistill.exchange import Exchange, Inbox
+
+RETRY_S = 1.0
+"""How soon frames that could not be read are tried again."""
+MAX_FAILURES = 30
+
+
+class OtherStartError(SchemaMismatchError):
+    """A contribution is to another start than this site's. If it `has_trained`, it is not empty."""
+
+    def __init__(self, why: str, *, has_trained: bool) -> None:
+        super().__init__(why)
+        self.has_trained = has_trained
+
+
+class Arrivals:
+    """The newest frames of `members`, this site included: the node offers its own, too. For rank 0."""
+
+    def __init__(self, exchange: Exchange, members: Collection[str], layout: Layout, start: Start) -> None:
+        self._exchange, self._members, self._layout, self._start = exchange, members, layout, start
+        self._decoding: dict[str, tuple[Offer, Future[Reference]]] = {}
+        self._settled: dict[str, Offer] = {}
+        self._num_failures: dict[str, int] = {}
+        self._retry_s: dict[str, float] = {}
+        self.revoked: set[str] = set()
+        """Members whose key is not trusted, or who have published nothing under their new one."""
+
+    def is_decoding(self, member: str) -> bool:
+        """Whether frames of `member` are on their way from the node."""
+        return member in self._decoding
+
+    def take(self, inbox: Inbox, now_s: float) -> Iterator[tuple[Offer, Contribution | RefusedError]]:
+        """What has been decoded since the last call, or why it is refused. Never waits."""
+        self.revoked = {
+            name
+            for name, first in inbox.trusted_from.items()
+            if name not in inbox.offers or is_overtaken(inbox.offers[name].version, first)
+        }
+        for name in self._members:
+            offer = inbox.offers.get(name)
+            if name in self.revoked:
+                self._settled.pop(name, None)  # it is read again if the member is restored
+            elif offer is not None and name not in self._decoding and self._is_due(offer, now_s):
+                self._decoding[name] = offer, self._exchange.prepare(offer)
+            if name not in self._decoding or not self._decoding[name][1].done():
+                continue
+            offer, decoded = self._decoding.pop(name)
+            if name in self.revoked:
+                continue
+            result: Contribution | RefusedError
+            try:
+                result = self._read(decoded.result())
+            except RefusedError as error:
+                result = error
+            except OSError as error:  # newer frames have replaced these, or the node will fetch them again
+                num_failures = self._num_failures[name] = self._num_failures.get(name, 0) + 1
+                if num_failures < MAX_FAILURES:
+                    self._retry_s[name] = now_s + RETRY_S
+                    continue
+                result = MalformedError(f"its frames cannot be read: {error}")
+            self._num_failures.pop(name, None)
+            self._settled[name] = offer
+            yield offer, result
+
+    def _is_due(self, offer: Offer, now_s: float) -> bool:
+        name = offer.teacher
+        return offer != self._settled.get(name) and now_s >= self._retry_s.get(name, -math.inf)
+
+    def _read(self, reference: Reference) -> Contribution:
+        contribution = self._layout.from_reference(reference)
+        if not self._start.is_same(reference.tensors.get(START)):
+            raise OtherStartError(
+                "it began with other weights than this site: give all sites the same training.seed or, in a script, call "
+                "torch.manual_seed with the same number before the model is built",
+                has_trained=contribution.note.num_exchanges > 0,
+            )
+        return contribution

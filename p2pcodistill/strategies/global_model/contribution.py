@@ -1,0 +1,171 @@
+"""A member's contribution to the global model, and how it travels as the tensors of a frame."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Mapping
+from dataclasses import astuple, dataclass, fields
+
+import msgpack
+import torch
+from torch import Tensor
+
+from p2pcodistill.checkpoint.codec.reference import Reference
+from p2pcodistill.checkpoint.snapshot import MAX_NOTE_BYTES, NOTE, START, Schema, Snapshot
+from p2pcodistill.config.global_model import MAX_WEIGHT
+from p2pcodistill.errors import MalformedError
+
+HIDDEN_SHARE = 0.035
+"""The error (rms) that compression may leave in a contribution, relative to its size. Later frames make up for it."""
+MAX_CLASSES = MAX_NOTE_BYTES // 2
+_IMPORTANCE = "p2pcodistill.importance"
+_NOTE_BLOCK_BYTES = 256
+"""Notes are padded to a multiple of this: a delta frame needs tensors of the same shapes as the frame before."""
+_MAX_COUNT = 1 << 48
+_MAX_DIGEST_CHARACTERS = 64
+
+
+@dataclass(frozen=True, slots=True)
+class Note:
+    """What a member says about its contribution. Later versions may add fields at the end, which this one ignores."""
+
+    serial: int = 0
+    """Counts the notes of this member."""
+    step: int = 0
+    """The updates that have gone into the contribution."""
+    num_exchanges: int = 0
+    num_steps: int = 0
+    """The updates that the member will make in all; 0 if it does not know."""
+    interval_steps: int = 1
+    weight: float = 1.0
+    largest_progress: float = 0.0
+    """The farthest (rms) that its weights have moved in one interval."""
+    has_importance: bool = False
+    is_final: bool = False
+    class_rarities: bytes = b""
+    """For each class, -2 log2 of its frequency at the site, rounded; empty if the site does not tell."""
+    digest: str = ""
+    """Of the global model with which the member has ended; empty before that."""
+
+    def encode(self) -> Tensor:
+        """The tensor called `NOTE`."""
+        body = msgpack.packb(astuple(self))
+        padded = bytearray(body + bytes(-len(body) % _NOTE_BLOCK_BYTES))
+        return torch.frombuffer(padded, dtype=torch.uint8)
+
+    @classmethod
+    def decode(cls, tensor: Tensor | None) -> Note:
+        """The inverse of `encode`, for untrusted bytes. Raises MalformedError."""
+        if tensor is None:
+            raise MalformedError("its checkpoints are no contributions to a global model")
+        unpacker = msgpack.Unpacker(max_buffer_size=MAX_NOTE_BYTES, max_array_len=64, max_map_len=0)
+        try:
+            unpacker.feed(tensor.numpy().tobytes())
+            values = unpacker.unpack()
+        except (ValueError, msgpack.UnpackException):
+            values = None
+        kinds = [type(field.default) for field in fields(cls)]
+        if type(values) is not list or [*map(type, values[: len(kinds)])] != kinds:
+            raise MalformedError("the note of its contribution cannot be read")
+        note = cls(*values[: len(kinds)])
+        counts = (note.serial, note.step, note.num_exchanges, note.num_steps, note.interval_steps - 1)
+        if not (
+            all(0 <= count < _MAX_COUNT for count in counts)
+            and 0 < note.weight <= MAX_WEIGHT
+            and 0 <= note.largest_progress < math.inf
+            and len(note.digest) <= _MAX_DIGEST_CHARACTERS
+        ):
+            raise MalformedError("the note of its contribution has an impossible weight or step")
+        return note
+
+
+@dataclass(frozen=True, slots=True)
+class Contribution:
+    """What a member adds to the global model. N counts all trained weights, in the order of the `Layout`.
+
+    `importance_N` holds powers of two as their exponents. `buffers` are the member's own, such as running statistics.
+    """
+
+    note: Note
+    amounts_N: Tensor
+    importance_N: Tensor
+    buffers: Mapping[str, Tensor]
+
+
+class Layout:
+    """Where each trained parameter of `state`, a model's snapshot, lies in one flat vector. They are sorted by name."""
+
+    def __init__(self, state: Snapshot) -> None:
+        names = sorted(state.tensors)
+        self.shapes = {name: state.tensors[name].shape for name in names if name not in state.buffers}
+        self._buffers = {
+            name: (state.tensors[name].shape, state.tensors[name].dtype)
+            for name in names
+            if name in state.buffers
+        }
+        self._base_note = state.note
+        self._sizes = [shape.numel() for shape in self.shapes.values()]
+        self.num_weights = sum(self._sizes)
+
+    def split(self, vector_N: Tensor) -> dict[str, Tensor]:
+        """Views of `vector_N` in the shapes of the parameters."""
+        parts = vector_N.split_with_sizes(self._sizes)
+        return {
+            name: part.view(shape) for (name, shape), part in zip(self.shapes.items(), parts, strict=True)
+        }
+
+    def zeros(self, dtype: torch.dtype = torch.float32) -> Tensor:
+        """A new vector on the host."""
+        return torch.zeros(self.num_weights, dtype=dtype, device="cpu")
+
+    @functools.cached_property
+    def schema(self) -> Schema:
+        """What the frames of all members have in common."""
+        tensors = {
+            name: torch.empty(shape, dtype=torch.float16, device="meta")
+            for name, shape in self.shapes.items()
+        }
+        tensors |= {
+            name: torch.empty(shape, dtype=dtype, device="meta")
+            for name, (shape, dtype) in self._buffers.items()
+        }
+        tensors[_IMPORTANCE] = torch.empty(self.num_weights, dtype=torch.int8, device="meta")
+        return Snapshot(0, tensors, {}, note=self._base_note).schema
+
+    def to_snapshot(
+        self, contribution: Contribution, *, step: int, start: Tensor, is_exact: bool
+    ) -> Snapshot:
+        """The snapshot to publish. `start` tells which weights the site began with.
+
+        Amounts travel in float16. With `is_exact`, they lose nothing besides, so a member can repeat what others hold.
+        """
+        amounts = self.split(contribution.amounts_N.to(torch.float16, copy=True))
+        exact = {name: contribution.buffers[name] for name in self._buffers}
+        start = start if self._base_note is None else self._base_note.write_into(start)
+        exact |= {_IMPORTANCE: contribution.importance_N, NOTE: contribution.note.encode(), START: start}
+        tensors = amounts | exact
+        tolerances = (
+            {} if is_exact else {name: HIDDEN_SHARE * rms(amount) for name, amount in amounts.items()}
+        )
+        return Snapshot(step, tensors, {}, frozenset(tensors if is_exact else exact), tolerances)
+
+    def from_reference(self, reference: Reference) -> Contribution:
+        """A copy of what a member's frames have decoded to. Raises RefusedError if that does not fit this model."""
+        self.schema.check(reference.schema)
+        tensors = reference.tensors
+        amounts_N = self.zeros(torch.float16)
+        for name, part in self.split(amounts_N).items():
+            part.copy_(tensors[name])
+        buffers = {  # the names of empty ones hold digests, which may differ with the precision of a base
+            name: tensors[name].to(dtype, copy=True)
+            if shape.numel()
+            else torch.empty(shape, dtype=dtype, device="cpu")
+            for name, (shape, dtype) in self._buffers.items()
+        }
+        return Contribution(Note.decode(tensors.get(NOTE)), amounts_N, tensors[_IMPORTANCE].clone(), buffers)
+
+
+def rms(values: Tensor) -> float:
+    """The root mean square; 0 of nothing."""
+    return float(torch.linalg.vector_norm(values, dtype=torch.float32)) / math.sqrt(max(1, values.numel()))

@@ -1,0 +1,46 @@
+"""Names members whose contributions make the global model worse on this site's validation data.
+
+This is only told to people, who may revoke the member. If sites left contributions out by their own data, their models would
+differ again.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.strategies.global_model.contribution import Contribution
+
+MAX_SUSPECTS = 3
+"""Each costs an evaluation."""
+MAX_ALIGNMENT = -0.05
+"""The cosine between two contributions below which they contradict each other. With other classes, it is near 0."""
+MAX_LOSS_RATIO = 0.9
+MIN_LOSS_GAIN = 0.03
+"""A suspect is named if the loss without it is at most that share of the loss with it, and lower by at least this."""
+
+
+def suspects_of(site: str, counted: Mapping[str, Contribution]) -> dict[str, Tensor]:
+    """The amounts of the other members whose contributions point most against that of `site`."""
+    own = counted.get(site)
+    if own is None or len(counted) < 3:  # of two that disagree, either may be right
+        return {}
+    own_N = own.amounts_N.float()
+    alignment = {
+        name: float(torch.cosine_similarity(own_N, other.amounts_N.float(), dim=0))
+        for name, other in counted.items()
+        if name != site and other.note.num_exchanges
+    }
+    suspects = sorted(
+        (name for name in alignment if alignment[name] < MAX_ALIGNMENT), key=alignment.__getitem__
+    )
+    return {name: counted[name].amounts_N for name in suspects[:MAX_SUSPECTS]}
+
+
+def find_harmful(loss: float, losses_without: Mapping[str, float]) -> dict[str, list[float]]:
+    """For each member that does harm: the validation loss of the global model, and that without the member."""
+    limit = min(MAX_LOSS_RATIO * loss, loss - MIN_LOSS_GAIN) if math.isfinite(loss) else -math.inf
+    return {name: [loss, without] for name, without in losses_without.items() if 0 <= without <= limit}

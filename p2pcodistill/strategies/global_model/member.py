@@ -1,0 +1,252 @@
+"""A site as a member of the global model: what it contributes, what it takes in, and when it waits. Rank 0 runs this."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.checkpoint.initial_weights import Start
+from p2pcodistill.checkpoint.offer import Offer
+from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.errors import ConfigError, RefusedError
+from p2pcodistill.strategies.global_model.arrivals import Arrivals, OtherStartError
+from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note, rms
+from p2pcodistill.strategies.global_model.pace import Waiting, leads
+from p2pcodistill.strategies.global_model.shares import MAX_PROGRESS_RATIO, importance_of, share_of
+from p2pcodistill.strategies.global_model.total import Total
+from p2pcodistill.telemetry.training_events import ContributionLeftOut, TeacherRefused, TeacherSwapped
+
+if TYPE_CHECKING:
+    from p2pcodistill.codistill.exchange import Exchange
+
+FAR_AHEAD_INTERVALS = 2
+"""Members that are farther ahead than this do not train along with this site, so it has to keep what they have taught."""
+IMPORTANCE_INTERVALS = 3
+_MAX_AMOUNT = torch.finfo(torch.float16).max
+
+
+@dataclass(frozen=True, slots=True)
+class Roster:
+    """The name of this `site`, and those of the `others` that contribute."""
+
+    site: str
+    others: Sequence[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """What all members began with: the trained weights, and the samples of them that travel for comparison."""
+
+    layout: Layout
+    weights_N: Tensor
+    samples: Start
+
+
+class Member:
+    """Begins with `own`, an empty contribution. If the node holds one from an earlier launch, it goes on from that."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        config: GlobalModelConfig,
+        origin: Origin,
+        own: Contribution,
+        exchange: Exchange,
+        clock: Callable[[], float],
+    ) -> None:
+        self.roster, self.config, self.clock = roster, config, clock
+        self._origin, self._exchange = origin, exchange
+        self.own = own
+        """This site's contribution. Its amounts are exact; the others hold what its frames decode to."""
+        self.echo: Contribution | None = None
+        """What the newest of this site's own frames decode to."""
+        self.total = Total(origin.weights_N)
+        self.waiting = Waiting(config.wait_s, exchange.report)
+        self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
+        self.refused: dict[str, str] = {}
+        """The members whose newest frames do not fit, each with the reason."""
+        self.stop_requested = False
+        self.has_greeted = False
+        """Whether this launch has published anything."""
+        self._has_started = False
+        self._told_left_out: set[str] = set()
+        self._last_frame_step = -1
+
+    @property
+    def others(self) -> dict[str, Note]:
+        """The notes of the other members whose contributions count."""
+        return {name: each.note for name, each in self.total.counted.items() if name != self.roster.site}
+
+    @property
+    def trusted(self) -> list[str]:
+        """The other members, without revoked ones."""
+        return [name for name in self.roster.others if name not in self.arrivals.revoked]
+
+    def listen(self) -> set[str]:
+        """Take in what has arrived. Returns the members that have changed the global model. Never waits.
+
+        Raises ConfigError if this site's earlier contribution belongs to another model.
+        """
+        inbox, now_s, site = self._exchange.inbox(), self.clock(), self.roster.site
+        self.stop_requested |= inbox.stop_requested
+        changed = set()
+        has_read_own = site not in inbox.offers
+        for offer, arrived in self.arrivals.take(inbox, now_s):
+            if offer.teacher == site:
+                self._take_own(arrived)
+                has_read_own = True
+            elif self._take(offer, arrived, now_s):
+                changed.add(offer.teacher)
+        for name in self.arrivals.revoked & self.total.held.keys():
+            self.total.put(name, None)
+            changed.add(name)
+        if not self.has_greeted and has_read_own:
+            self.total.put(site, self.own)
+            self.repeat()
+            changed.add(site)
+        if changed or self.total.left_out.keys() != self._told_left_out:
+            self._tell_left_out()
+        return changed
+
+    def _take_own(self, arrived: Contribution | RefusedError) -> None:
+        if isinstance(arrived, Contribution):
+            self.echo = arrived
+            if not self.has_greeted:
+                earlier, note = arrived.note, self.own.note
+                told = {
+                    key: getattr(note, key)
+                    for key in ("num_steps", "interval_steps", "weight", "class_rarities")
+                }
+                has_importance = earlier.has_importance and self.config.uses_importance
+                note = replace(earlier, **told, has_importance=has_importance, digest="")
+                self.own = replace(arrived, note=note, amounts_N=arrived.amounts_N.float())
+        elif isinstance(arrived, OtherStartError) and arrived.has_trained and not self.has_greeted:
+            raise ConfigError(
+                "this site has contributed to the global model before, from other initial weights: build the model as in "
+                "the first launch and load checkpoints only after p2pcodistill.join, or save and load "
+                "codistiller.state_dict() with them"
+            )
+
+    def _take(self, offer: Offer, arrived: Contribution | RefusedError, now_s: float) -> bool:
+        name, step = offer.teacher, self.own.note.step
+        if isinstance(arrived, RefusedError):
+            self.refused[name] = str(arrived)
+            self._exchange.report(TeacherRefused(step, name, *offer.version, arrived.reason, str(arrived)))
+            return False
+        self.refused.pop(name, None)
+        has_changed = self.total.put(name, arrived)
+        self.waiting.hear(name, now_s, is_behind=name in self._behind())
+        self._exchange.report(TeacherSwapped(step, name, *offer.version))
+        return has_changed
+
+    def _tell_left_out(self) -> None:
+        for name, why in self.total.left_out.items():
+            if name not in self._told_left_out:
+                self._exchange.report(ContributionLeftOut(self.own.note.step, name, why))
+        self._told_left_out = set(self.total.left_out)
+
+    def _behind(self) -> list[str]:
+        others = self.others
+        return [
+            name
+            for name, lead in leads(self.own.note, others).items()
+            if lead > self.config.max_lead_intervals and not others[name].is_final
+        ]
+
+    def must_wait(self) -> bool:
+        """Whether the next interval has to wait: for all members at the start, and later for those that are behind."""
+        if self.stop_requested:
+            return False
+        step, now_s = self.own.note.step, self.clock()
+        if not self._has_started:
+            if not self.has_greeted:
+                return True
+            unheard = [name for name in self.trusted if name not in self.total.held]
+            is_coming = any(map(self.arrivals.is_decoding, unheard))
+            if is_coming or self.waiting.goes_on(unheard, "start", step=step, now_s=now_s):
+                return True
+            self._has_started = True
+        return self.waiting.goes_on(self._behind(), "pace", step=step, now_s=now_s)
+
+    def far_ahead(self, before: Sequence[str]) -> list[str]:
+        """The members that do not train along with this site. Those of `before` that have finished stay among them."""
+        others = self.others
+        return [
+            name
+            for name, lead in leads(self.own.note, others).items()
+            if -lead > FAR_AHEAD_INTERVALS + self.config.max_lead_intervals - 1
+            or (name in before and others[name].is_final)
+        ]
+
+    @property
+    def wants_importance(self) -> bool:
+        """Whether the next exchange tells the others this site's importance anew. It changes slowly, and costs bytes."""
+        return self.config.uses_importance and self.own.note.num_exchanges % IMPORTANCE_INTERVALS == 0
+
+    def contribute(
+        self,
+        progress_N: Tensor,
+        num_steps: int,
+        buffers: Mapping[str, Tensor],
+        second_moments_N: Tensor | None,
+        *,
+        is_final: bool,
+    ) -> None:
+        """Add this site's share of what it has learnt in `num_steps` updates to its contribution, and publish that."""
+        own, site = self.own, self.roster.site
+        note = replace(own.note, step=own.note.step + num_steps, is_final=is_final)
+        if num_steps:
+            others = [each for name, each in self.total.counted.items() if name != site]
+            amounts_N = own.amounts_N + share_of(own, others) * progress_N
+            size = rms(progress_N)
+            if why := self._why_unsound(size, amounts_N, buffers):
+                self._exchange.report(ContributionLeftOut(note.step, site, why))
+            else:
+                importance_N = None if second_moments_N is None else importance_of(second_moments_N)
+                note = replace(
+                    note,
+                    num_exchanges=note.num_exchanges + 1,
+                    largest_progress=max(note.largest_progress, size),
+                    has_importance=note.has_importance or importance_N is not None,
+                )
+                own = Contribution(
+                    note, amounts_N, own.importance_N if importance_N is None else importance_N, buffers
+                )
+        self.own = replace(own, note=note)
+        self.total.put(site, self.own)
+        self._tell_left_out()
+        self._publish(is_exact=not num_steps)
+
+    def _why_unsound(self, size: float, amounts_N: Tensor, buffers: Mapping[str, Tensor]) -> str | None:
+        """Why an interval must not go into the contribution; None if it may."""
+        is_finite = all(bool(buffer.isfinite().all()) for buffer in buffers.values())
+        if not (is_finite and math.isfinite(size) and float(amounts_N.abs().max()) < _MAX_AMOUNT):
+            return "its weights are no longer finite, or huge"
+        note = self.own.note
+        usual = self.total.usual_progress(self.roster.site, note.num_exchanges + 1)
+        if note.largest_progress:
+            usual = note.largest_progress if usual == math.inf else max(usual, note.largest_progress)
+        if size > MAX_PROGRESS_RATIO * usual:
+            return f"its weights moved {size / usual:.0f} times as far as usual"
+        return None
+
+    def repeat(self, digest: str = "") -> None:
+        """Publish the contribution again without compression, with the `digest` of the model that this site ends with."""
+        self.own = replace(self.own, note=replace(self.own.note, digest=digest))
+        self._publish(is_exact=True)
+
+    def _publish(self, *, is_exact: bool) -> None:
+        self.own = replace(self.own, note=replace(self.own.note, serial=self.own.note.serial + 1))
+        self._last_frame_step = max(self._last_frame_step + 1, self.own.note.step)
+        start = self._origin.samples.describe()
+        self._exchange.publish(
+            self._origin.layout.to_snapshot(
+                self.own, step=self._last_frame_step, start=start, is_exact=is_exact
+            )
+        )
+        self.has_greeted = True

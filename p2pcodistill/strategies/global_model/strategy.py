@@ -1,0 +1,350 @@
+"""The global model as a strategy. Rank 0 decides as a `Member`, and all ranks change their weights as it says."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import astuple, dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.checkpoint.initial_weights import Start
+from p2pcodistill.config.global_model import MAX_WEIGHT, GlobalModelConfig
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, unmeasured
+from p2pcodistill.strategies.global_model.contribution import MAX_CLASSES, Contribution, Layout, Note
+from p2pcodistill.strategies.global_model.ending import Ending, Result
+from p2pcodistill.strategies.global_model.harm import find_harmful, suspects_of
+from p2pcodistill.strategies.global_model.member import Member, Origin, Roster
+from p2pcodistill.strategies.global_model.memory import Memory
+from p2pcodistill.strategies.global_model.shares import class_rarities, label_shift
+from p2pcodistill.strategies.global_model.weights import Weights
+from p2pcodistill.telemetry.training_events import GlobalModelJoined
+
+
+@dataclass(frozen=True, slots=True)
+class LocalTraining:
+    """What a training loop knows of its site; see `join`, which takes each of these."""
+
+    optimizer: torch.optim.Optimizer | None = None
+    weight: float | None = None
+    class_counts: Sequence[float] | Tensor | None = None
+    num_steps: int | None = None
+
+
+@dataclass(slots=True)
+class _Orders:
+    """What rank 0 tells all ranks at a sync. Each of the last four is followed by a vector."""
+
+    stop_requested: bool = False
+    is_held: bool = False
+    step: int = 0
+    teaching_share: float = 0.0
+    replaces: bool = False
+    adds: bool = False
+    remembers: bool = False
+    shifts_labels: bool = False
+
+
+class GlobalModel(Exchanging):
+    """All members of `roster` train one model; the package's docstring has the formula."""
+
+    name = "global_model"
+    is_tied_to_run = True
+
+    def __init__(self, config: GlobalModelConfig, roster: Roster, local: LocalTraining) -> None:
+        """Raises ConfigError for a weight or class counts that no site can have."""
+        self._config, self._roster, self._local = config, roster, local
+        self._weight = _weight_of(config, local.weight)
+        self._class_counts = _counts_of(local.class_counts) if config.corrects_label_shift else None
+        self._orders = _Orders(is_held=True)
+        self._member: Member | None = None
+        self._saved: Mapping[str, Any] | None = None
+        self._memory: Memory | None = None
+        self._ending: Ending | None = None
+        self._shift_K: Tensor | None = None
+        self._far_ahead: list[str] = []
+        self._has_begun = self._has_published_last = self._is_stale = False
+        self._num_new_steps = 0
+
+    def setup(self, context: Context) -> None:
+        self._context, self._part = context, context.teachers.student
+        self._is_lead = context.ranks.place[0] == 0
+        state = self._part.read()
+        self._layout = Layout(state)
+        self._weights = Weights(self._part, self._layout)
+        self._samples = Start(state)
+        self._start_N = self._weights.read()
+        self._buffers = self._weights.read_buffers()
+        self._aligned_N = self._start_N
+        """On rank 0: the weights without the progress that the site has made since its last exchange."""
+
+    # --- during training ---------------------------------------------------------------------------------------------
+
+    @property
+    def distils(self) -> bool:
+        return self._config.distillation_weight > 0
+
+    @property
+    def is_held(self) -> bool:
+        return self._orders.is_held
+
+    @property
+    def stop_requested(self) -> bool:
+        return self._orders.stop_requested
+
+    @property
+    def published_steps(self) -> int:
+        return self._orders.step
+
+    @property
+    def logit_shift(self) -> Tensor | None:
+        return self._shift_K
+
+    def running(self, step: int) -> Collection[str]:
+        return (self.name,) if self._orders.teaching_share else ()
+
+    def loss(self, batch: Batch, step: int) -> Tensor | None:
+        self.last_loss = None
+        if self._memory is None or not self._orders.teaching_share:
+            return None
+        psi = self._memory.loss(batch)
+        self.last_loss = psi.detach()
+        return self._config.distillation_weight * self._orders.teaching_share * psi
+
+    def after_update(self, step: int) -> None:
+        context, self._has_published_last = self._context, False
+        self._num_new_steps += 1
+        if (
+            not self._has_begun
+        ):  # this update was made without the others' contributions, and is replaced by them
+            self.poll()
+        elif step % context.config.exchange_interval_steps == 0 and step != self._local.num_steps:
+            self._exchange(is_final=False)
+            self._sync(replaces=True, may_hold=True)
+        elif context.ranks.place[1] == 1 or step % context.config.agreement_interval_steps == 0:
+            self._sync()
+        if self.stop_requested and self._num_new_steps and self._has_begun:
+            self._exchange(is_final=False)  # so that a restart loses nothing
+
+    def poll(self) -> None:
+        if self._is_lead and self._member is None:
+            self._member = self._make_member()
+        self._sync(may_hold=True)
+
+    def before_last_publish(self, step: int) -> None:
+        if self._has_begun and not self._has_published_last and not self.stop_requested:
+            self._exchange(is_final=True)
+            self._has_published_last = True
+
+    def _make_member(self) -> Member:
+        context, layout, counts = self._context, self._layout, self._class_counts
+        assert context.exchange is not None, "a student on its own has no such strategy"
+        note = Note(
+            num_steps=self._local.num_steps or 0,
+            interval_steps=context.config.exchange_interval_steps,
+            weight=self._weight,
+            class_rarities=b"" if counts is None else class_rarities(counts),
+        )
+        own = Contribution(note, layout.zeros(), layout.zeros(torch.int8), self._buffers)
+        if (
+            self._saved is not None
+        ):  # for a site that has lost its store; otherwise, its last frame replaces this
+            note = replace(note, **{key: self._saved[key] for key in _SAVED})
+            own = replace(own, note=note, amounts_N=self._saved["amounts"].cpu().float())
+        context.report(GlobalModelJoined([*self._roster.others], self._weight, counts is not None))
+        origin = Origin(layout, self._start_N, self._samples)
+        return Member(self._roster, self._config, origin, own, context.exchange, context.clock)
+
+    def _exchange(self, *, is_final: bool) -> None:
+        """Contribute what has been learnt since the last time. Only a sharded model needs all ranks for this."""
+        num_steps, self._num_new_steps = self._num_new_steps, 0
+        member, optimizer, is_sharded = self._member, self._local.optimizer, self._part.is_sharded
+        if member is None and not is_sharded:
+            return
+        self._part.check_frozen()
+        wants_importance = member is not None and member.wants_importance and not is_final
+        if is_sharded:
+            wants_importance = bool(self._repeat([wants_importance])[0])
+        moments_N = None
+        if wants_importance and optimizer is not None:
+            moments_N = self._weights.read_second_moments(optimizer)
+        weights_N, buffers = self._weights.read(), self._weights.read_buffers()
+        if member is not None:
+            member.contribute(weights_N - self._aligned_N, num_steps, buffers, moments_N, is_final=is_final)
+            self._aligned_N = weights_N
+
+    def _sync(self, *, replaces: bool = False, may_hold: bool = False) -> None:
+        """Bring what has arrived into the weights of all ranks. With `replaces`, they become the global model."""
+        vectors: list[Tensor] = []
+        if self._member is not None:
+            self._orders, vectors = self._decide(self._member, replaces=replaces, may_hold=may_hold)
+        if self._context.ranks.place[1] > 1:
+            stop, held, step, share, *kinds = self._repeat(astuple(self._orders))
+            self._orders = _Orders(bool(stop), bool(held), int(step), share, *map(bool, kinds))
+        orders, take = self._orders, iter(vectors)
+
+        def receive(size: int = self._layout.num_weights) -> Tensor:
+            vector = next(take) if self._is_lead else torch.empty(size, dtype=torch.float32, device="cpu")
+            self._context.ranks.repeat(vector)
+            return vector
+
+        if orders.replaces:
+            self._weights.write(receive())
+            self._has_begun, self._num_new_steps = True, 0
+        if orders.adds:
+            self._weights.add(receive())
+        if orders.remembers:
+            self._memory = self._memory or Memory(self._context, self._layout)
+            self._memory.remember(receive())
+        if orders.shifts_labels and self._class_counts is not None:
+            self._shift_K = receive(len(self._class_counts)).to(self._context.teachers.device)
+
+    def _decide(self, member: Member, *, replaces: bool, may_hold: bool) -> tuple[_Orders, list[Tensor]]:
+        known = set(member.total.counted)
+        changed = member.listen()
+        is_held = may_hold and member.must_wait()
+        orders = _Orders(member.stop_requested, is_held, member.own.note.step, self._orders.teaching_share)
+        if not member.has_greeted:
+            return orders, []
+        global_N, vectors = member.total.weights_N, []
+        self._is_stale |= bool(changed)
+        # Between two intervals, there is no progress to keep.
+        if replaces or not self._has_begun or (may_hold and self._is_stale and not is_held):
+            orders.replaces, self._is_stale = True, False
+            vectors.append(global_N)
+            self._aligned_N = self._weights.rounded(global_N)
+        elif changed and not may_hold and self._weights.is_exact and not self._has_published_last:
+            orders.adds, self._is_stale = True, False
+            vectors.append(global_N - self._aligned_N)
+            self._aligned_N = global_N.clone()
+        if changed or may_hold:
+            before, self._far_ahead = self._far_ahead, member.far_ahead(self._far_ahead)
+            orders.teaching_share = self._teaching_share(member)
+            if orders.teaching_share and (
+                changed.intersection(self._far_ahead) or {*self._far_ahead} - {*before}
+            ):
+                orders.remembers = True
+                vectors.append(global_N)
+        if self._class_counts is not None and known != member.total.counted.keys():
+            orders.shifts_labels = True
+            vectors.append(label_shift(self._class_counts, [member.own.note, *member.others.values()]))
+        return orders, vectors
+
+    def _teaching_share(self, member: Member) -> float:
+        """The share of all weight that belongs to members far ahead; 0 if nothing is to be distilled."""
+        if not self._config.distillation_weight or self._context.gate.outputs.kind == "none":
+            return 0.0
+        others = member.others
+        absent = sum(others[name].weight for name in self._far_ahead)
+        return absent / (self._weight + sum(note.weight for note in others.values()))
+
+    def _repeat(self, numbers: Sequence[float]) -> list[float]:
+        """The numbers of rank 0."""
+        tensor = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+        self._context.ranks.repeat(tensor)
+        repeated: list[float] = tensor.tolist()
+        return repeated
+
+    # --- the end -----------------------------------------------------------------------------------------------------
+
+    def finish(self, evaluate: Evaluate, step: int) -> bool | None:
+        """Give the student the global model. With a real `evaluate`, also name the members that harm it at this site."""
+        if not self._has_begun:
+            self.poll()
+            return None
+        self.before_last_publish(step)
+        member, result = self._member, None
+        if member is not None:
+            self._ending = self._ending or Ending(member)
+            result = self._ending.poll()
+        is_done, stop = self._repeat([result is not None, member is not None and member.stop_requested])
+        self._orders.stop_requested = bool(stop) and not is_done
+        if not is_done:
+            return None
+        harmful = {} if evaluate is unmeasured else self._find_harmful(evaluate, result)
+        self._adopt(result)
+        if self._ending is not None and result is not None:
+            self.result = replace(self._ending.describe(result), harmful=harmful)
+            self._context.report(self.result)
+        return True
+
+    def _adopt(self, result: Result | None, without_N: Tensor | None = None) -> None:
+        """Give all ranks the `result` of rank 0, less what is `without_N`."""
+        weights_N, buffers = self._layout.zeros(), self._buffers
+        if result is not None:
+            weights_N = result.weights_N if without_N is None else result.weights_N - without_N
+            buffers = buffers | result.buffers
+        for tensor in (weights_N, *buffers.values()):
+            if tensor.numel():
+                self._context.ranks.repeat(tensor.reshape(-1).view(torch.uint8))
+        self._weights.write(weights_N, buffers)
+
+    def _find_harmful(self, evaluate: Evaluate, result: Result | None) -> dict[str, list[float]]:
+        suspects = {} if self._member is None else suspects_of(self._roster.site, self._member.total.counted)
+        num_suspects = int(self._repeat([len(suspects)])[0])
+        if not num_suspects:
+            return {}
+        losses = []
+        for without_N in [None, *(suspects.values() if self._is_lead else [None] * num_suspects)]:
+            self._adopt(result, without_N)
+            losses.append(evaluate())
+        return find_harmful(losses[0], dict(zip(suspects, losses[1:], strict=False)))
+
+    # --- restarts ----------------------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any] | None:
+        if not self._is_lead:
+            return None
+        state: dict[str, Any] = {
+            "start": self._start_N,
+            "samples": self._samples.state_dict(),
+            "own": self._saved,
+        }
+        if self._member is not None:
+            own = self._member.own
+            state["own"] = {
+                "amounts": own.amounts_N.half(),
+                **{key: getattr(own.note, key) for key in _SAVED},
+            }
+        return state
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if self._is_lead and self._member is None:
+            self._start_N, self._saved = state["start"].cpu(), state["own"]
+            self._samples.load_state_dict(state["samples"])
+
+    def restart(self, step: int, *, teacher: str | None) -> None:
+        """The weights of a training checkpoint are no progress: the global model replaces them."""
+        self._has_begun, self._orders.is_held = False, True
+
+
+_SAVED = ("step", "num_exchanges", "largest_progress")
+
+
+def _weight_of(config: GlobalModelConfig, counted: float | None) -> float:
+    """The weight that the site's file gives, or else its size to two digits: the others need not know it more exactly."""
+    if config.weight is not None:
+        return config.weight
+    if counted is None:
+        raise ConfigError(
+            "the global model needs to know how much this site counts: pass its number of training examples as "
+            "p2pcodistill.join(model, weight=...), or set global_model.weight in the site's file"
+        )
+    if not 0 < counted <= MAX_WEIGHT:
+        raise ConfigError(f"weight= is this site's number of training examples, and cannot be {counted}")
+    return float(f"{float(counted):.2g}")
+
+
+def _counts_of(class_counts: Sequence[float] | Tensor | None) -> list[float] | None:
+    if class_counts is None:
+        return None
+    counts = [float(count) for count in class_counts] if not isinstance(class_counts, Mapping) else []
+    if not 2 <= len(counts) <= MAX_CLASSES or not all(0 <= count < math.inf for count in counts):
+        raise ConfigError(
+            f"class_counts= takes a list with the number of training examples of each of 2 to {MAX_CLASSES} classes, in "
+            "the order of the logits, such as labels.bincount(minlength=num_classes)"
+        )
+    return counts

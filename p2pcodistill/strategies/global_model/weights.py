@@ -1,0 +1,87 @@
+"""Moves a model's trained weights between its devices and one flat vector on the host."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.checkpoint.shards import own_part, whole
+from p2pcodistill.checkpoint.snapshot import own_names
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.strategies.global_model.contribution import Layout
+from p2pcodistill.teachers.part import ModelPart
+
+_SECOND_MOMENTS = ("exp_avg_sq", "square_avg", "sum")
+"""Where Adam and its relatives, RMSprop and Adagrad keep the squares of past gradients."""
+
+
+class Weights:
+    """The trained weights of `part`. If that is sharded, all ranks have to call the methods that read, in the same order."""
+
+    def __init__(self, part: ModelPart, layout: Layout) -> None:
+        """Raises ConfigError for parameters that are not real numbers."""
+        self._part, self._layout = part, layout
+        tensors = part.read().tensors
+        self._dtypes = {name: tensors[name].dtype for name in layout.shapes}
+        for name, dtype in self._dtypes.items():
+            if not dtype.is_floating_point:
+                raise ConfigError(f"the parameter {name!r} is {dtype}, but a global model needs real numbers")
+        self.is_exact = all(dtype.itemsize >= 4 for dtype in self._dtypes.values())
+        """Whether small changes can be added to the weights. In half precision, they would be rounded away."""
+
+    def read(self) -> Tensor:
+        """The weights, in float32."""
+        return self._gather(self._part.read().tensors)
+
+    def read_buffers(self) -> dict[str, Tensor]:
+        """Copies of the buffers that travel."""
+        state = self._part.read()
+        return {
+            name: whole(state.tensors[name]).to("cpu", copy=True, memory_format=torch.contiguous_format)
+            for name in sorted(state.buffers)
+        }
+
+    def read_second_moments(self, optimizer: torch.optim.Optimizer) -> Tensor:
+        """The optimizer's mean squared gradients; 0 where it keeps none."""
+        own_name, moments = own_names(self._part.module), {}
+        for name, parameter in self._part.module.named_parameters():
+            state = optimizer.state.get(parameter, {})
+            found = next((state[key] for key in _SECOND_MOMENTS if key in state), None)
+            if isinstance(found, Tensor) and found.shape == parameter.shape:
+                moments[own_name(name)] = found
+        return self._gather(moments)
+
+    def rounded(self, vector_N: Tensor) -> Tensor:
+        """What `read` returns after `vector_N` has been written."""
+        result_N = vector_N.clone()
+        if not self.is_exact:
+            for name, part in self._layout.split(result_N).items():
+                part.copy_(part.to(self._dtypes[name]))
+        return result_N
+
+    @torch.no_grad()
+    def write(self, vector_N: Tensor, buffers: Mapping[str, Tensor] | None = None) -> None:
+        """Replace the weights, and the `buffers` that are given."""
+        own = self._part.state()
+        for name, values in self._part.cut({**self._layout.split(vector_N), **(buffers or {})}):
+            if name in own:  # marks are no tensors of the model
+                own[name].copy_(values)
+
+    @torch.no_grad()
+    def add(self, vector_N: Tensor) -> None:
+        """Add to the weights, without waiting for their device."""
+        own = self._part.state()
+        for name, values in self._part.cut(self._layout.split(vector_N)):
+            target = own_part(own[name])
+            staged = values.pin_memory() if target.is_cuda else values
+            target.add_(staged.to(target.device, non_blocking=True))
+
+    @torch.no_grad()
+    def _gather(self, tensors: Mapping[str, Tensor]) -> Tensor:
+        vector_N = self._layout.zeros()
+        for name, part in self._layout.split(vector_N).items():
+            if name in tensors:
+                part.copy_(whole(tensors[name]))
+        return vector_N

@@ -1,0 +1,116 @@
+"""What a site's events say of the global model, and that in words."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from p2pcodistill.telemetry.event import Event
+from p2pcodistill.telemetry.training_events import (
+    ContributionLeftOut,
+    GlobalModelFinished,
+    GlobalModelJoined,
+    MembersAwaited,
+    MembersGivenUp,
+    OwnModelCompared,
+)
+
+GLOBAL_MODEL_EVENTS = (
+    ContributionLeftOut,
+    GlobalModelFinished,
+    MembersAwaited,
+    MembersGivenUp,
+    OwnModelCompared,
+)
+_WAITS = {"start": "to start", "pace": "to catch up", "end": "to finish"}
+
+
+@dataclass(slots=True)
+class GlobalModelState:
+    """Of the workers' current launch. Text of peers in it has not been made printable."""
+
+    joined: GlobalModelJoined
+    awaited: MembersAwaited | None = None
+    left_out: dict[str, ContributionLeftOut] = field(default_factory=dict)
+    """The last time that each member's training was found to have diverged; this site may be among them."""
+    finished: GlobalModelFinished | None = None
+    own_model: OwnModelCompared | None = None
+
+    def update(self, event: Event) -> None:
+        """Take one of `GLOBAL_MODEL_EVENTS` into account."""
+        match event:
+            case MembersAwaited():
+                self.awaited = event if event.members else None
+            case ContributionLeftOut():
+                self.left_out[event.member] = event
+            case GlobalModelFinished():
+                self.finished, self.awaited = event, None
+            case OwnModelCompared():
+                self.own_model = event
+
+
+def event_in_words(event: Event, site: str) -> str | None:
+    """What `site` tells its user when one of `GLOBAL_MODEL_EVENTS` happens; None if there is nothing to say."""
+    match event:
+        case MembersAwaited() if event.members:
+            return f"waits for {_listed(event.members)} {_WAITS.get(event.reason, '')}, for at most {event.wait_s:g} s"
+        case MembersGivenUp():
+            return f"has waited {event.wait_s:g} s for {_listed(event.members)} {_WAITS.get(event.reason, '')}, and goes on"
+        case ContributionLeftOut() if event.member == site:
+            return f"has diverged before step {event.step}, and does not add that to the global model: {event.why}"
+        case ContributionLeftOut():
+            return f"leaves {event.member} out of the global model: {event.why}"
+        case GlobalModelFinished():
+            num_others = len(event.steps.keys() - {site})
+            confirmed = len(event.steps.keys() & event.confirmed)
+            others = (
+                f"; {confirmed} of {num_others} other members have confirmed the same" if num_others else ""
+            )
+            return f"ends with the global model {event.digest}, trained by {_listed([*event.steps]) or 'nobody'}{others}"
+        case OwnModelCompared(float(loss), float(global_loss), True):
+            return (
+                f"has also saved its own model, which is better on its validation data: a loss of {loss:.3f} against "
+                f"{global_loss:.3f}. Use own-model for data like this site's, and model for data of all members"
+            )
+    return None
+
+
+def state_in_words(state: GlobalModelState, site: str) -> list[str]:
+    """What holds for `site` now: whom it waits for or leaves out, and how it has ended."""
+    events = [state.awaited, *state.left_out.values(), state.finished, state.own_model]
+    return [told for event in events if event is not None and (told := event_in_words(event, site))]
+
+
+def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
+    """What is missing from the model with which `site` has ended: a sentence each, and whether it has to be corrected."""
+    end = state.finished
+    if end is None:
+        advice = "call codistiller.finish() after the last step, and save the model after that"
+        return [(f"it has not taken the global model: {advice}", True)]
+    found = [(f"it refused the contribution of {name}: {why}", True) for name, why in end.refused.items()]
+    if end.unfinished:
+        parts = [
+            f"{name} after step {end.steps[name]}" if end.steps.get(name) else name for name in end.unfinished
+        ]
+        advice = "when they have finished, run the same command again to take that in"
+        found.append(
+            (f"the global model lacks the training of {_listed(parts)}; {advice}", len(end.steps) < 2)
+        )
+    for name, event in state.left_out.items():
+        if name == site:
+            advice = "lower the learning rate, or check this site's data"
+            found.append((f"its own training has diverged ({event.why}); {advice}", True))
+        elif name in end.left_out:
+            found.append((f"the training of {name} has diverged, and is left out: {event.why}", False))
+    if end.differing:
+        advice = "run the same command again there, and compare `revoked` in the sites' files"
+        found.append((f"{_listed(end.differing)} ended with another global model; {advice}", False))
+    for name, (loss, without) in end.harmful.items():
+        advice = "if other members name it too, check its labels, or revoke it and run the same command again"
+        evidence = f"the validation loss is {loss:.3f} with it, and {without:.3f} without"
+        found.append((f"{name} makes the global model worse here: {evidence}; {advice}", False))
+    return found
+
+
+def _listed(names: Sequence[str]) -> str:
+    return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
