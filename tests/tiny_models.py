@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import string
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+import lone_sites
 import tokenizers
 import torch
 import transformers
 from lone_sites import spec_of as spec_of
+from torch import nn
+
+from p2pcodistill.tasks.folder import offered
+from p2pcodistill.tasks.model_folder import find_model
+from p2pcodistill.tasks.saved import Predicted
 
 CPU = torch.device("cpu")
 TEMPLATE = (
@@ -55,3 +63,43 @@ def run_card(folder: Path, **replaced: str) -> dict[str, Any]:
         code = code.replace(f'"{old}"', repr(new))
     exec(code, used := {})
     return used
+
+
+def save_image_model(folder: Path, kind: str = "resnet") -> Path:
+    """A ResNet, a DINOv2 without a head, or a ViT, for pictures of 16 x 16 pixels."""
+    torch.manual_seed(0)
+    if kind == "resnet":
+        config = transformers.ResNetConfig(
+            embedding_size=8, hidden_sizes=[16], depths=[1], layer_type="basic"
+        )
+        transformers.ResNetForImageClassification(config).save_pretrained(folder)
+        processor = {"image_processor_type": "ConvNextImageProcessor", "size": {"shortest_edge": 16}}
+    else:
+        described = transformers.AutoConfig.for_model(kind, image_size=16, patch_size=8, **_SIZES)
+        transformers.AutoModel.from_config(described).save_pretrained(folder)
+        processor = {"image_processor_type": "ViTImageProcessor", "size": {"height": 16, "width": 16}}
+    (folder / "preprocessor_config.json").write_text(json.dumps(processor | {"image_mean": [0.4, 0.5, 0.6]}))
+    return folder
+
+
+def train_and_load(keys: dict[str, Any], folder: Path, **training: Any) -> tuple[Any, nn.Module, Any]:
+    """Train a task in the reference loop, which saves its model in `folder`. Returns the task, its model in eval mode, and
+    that model as `evaluate` and `predict` load it."""
+    loop = lone_sites.train_alone(keys, folder, **{"warmup_steps": 0, "batch_size": 8, **training})
+    config, path = find_model(folder)
+    return loop._task, loop.model.eval(), offered(config.name, "saved", "load")(config, path, CPU)
+
+
+def columns_of(batches: Iterable[Predicted]) -> dict[str, list[Any]]:
+    """All columns that `predict` would write."""
+    columns: dict[str, list[Any]] = {}
+    for batch in batches:
+        for name, cells in {**batch.given, **batch.added}.items():
+            columns.setdefault(name, []).extend(cells)
+    return columns
+
+
+def write_rows(path: Path, rows: Iterable[dict[str, Any]]) -> Path:
+    """Write JSON Lines."""
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return path

@@ -28,8 +28,11 @@ class _Described(StrictModel):
 
 
 def describe_model(folder: Path, config: TaskConfig) -> None:
-    """Write the task's keys into the `folder` of a model, without those that say where the site's data are."""
-    task = config.model_dump(mode="json", exclude={*DataSource.model_fields})
+    """Write the task's keys into the `folder` of a model, without the site's paths, except for the base of adapters."""
+    paths = {key for key, value in config if isinstance(value, Path)}
+    task = config.model_dump(mode="json", exclude={*DataSource.model_fields, *paths})
+    if Path(task.get("pretrained") or "").is_absolute() and not (folder / "adapter_config.json").exists():
+        task["pretrained"] = Path(task["pretrained"]).name
     text = json.dumps({"version": _VERSION, "task": task}, indent=2)
     (folder / TASK_FILE).write_text(text + "\n", encoding="utf-8")
 
@@ -44,7 +47,7 @@ def find_model(path: Path, assignments: Sequence[str] = ()) -> tuple[TaskConfig,
     trained = parse_model(_Described, {"task": task}, source=str(model)).task
     changed = parse_model(_Described, override({"task": task}, assignments), source="--set").task
     for key, value in trained:
-        is_free = key in trained.not_of_the_model or key in _MAY_MOVE or value == ()
+        is_free = key in trained.not_of_the_model or key in _MAY_MOVE or value in ((), None)
         if not is_free and getattr(changed, key, None) != value:
             raise ConfigError(
                 f"--set task.{key}: the model was trained with another value, which cannot change"

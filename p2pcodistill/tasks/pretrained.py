@@ -26,7 +26,7 @@ from p2pcodistill.tasks.fine_tuning.hub import (
     import_transformers,
     load_from_hub,
 )
-from p2pcodistill.tasks.language_model.hugging_face import refuse_foreign_code
+from p2pcodistill.tasks.language_model.hugging_face import is_causal, refuse_foreign_code
 from p2pcodistill.tasks.model_card import model_card
 
 _TOKENIZER_FILES = (
@@ -128,6 +128,33 @@ def load_network(name: str, revision: str, kind: str, **options: Any) -> tuple[A
     return network, tuple(sorted({key.rpartition(".")[0] for key in missing}))
 
 
+def load_classifier(
+    name: str, revision: str, kind: str, classes: Sequence[str], **options: Any
+) -> tuple[Any, tuple[str, ...]]:
+    """Like `load_network`, with a head for these `classes`. That counts as new even if the pretrained one has its size."""
+    labels = {
+        "id2label": dict(enumerate(classes)),
+        "label2id": {label: index for index, label in enumerate(classes)},
+    }
+    network, new = load_network(name, revision, kind, **labels, **options)
+    heads = [
+        path
+        for path, part in network.named_children()
+        if part is not network.base_model and any(True for _ in part.parameters())
+    ]
+    return network, (*heads, *(path for path in new if path.partition(".")[0] not in heads))
+
+
+def load_causal_network(name: str, revision: str, adapter_rank: int) -> Any:
+    """The language model `name`, with adapters unless their rank is 0. Raises like `load_network`."""
+    network, new = load_network(name, revision, "AutoModelForCausalLM")
+    if new or not is_causal(network):
+        raise ConfigError(
+            f"{name} is no causal language model: choose one that continues text, such as distilbert/distilgpt2"
+        )
+    return add_adapters(network, adapter_rank, (), "CAUSAL_LM") if adapter_rank else network
+
+
 def add_adapters(
     network: Any, rank: int, new: Sequence[str], task_type: str | None, layers: str | list[str] = "all-linear"
 ) -> Any:
@@ -164,6 +191,11 @@ def mark(model: nn.Module, kind: str, digest: str) -> None:
     )
     buffer = torch.tensor(list(bytes.fromhex(digest)), dtype=torch.uint8)
     next(trained).register_buffer(f"{kind}_{digest[:16]}", buffer)
+
+
+def mark_classes(model: nn.Module, classes: Sequence[str]) -> None:
+    """Like `mark`, so that sites with other classes, or with another order of them, are refused."""
+    mark(model, "classes", hashlib.sha256(json.dumps(classes).encode()).hexdigest())
 
 
 def save_network(

@@ -18,12 +18,14 @@ from p2pcodistill.config.tasks.base import (
     is_hub_source,
     take_suggestions,
 )
+from p2pcodistill.config.tasks.chat import ChatConfig
 from p2pcodistill.config.tasks.clicks import ClicksConfig, MalformedRows
 from p2pcodistill.config.tasks.custom import CustomTaskConfig
 from p2pcodistill.config.tasks.images import ImagesConfig
 from p2pcodistill.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.config.tasks.text_classification import TextClassificationConfig
+from p2pcodistill.config.tasks.token_classification import TokenClassificationConfig
 
 TASKS: dict[str, type[DataSource]] = {
     get_args(config.model_fields["name"].annotation)[0]: config
@@ -33,6 +35,8 @@ TASKS: dict[str, type[DataSource]] = {
         ImagesConfig,
         TextClassificationConfig,
         TableConfig,
+        TokenClassificationConfig,
+        ChatConfig,
         CustomTaskConfig,
     )
 }

@@ -87,8 +87,10 @@ def load_from_hub(
     `what` names the result in messages. Raises ConfigError, or MachineError if the hub is down.
     """
     commit = commit_of(name, revision)
-    # Weights are fetched last. A cache that has them is likely to be complete, and has to do without a network.
-    is_fetched = commit is None or not any(_cached(name, file, commit) for file in WEIGHTS)
+    # Weights are fetched last. A cache with them and some of the files has been loaded from before, and needs no network.
+    is_fetched = commit is None or not all(
+        any(_cached(name, file, commit) for file in part) for part in (WEIGHTS, files)
+    )
     if is_fetched:
         _fetch(what, name, commit, files)
     try:

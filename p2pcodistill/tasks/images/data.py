@@ -19,9 +19,11 @@ from torch import Tensor
 
 from p2pcodistill.config.tasks.models import ImagesConfig, is_hub_source
 from p2pcodistill.data.entries import distinct_entries
-from p2pcodistill.data.examples import ExampleOrder, split_examples, spread_evenly
+from p2pcodistill.data.examples import ExampleOrder, ExampleSplit, split_examples, spread_evenly
 from p2pcodistill.data.folders import portable_name
 from p2pcodistill.data.hub import HubSource, load_hub_dataset
+from p2pcodistill.data.tables import is_table
+from p2pcodistill.data.validation import split_validation, warn_of_overlap
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.images.pictures import (
     MAX_EDGE_PIXELS,
@@ -36,9 +38,11 @@ from p2pcodistill.tasks.images.pictures import (
     open_encoded,
     picture_size,
 )
+from p2pcodistill.tasks.images.table import table_source
 
-MAX_HELD_BYTES = 2 << 30
-"""A set that would take more memory when decoded is decoded batch by batch."""
+MAX_HELD_BYTES = 256 << 20
+"""A set that would take more memory when decoded is decoded batch by batch, as are all
+for a pretrained model."""
 _PICTURES_AT_ONCE = 8
 """Decoded per task of a thread: handing out small pictures one by one would take longer than decoding them."""
 _NUM_CHECKED_IMAGES = 16
@@ -53,7 +57,7 @@ class Images(Protocol):
     """A set of images, read by index."""
 
     def read(self, indices_B: Tensor) -> Tensor:
-        """Return images_BCHW as uint8. Raises DataError for an image that cannot be read."""
+        """Return images_BCHW as uint8, or as a model's processor makes them. Raises DataError for an unreadable one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +66,7 @@ class LabelledImages:
 
     images: Images
     labels_N: Tensor
+    """With several labels an image, this has a second axis: whether it has each class."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +102,7 @@ class ImagesInPlace:
         """See `Images`."""
         wanted = self.format
         shape = (len(indices_B), wanted.num_channels, wanted.height, wanted.width)
-        images_BCHW = np.empty(shape, np.uint8)
+        images_BCHW = np.empty(shape, np.uint8 if wanted.process is None else np.float32)
 
         def decode(rows: range) -> None:
             for row in rows:
@@ -114,56 +119,74 @@ class ImagesInPlace:
         return torch.from_numpy(images_BCHW)
 
 
-def load_site_images(task: ImagesConfig) -> SiteImages:
-    """Load the images of one site as `task` describes.
+def load_site_images(
+    task: ImagesConfig, format: PictureFormat | None = None, *, may_hold: bool = True
+) -> SiteImages:
+    """Load the images of one site as `task` describes, or in the `format` of a pretrained model.
 
-    Without `task.data`, these are scikit-learn's digits; without `task.held_out`, a part of the data is held out. Raises
-    DataError for data that is missing, malformed, too small or of a single class.
+    Without `task.data`, these are scikit-learn's digits; without `task.held_out`, a part of the data is held out. Unless it
+    `may_hold` them, none is decoded yet. Raises DataError for data that is missing, malformed, too small or of
+    a single class.
     """
-    train, held_out, shared, class_names, wanted = _choose_images(task)
-    return SiteImages(
-        _labelled(train, wanted), _labelled(held_out, wanted), _labelled(shared, wanted), class_names, wanted
-    )
-
-
-def describe_images(task: ImagesConfig, *, batch_size: int, num_ranks: int) -> str:
-    """Say how many images of which classes a site has. Only some are decoded. Raises DataError like its workers."""
-    train, held_out, _, class_names, wanted = _choose_images(task)
-    ExampleOrder(len(train), batch_size=batch_size, seed=0, rank=0, num_ranks=num_ranks)  # are there enough?
-    for examples in (train, held_out):
-        ImagesInPlace(examples, wanted).read(spread_evenly(_NUM_CHECKED_IMAGES, len(examples)))
-    counts = Counter(class_names[label] for _, _, label in train)
-    shown = ", ".join(f"{name}: {count}" for name, count in counts.most_common(_MAX_SHOWN_CLASSES))
-    return f"{len(train)} images to train on ({shown}), {len(held_out)} to evaluate on, {len(class_names)} classes"
-
-
-def _choose_images(
-    task: ImagesConfig,
-) -> tuple[list[_Example], list[_Example], list[_Example], tuple[str, ...], PictureFormat]:
-    """What a site trains on, what it is evaluated on, what all sites know, the names of the classes, and the common
-    format."""
+    if task.multi_label and not task.data:
+        raise DataError(
+            "each of the digits has one class, but task.multi_label is set: list a table in task.data"
+        )
     # Distinct, because a picture that is listed twice could end up in both parts.
     sources = [open_source(entry, task) for entry in distinct_entries(task.data)] or [digits()]
     held_out_sources = [open_source(entry, task) for entry in distinct_entries(task.held_out)]
     class_names = _class_names(task, [*sources, *held_out_sources])
+    train, held_out, shared = _choose_images(task, sources, held_out_sources, class_names)
+    wanted = format or _common_format(task, [*sources, *held_out_sources])
+    num_classes = len(class_names) if task.multi_label else None
+    may_hold = may_hold and format is None
+    parts = [_labelled(part, wanted, num_classes, may_hold=may_hold) for part in (train, held_out, shared)]
+    return SiteImages(parts[0], parts[1], parts[2], class_names, wanted)
+
+
+def open_images(
+    entries: Sequence[Path], task: ImagesConfig, classes: Sequence[str], format: PictureFormat
+) -> LabelledImages:
+    """All labelled images in `entries`, none of which is decoded yet. Raises DataError."""
+    examples = _examples([open_source(entry, task) for entry in distinct_entries(entries)], classes)
+    return _labelled(examples, format, len(classes) if task.multi_label else None, may_hold=False)
+
+
+def describe_images(task: ImagesConfig, *, batch_size: int, num_ranks: int) -> str:
+    """Say how many images of which classes a site has. Only some are decoded. Raises DataError like its workers."""
+    images = load_site_images(task, may_hold=False)
+    ExampleOrder(
+        len(images.train.labels_N), batch_size=batch_size, seed=0, rank=0, num_ranks=num_ranks
+    )  # enough?
+    return summarise(images)
+
+
+def summarise(images: SiteImages) -> str:
+    """Count the images, after decoding some of them. Raises DataError."""
+    train, held_out, names = images.train, images.held_out, images.class_names
+    for part in (train, held_out):
+        part.images.read(spread_evenly(_NUM_CHECKED_IMAGES, len(part.labels_N)))
+    labels = train.labels_N if train.labels_N.ndim == 1 else train.labels_N.nonzero()[:, 1]
+    counts = Counter(names[label] for label in labels.tolist())
+    shown = ", ".join(f"{name}: {count}" for name, count in counts.most_common(_MAX_SHOWN_CLASSES))
+    num_train, num_held_out = len(train.labels_N), len(held_out.labels_N)
+    return f"{num_train} images to train on ({shown}), {num_held_out} to evaluate on, {len(names)} classes"
+
+
+def _choose_images(
+    task: ImagesConfig,
+    sources: Sequence[PictureSource],
+    held_out_sources: Sequence[PictureSource],
+    class_names: Sequence[str],
+) -> tuple[list[_Example], list[_Example], list[_Example]]:
+    """What a site trains on, what it is evaluated on, and what all sites know."""
     examples = _examples(sources, class_names)
-    labels_N = np.array([label for _, _, label in examples])
-    if not task.classes and labels_N.min() == labels_N.max():
+    if not task.classes and len({label for _, _, label in examples}) == 1:
         where = ", ".join(source.place for source in sources)
         raise DataError(
             f"{where}: all images belong to one class: add others, or list the classes of all sites in task.classes"
         )
-    split = split_examples(
-        len(examples),
-        shards=task.shards,
-        num_shards=task.num_shards,
-        max_shard_examples=task.max_examples,
-        max_held_out_examples=task.max_held_out_examples,
-        keeps_held_out=not held_out_sources,
-        held_out_share=_HELD_OUT_SHARE,
-        labels=labels_N if task.shard_by == "label" else None,
-        max_shared_examples=task.max_set_aside,
-    )
+    split = _split(task, examples, keeps_held_out=not held_out_sources)
     train, held_out, shared = (
         [examples[index] for index in part] for part in (split.train, split.held_out, split.shared)
     )
@@ -182,11 +205,50 @@ def _choose_images(
             keeps_held_out=False,
         )
         held_out = [examples[index] for index in chosen.train]
-    return train, held_out, shared, class_names, _common_format(task, [*sources, *held_out_sources])
+    place = ", ".join(source.place for source in held_out_sources or sources)
+    warn_of_overlap(_identities(train), _identities(held_out), place, by=task.group_column)
+    return train, held_out, shared
+
+
+def _split(task: ImagesConfig, examples: Sequence[_Example], *, keeps_held_out: bool) -> ExampleSplit:
+    labels_N = np.array([label for _, _, label in examples])
+    rest, by_group = np.arange(len(examples)), None
+    if task.group_column and keeps_held_out:
+        if len(identities := _identities(examples)) < len(examples):
+            raise DataError(
+                "task.group_column is for tables of pictures: list only tables in task.data, or remove it"
+            )
+        rest, by_group = split_validation(
+            identities, labels_N, share=1 / _HELD_OUT_SHARE, max_rows=task.max_held_out_examples
+        )
+    split = split_examples(
+        len(rest),
+        shards=task.shards,
+        num_shards=task.num_shards,
+        max_shard_examples=task.max_examples,
+        max_held_out_examples=task.max_held_out_examples,
+        keeps_held_out=keeps_held_out and by_group is None,
+        held_out_share=_HELD_OUT_SHARE,
+        labels=labels_N[rest] if task.shard_by == "label" else None,
+        max_shared_examples=task.max_set_aside,
+    )
+    return ExampleSplit(
+        rest[split.train], split.held_out if by_group is None else by_group, rest[split.shared]
+    )
+
+
+def _identities(examples: Sequence[_Example]) -> list[int]:
+    return [source.identities[index] for source, index, _ in examples if source.identities is not None]
 
 
 def open_source(entry: Path, task: ImagesConfig) -> PictureSource:
     """Open the pictures that an entry of `data` or `held_out` names. Raises DataError."""
+    if entry.is_file() and is_table(entry):
+        return table_source(entry, task)
+    if task.multi_label and (entry.exists() or is_hub_source(entry)):
+        raise DataError(
+            f"{entry} has one class for each picture, but task.multi_label is set: name a table of them"
+        )
     if is_hub_source(entry):
         return _hub_source(HubSource.parse(entry), task.label_column)
     if entry.is_dir():
@@ -291,12 +353,23 @@ def _common_format(task: ImagesConfig, sources: Sequence[PictureSource]) -> Pict
             f"{sources[0].place}: images of {width} x {height} pixels: set task.image_pixels to resize them "
             f"({MIN_EDGE_PIXELS} to {MAX_EDGE_PIXELS})"
         )
-    return PictureFormat(num_channels, height, width, may_resize=task.image_pixels is not None)
+    return PictureFormat(
+        num_channels, height, width, may_resize=task.image_pixels is not None, grey_range=task.grey_range
+    )
 
 
-def _labelled(examples: list[_Example], wanted: PictureFormat) -> LabelledImages:
+def _labelled(
+    examples: list[_Example], wanted: PictureFormat, num_classes: int | None, *, may_hold: bool
+) -> LabelledImages:
+    """With `num_classes`, an image has any number of them."""
     labels_N = torch.tensor([label for _, _, label in examples])
+    if num_classes is not None:
+        has_class_NK = np.zeros((len(examples), num_classes), bool)
+        for has_class_K, (source, index, _) in zip(has_class_NK, examples, strict=True):
+            assert source.label_sets is not None
+            has_class_K[list(source.label_sets[index])] = True
+        labels_N = torch.from_numpy(has_class_NK)
     in_place = ImagesInPlace(examples, wanted)
-    if len(examples) * wanted.num_bytes > MAX_HELD_BYTES:
+    if not may_hold or len(examples) * wanted.num_bytes > MAX_HELD_BYTES:
         return LabelledImages(in_place, labels_N)
     return LabelledImages(ImagesInMemory(in_place.read(torch.arange(len(examples)))), labels_N)

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from PIL import Image, ImageOps
 from torch import Tensor
 
@@ -34,12 +35,15 @@ _FORMATS = ("BMP", "GIF", "JPEG", "PNG", "PPM", "TIFF", "WEBP")
 _SUFFIXES = frozenset(
     (".bmp", ".gif", ".jfif", ".jpe", ".jpeg", ".jpg", ".pgm", ".png", ".ppm", ".tif", ".tiff", ".webp")
 )
-_OTHER_PICTURES = frozenset({".avif", ".dng", ".heic", ".heif", ".jp2", ".jxl", ".psd", ".svg"})
+_OTHER_PICTURES = frozenset({".avif", ".dcm", ".dng", ".heic", ".heif", ".jp2", ".jxl", ".psd", ".svg"})
 _SYSTEM_FILES = frozenset({"desktop.ini", "thumbs.db"})  # Windows puts them into folders of pictures
 # Folders with these names are parts of a data set, not classes, if there is one of each kind and no other.
 _TRAINING_PARTS = frozenset({"train", "training"})
 _EVALUATION_PARTS = frozenset({"dev", "eval", "test", "testing", "val", "valid", "validation"})
 _MODES = frozenset({"1", "L", "LA", "P", "PA", "RGB", "RGBA", "CMYK", "YCbCr"})  # of at most 8 bits a channel
+_DEEP_GREY_MODES = frozenset({"I;16", "I;16L", "I;16B", "I;16N", "I"})
+_MAX_ASPECT_RATIO = 64
+"""Processors resize by the shorter edge, which makes a strip of pixels larger than the memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +61,10 @@ class PictureSource:
     """Whether the pictures have a single channel by nature."""
     open_picture: Callable[[int], Image.Image]
     """Opens the picture with this index, without decoding it yet."""
+    label_sets: Sequence[Sequence[int]] | None = None
+    """All classes of each picture, if the source can have several; `labels` then has the first."""
+    identities: Sequence[int] | None = None
+    """Of a table: `data.validation.key_of` each picture's group, or else of its file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +76,10 @@ class PictureFormat:
     width: int
     may_resize: bool
     """If not, pictures of other sizes are errors."""
+    grey_range: tuple[int, int] | None = None
+    """The values of 16-bit pictures that become black and white; None: the lowest and the highest of each."""
+    process: Callable[[Image.Image], NDArray[np.float32]] | None = None
+    """A pretrained model's own way to resize and normalise a picture."""
 
     @property
     def num_bytes(self) -> int:
@@ -78,22 +90,32 @@ class PictureFormat:
 def decode_picture(source: PictureSource, index: int, wanted: PictureFormat) -> Tensor:
     """Decode a picture to an upright uint8 tensor with the axes CHW, resized and cropped to its centre if necessary.
 
-    Raises DataError.
+    With `wanted.process`, it is what that makes of it. Raises DataError.
     """
     mode = "L" if wanted.num_channels == 1 else "RGB"
     size = (wanted.width, wanted.height)
     with _opened(source, index) as picture:
         if wanted.may_resize:
             # A JPEG can be decoded at a fraction of its size, in less time; a picture may yet have to be turned.
-            picture.draft(None, (max(size), max(size)))
+            edge = max(size) * (
+                1 if wanted.process is None else 4
+            )  # a processor crops, and has its own filter
+            picture.draft(None, (edge, edge))
         _load(source, index, picture)
         if picture.size != size and not wanted.may_resize:
             raise DataError(
                 f"{_name(source, index)} has {picture.width} x {picture.height} pixels, but others have "
                 f"{wanted.width} x {wanted.height}: set task.image_pixels to resize all of them"
             )
+        if wanted.process is not None and max(picture.size) > _MAX_ASPECT_RATIO * min(picture.size):
+            raise DataError(
+                f"{_name(source, index)} has {picture.width} x {picture.height} pixels, but one edge may be at most "
+                f"{_MAX_ASPECT_RATIO} times the other: crop or remove it"
+            )
         try:
-            decoded = picture.convert(mode)
+            decoded = _with_8_bits(picture, wanted.grey_range).convert(mode)
+            if wanted.process is not None:
+                return torch.from_numpy(wanted.process(decoded))
             if decoded.size != size:
                 decoded = ImageOps.fit(decoded, size, Image.Resampling.BICUBIC)
         except Exception as error:  # decoders can raise anything
@@ -101,6 +123,17 @@ def decode_picture(source: PictureSource, index: int, wanted: PictureFormat) -> 
     pixels_HWC = np.array(decoded, np.uint8).reshape(wanted.height, wanted.width, wanted.num_channels)
     # With numpy, because torch would start its own threads in every decoding thread.
     return torch.from_numpy(np.ascontiguousarray(pixels_HWC.transpose(2, 0, 1)))
+
+
+def _with_8_bits(picture: Image.Image, grey_range: tuple[int, int] | None) -> Image.Image:
+    """Pillow would make all values above 255 white. Dividing would make scans dark: they use 10 to 14 bits."""
+    if picture.mode not in _DEEP_GREY_MODES:
+        return picture
+    values_HW = np.asarray(picture).astype(np.float32)
+    low, high = grey_range or (float(values_HW.min()), float(values_HW.max()))
+    return Image.fromarray(
+        np.rint((values_HW - low) * (255 / max(1, high - low))).clip(0, 255).astype(np.uint8)
+    )
 
 
 def picture_size(source: PictureSource, index: int) -> tuple[int, int]:
@@ -137,9 +170,10 @@ def _opened(source: PictureSource, index: int) -> Iterator[Image.Image]:
                 f"{_name(source, index)} has {picture.width} x {picture.height} pixels: "
                 f"at most {MAX_PICTURE_PIXELS} are supported"
             )
-        if picture.mode not in _MODES:
+        if picture.mode not in _MODES | _DEEP_GREY_MODES:
             raise DataError(
-                f"{_name(source, index)} has pixels of the kind {picture.mode!r}: save it with 8 bits per channel"
+                f"{_name(source, index)} has pixels of the kind {picture.mode!r}: save it with 8 bits per channel, or as "
+                "16-bit greyscale"
             )
         yield picture
 
@@ -201,31 +235,47 @@ def folder_source(folder: Path) -> PictureSource:
         raise unreadable(error, folder) from None
     if not class_folders:
         raise DataError(
-            f"{folder} has no subfolders: put the pictures of each class into one, or name a file in MNIST's format"
+            f"{folder} has no subfolders: put the pictures of each class into one, or name a table of them, or a file "
+            "in MNIST's format"
         )
     _refuse_parts(folder, class_folders)
     labels: list[int] = []
-    paths: list[Path] = []
+    paths: list[str] = []
+    keys: list[str] = []
     left_out: dict[Path, str] = {}
     for label, name in enumerate(sorted(class_folders)):
-        files = [file for file in files_in(class_folders[name]) if file.name.lower() not in _SYSTEM_FILES]
-        inside = [file for file in files if file.suffix.lower() in _SUFFIXES]
-        left_out |= {file: _why_left_out(file) for file in files if file.suffix.lower() not in _SUFFIXES}
-        if not inside:
-            raise DataError(
-                f"{class_folders[name]} has no pictures ({', '.join(sorted(_SUFFIXES))}): add some, or remove it"
-            )
+        inside = pictures_in(class_folders[name], left_out)
         labels += [label] * len(inside)
-        paths += inside
+        paths += map(str, inside)  # a text takes a fraction of the memory of a Path
+        keys += ("/".join(portable_parts(path, folder)) for path in inside)
     warn_of_left_out(folder, left_out)
     return PictureSource(
         str(folder),
         tuple(sorted(class_folders)),
         labels,
-        ["/".join(portable_parts(path, folder)) for path in paths],
+        keys,
         is_grey=False,
-        open_picture=lambda index: Image.open(paths[index], formats=_FORMATS),
+        open_picture=lambda index: open_file(paths[index]),
     )
+
+
+def pictures_in(folder: Path, left_out: dict[Path, str]) -> list[Path]:
+    """The pictures at any depth. Adds the other files to `left_out`, with the reason. Raises DataError if there are none."""
+    files = [file for file in files_in(folder) if file.name.lower() not in _SYSTEM_FILES]
+    left_out |= {file: _why_left_out(file) for file in files if not is_picture(file)}
+    if not (pictures := [file for file in files if is_picture(file)]):
+        raise DataError(f"{folder} has no pictures ({', '.join(sorted(_SUFFIXES))}): add some, or remove it")
+    return pictures
+
+
+def is_picture(file: Path) -> bool:
+    """Whether a file has the name of a picture that can be read."""
+    return file.suffix.lower() in _SUFFIXES
+
+
+def open_file(path: str | Path) -> Image.Image:
+    """Open a picture file, without decoding it yet."""
+    return Image.open(path, formats=_FORMATS)
 
 
 def _why_left_out(file: Path) -> str:

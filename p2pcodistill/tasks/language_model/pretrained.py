@@ -12,11 +12,10 @@ from torch import nn
 from p2pcodistill.config.tasks.models import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.tasks.base import FineTuning
-from p2pcodistill.tasks.language_model.hugging_face import HuggingFaceModel, is_causal
+from p2pcodistill.tasks.language_model.hugging_face import HuggingFaceModel
 from p2pcodistill.tasks.pretrained import (
-    add_adapters,
     describe_base,
-    load_network,
+    load_causal_network,
     load_tokenizer,
     mark,
     max_tokens_of,
@@ -88,12 +87,6 @@ def fine_tuning_of(
 def load_language_model(config: LanguageModelConfig, digest: str) -> nn.Module:
     """The model `config.pretrained`, with adapters if it has any. `digest` is that of its tokenizer. Raises ConfigError."""
     assert config.pretrained is not None
-    network, new = load_network(config.pretrained, config.revision, "AutoModelForCausalLM")
-    if new or not is_causal(network):
-        raise ConfigError(
-            f"{config.pretrained} is no causal language model: choose one that continues text, such as distilbert/distilgpt2"
-        )
-    if config.adapter_rank:
-        network = add_adapters(network, config.adapter_rank, (), "CAUSAL_LM")
+    network = load_causal_network(config.pretrained, config.revision, config.adapter_rank)
     mark(network, _MARKS[0], digest)
     return HuggingFaceModel(network).train()

@@ -153,7 +153,7 @@ def test_an_outage_is_worth_another_start(hub: Hub, tmp_path: Path, files: str, 
 
 def test_an_outage_is_known_although_the_weights_are_cached(hub: Hub) -> None:
     load_network(NAME, "main", "AutoModel")
-    hub.failures["tokenizer"] = (429, "")
+    hub.failures["tokenizer_config"] = (429, "")
     with pytest.raises(MachineError, match="429"):
         load_tokenizer(NAME, "main")
 
@@ -192,4 +192,4 @@ def test_the_card_names_no_local_path(tmp_path: Path) -> None:
     card = huggingface_hub.ModelCard.load(tmp_path / "model/README.md")
     assert card.data.base_model is None and card.data.library_name == "peft"
     naming = {file.name for file in (tmp_path / "model").iterdir() if b"private" in file.read_bytes()}
-    assert naming == {"adapter_config.json"}, "PEFT finds the base by it"
+    assert naming == {"adapter_config.json", "p2pcodistill.json"}, "adapters are of no use without their base"

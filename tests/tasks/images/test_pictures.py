@@ -228,10 +228,10 @@ def test_a_picture_that_vanished_is_named(tmp_path: Path) -> None:
         decode_picture(source, 0, as_they_are())
 
 
-def test_more_than_eight_bits_a_channel_are_refused(tmp_path: Path) -> None:
+def test_pixels_that_are_floats_are_refused(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
-    Image.fromarray(np.full((5, 6), 40_000, np.uint16)).save(tmp_path / "a" / "a.png")
-    with pytest.raises(DataError, match=r"pixels of the kind 'I;16': save it with 8 bits per channel"):
+    Image.fromarray(np.full((5, 6), 0.5, np.float32)).save(tmp_path / "a" / "a.tiff")
+    with pytest.raises(DataError, match=r"pixels of the kind 'F': save it with 8 bits per channel"):
         decode_picture(folder_source(tmp_path), 0, as_they_are())
 
 

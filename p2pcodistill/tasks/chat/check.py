@@ -1,0 +1,15 @@
+"""What is checked of a site's chats before it starts."""
+
+from __future__ import annotations
+
+from p2pcodistill.config.tasks import is_hub_source
+from p2pcodistill.config.tasks.chat import ChatConfig
+from p2pcodistill.tasks.chat.chats import read_chats
+
+
+def check_data(config: ChatConfig, *, batch_size: int, num_ranks: int) -> None:
+    """Read the files as the workers will. Raises DataError."""
+    for paths in filter(None, (config.data, config.held_out)):
+        if not any(map(is_hub_source, paths)):
+            for _ in read_chats(paths, config):
+                pass
