@@ -299,7 +299,9 @@ def _node_config(
         max_upload_mbit=own.max_upload_mbit,
         group=scenario.group.model_copy(update={"num_threads": job.num_threads, "device": _device(scenario)}),
         task=task_of_site(scenario, site.shards, folder, up),
-        training=seeded_training(scenario.training, job.arm, job.seed),
+        training=seeded_training(
+            scenario.training, job.arm, job.seed, scenario.codistillation.averaging_share
+        ),
         codistillation=scenario.codistillation.model_copy(update={"start": _start_of(site, job, scenario)}),
         frames=scenario.frames,
         global_model=scenario.global_model,

@@ -130,12 +130,16 @@ def _cost(scenario: ScenarioConfig, arm: ArmConfig) -> float:
             return float(num_steps * len(names))
 
 
-def seeded_training(training: TrainingConfig, arm: ArmConfig, seed: int) -> TrainingConfig:
+def seeded_training(
+    training: TrainingConfig, arm: ArmConfig, seed: int, averaging_share: float = 0.0
+) -> TrainingConfig:
     """The arm's `training` under one of the scenario's seeds. Each site derives its own from it (`TrainingConfig.of_site`).
 
-    If a site has several workers but one model, its batch size is that of all workers together.
+    If a site has several workers but one model, its batch size is that of all workers together. Codistilled sites with an
+    `averaging_share` start alike, as those of other arms that average weights do.
     """
-    initialisation = arm.initialisation or ("same" if arm.of_kind.starts_alike else None)
+    averages = arm.of_kind.starts_alike or (arm.kind == "codistilled" and averaging_share > 0)
+    initialisation = arm.initialisation or ("same" if averages else None)
     initialisation_seed = training.initialisation_seed
     if initialisation == "same" and initialisation_seed is None:
         initialisation_seed = seed

@@ -228,6 +228,18 @@ def test_arms_differ_in_peers_and_data_only(scenario: ScenarioConfig, tmp_path: 
     assert pooled.task == berlin.task.model_copy(update={"data": pooled.task.data})
 
 
+def test_codistilled_sites_that_average_start_alike(corpus: Path, tmp_path: Path) -> None:
+    arms = [
+        {"name": "averaged", "kind": "codistilled"},
+        {"name": "distilled", "kind": "codistilled", "codistillation": {"averaging_share": 0.0}},
+    ]
+    _, configs = prepare(
+        load(corpus.parent, arms=arms, codistillation={"averaging_share": 0.5}), tmp_path / "runs"
+    )
+    seeds = {run: config.training.initialisation_seed for (run, _), config in configs.items()}
+    assert seeds == {"averaged-seed0": 0, "distilled-seed0": None}
+
+
 def test_what_an_arm_sets_reaches_its_nodes(corpus: Path, tmp_path: Path) -> None:
     scenario = load(corpus.parent, arms=ARMS, frames={"delta": "lossless", "target_error": 0.5})
     _, configs = prepare(scenario, tmp_path / "runs")
