@@ -39,6 +39,7 @@ TABLES: dict[str, dict[str, type[StrictModel]]] = {
     "configuration.md": {
         "The site": config.NodeConfig,
         "`[[peers]]`": config.PeerConfig,
+        "`[consortium]`": config.ConsortiumConfig,
         "`[group]`": config.GroupConfig,
         "`[job]`": config.JobConfig,
         "`[task]`": task_configs.DataSource,

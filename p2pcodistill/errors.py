@@ -184,6 +184,12 @@ class HelloMismatchError(RefusedError):
     reason = "hello-mismatch"
 
 
+class NotAgreedError(RefusedError):
+    """The lead has signed a list of members, but this site has pinned others, or has agreed to other settings."""
+
+    reason = "not-agreed"
+
+
 class UnansweredError(RefusedError):
     """Nobody has answered at a peer's address for a while."""
 

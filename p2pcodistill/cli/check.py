@@ -2,43 +2,143 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
+import difflib
+import functools
 import os
 import shutil
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.errors import AddressError, RunFolderError
+from p2pcodistill.config.site import NodeConfig, PeerConfig, identity_file_of, run_folder_of
+from p2pcodistill.config.strict import parse_or_list
+from p2pcodistill.consortium.standing import Standing, among_members
+from p2pcodistill.errors import AddressError, ConfigError, RunFolderError, UserError
+from p2pcodistill.identity import Identity
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.workers.group_process import require_script
 from p2pcodistill.runfolder import CONFIG_FILE, RunPaths, is_locked, require_access
 from p2pcodistill.tasks.data_summary import summarise_data
-from p2pcodistill.tasks.preflight import is_read_early
-from p2pcodistill.transport.base import split_address
+from p2pcodistill.tasks.preflight import is_read_early, require_own_data
+from p2pcodistill.topology.build import build_topology
+from p2pcodistill.transport.base import check_address, split_address
 from p2pcodistill.transport.sockets import explain_bind_error
-from p2pcodistill.transport.zeromq import check_addresses
 
+_MAX_LISTED = 50
 _CHECKPOINT_BYTES = 3 * 12
 """Three training checkpoints, per parameter: with Adam, each has the weights and two moments in float32."""
 _FRAME_BYTES = 4
 """Two keyframes of fp16 per parameter and site: a new one is stored before the old one is removed."""
 
 
-def check_site(config: NodeConfig, plan: SitePlan) -> Iterator[str]:
-    """What there is to know before the site starts, a line each. Raises UserError or OSError for the first thing that would
-    keep it from starting; a node that is running already is only told of, because this may be a check before its restart."""
-    check_addresses(config.listen, plan.endpoints)
-    plan.check_run_folder()
-    require_script(plan.script, plan.run_folder / "group.json")
-    _require_folder(plan.run_folder)
+def require_all(table: Mapping[str, Any], base_folder: Path, *, source: str) -> NodeConfig:
+    """The configuration of a site that can start, as far as that shows without loading its model. Otherwise raises
+    UserError, which lists all that is wrong. A node that is running already is no mistake: this may be a check before its
+    restart."""
+    faults: dict[str, UserError] = {}
+    config, doubtful = _parse_what_can_be(table, source, faults)
+
+    def passes(check: Callable[[], object]) -> bool:
+        try:
+            check()
+        except UserError as error:
+            faults.setdefault(str(error), error)
+            return False
+        return True
+
+    if config is not None:
+        site = config
+        if passes(lambda: among_members(site, base_folder)):
+            config = among_members(site, base_folder)
+        for check in _checks(config, base_folder, doubtful):
+            passes(check)
+    if config is not None and not faults:
+        return config
+    if len(faults) == 1:
+        raise next(iter(faults.values()))
+    listed = "".join(
+        f"\n  {number}. {fault}" for number, fault in enumerate(list(faults)[:_MAX_LISTED], start=1)
+    )
+    raise ConfigError(f"{len(faults)} things keep this site from starting:{listed}")
+
+
+def _parse_what_can_be(
+    table: Mapping[str, Any], source: str, faults: dict[str, UserError]
+) -> tuple[NodeConfig | None, set[str]]:
+    """The configuration without its wrong keys, if that is one, and the tables and top-level keys that had any."""
+    doubtful: set[str] = set()
+    try:
+        parsed = parse_or_list(NodeConfig, table, source=source)
+        if not isinstance(parsed, list):
+            return parsed, doubtful
+    except ConfigError as error:
+        faults[str(error)] = error
+        return None, doubtful
+    table = copy.deepcopy(table)
+    for keys, text in parsed:
+        faults[f"{source}: {text}"] = ConfigError(f"{source}: {text}")
+        doubtful.update(keys[:1], difflib.get_close_matches("".join(keys[:1]), NodeConfig.model_fields, n=1))
+        _remove(table, keys)
+    with contextlib.suppress(ConfigError):  # it may only follow from what was removed
+        parsed = parse_or_list(NodeConfig, table, source=source)
+    return None if isinstance(parsed, list) else parsed, doubtful
+
+
+def _remove(table: Any, keys: Sequence[str]) -> None:
+    """Remove the innermost key on this way."""
+    holder, last = None, None
+    for key in keys:
+        if isinstance(table, dict) and key in table:
+            holder, last, table = table, key, table[key]
+        elif isinstance(table, list) and key.isdecimal():
+            table = table[int(key)] if int(key) < len(table) else None
+        else:
+            return
+    if holder is not None:
+        del holder[last]
+
+
+def _checks(
+    config: NodeConfig, base_folder: Path, doubtful: Collection[str]
+) -> Iterator[Callable[[], object]]:
+    """Functions that each raise UserError for one mistake. What depends on `doubtful` tables and keys is left out."""
+    run_folder = run_folder_of(config, base_folder)
+    if "identity" not in doubtful:
+        yield lambda: Identity.load(identity_file_of(config, base_folder))
+    if "topology" not in doubtful:
+        yield lambda: build_topology(config.topology, config.training_members, base_folder=base_folder)
+    for peer in config.peers:
+        yield functools.partial(_require_address, peer)
+    for listen in filter(None, (config.listen, config.job.listen)):
+        if is_locked(run_folder):
+            yield functools.partial(check_address, listen, listen=True)
+        elif "listen" not in doubtful:
+            yield functools.partial(_require_free_port, listen)
+    if config.uses_task and not {"task", "group", "job"}.intersection(doubtful):
+        yield lambda: require_own_data(config, base_folder)
+    script = config.group.script and (base_folder / config.group.script).absolute()
+    yield lambda: require_script(script, run_folder / "group.json")
+    yield lambda: _require_folder(run_folder)
+    if not doubtful:
+        yield lambda: SitePlan(config, base_folder=base_folder).check_run_folder()
+
+
+def _require_address(peer: PeerConfig) -> None:
+    try:
+        if peer.address is not None:
+            check_address(peer.address, listen=False)
+    except AddressError as error:
+        raise AddressError(f"the address of {peer.name}: {error}") from None
+
+
+def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterator[str]:
+    """What there is to know of a site that has passed `require_all`, a line each. Raises UserError or OSError if its workers
+    could not start."""
     is_running = is_locked(plan.run_folder)
-    if not is_running:
-        _require_free_port(config.listen)
-        if config.job.listen is not None:
-            _require_free_port(config.job.listen)
     is_own = not config.uses_task
     if not is_own and config.task.starts_alike:
         yield f"loading {getattr(config.task, 'pretrained', 'the model')} and the data, which takes a while ..."
@@ -52,6 +152,12 @@ def check_site(config: NodeConfig, plan: SitePlan) -> Iterator[str]:
     if is_running:
         yield "its node is running now: stop it first, or restart it for changes to take effect"
     yield from data
+    if config.consortium is not None:
+        standing = Standing(config, base_folder)
+        names = ", ".join(member.name for member in standing.listed.members)
+        yield f"members, by list {standing.statement.serial} of {standing.listed.lead.name}: {names}"
+        if standing.awaited is not None:
+            yield f"it {standing.awaited}"
     is_known = (plan.run_folder / CONFIG_FILE).exists()
     yield f"run folder: {plan.run_folder}, {'whose run it continues' if is_known else 'with a new run'}"
     if training:
@@ -81,7 +187,7 @@ def what_must_agree(config: NodeConfig, plan: SitePlan) -> str:
     """The line that has to be the same at every site."""
     what = "shared examples" if plan.task.exchanges_predictions else "model"
     model = "" if plan.model_digest == UNKNOWN_MODEL else f", {what} {plan.model_digest.hex()[:12]}"
-    members = plan.topology.digest.hex()[:12]
+    members = plan.topology_digest.hex()[:12]
     return f"the same at every site: run {config.run}, members and topology {members}{model}"
 
 
@@ -100,7 +206,7 @@ def _require_folder(path: Path) -> None:
 
 def _require_free_port(listen: str) -> None:
     """Raise AddressError if nobody can listen there now."""
-    host, port = split_address(listen)
+    host, port = split_address(check_address(listen, listen=True))
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as libzmq does

@@ -146,8 +146,9 @@ class PeerCheck:
         self._membership = Membership(
             run=config.run,
             members=plan.keys,
-            topology_digest=plan.topology.digest,
+            topology_digest=plan.topology_digest,
             model_digest=plan.model_digest,
+            has_lead=config.consortium is not None,
         )
         # As a process of another run, it takes the place of no node that holds this site's key, wherever that is running.
         self._transport = ZeroMQTransport(
@@ -441,7 +442,8 @@ async def _connect(peer: str, address: str, found: PeerFindings) -> Fault | None
     except ConnectionRefusedError:
         what = (
             f"the node of {peer} is not running: a machine answers at {where}, but nothing listens on port {port} there. "
-            f"Start it, or run --check-peers at both sites at once; if it is running, set its `listen` to tcp://0.0.0.0:{port}"
+            "Start it, or run --check-peers at both sites at once; if it is running, set its `listen` to "
+            f"tcp://0.0.0.0:{port}"
         )
         return Fault(Stage.CONNECTING, what, may_pass=True)
     except OSError as error:

@@ -24,6 +24,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from p2pcodistill.cli.consortium import add_consortium
 from p2pcodistill.cli.tools import add_tools
 from p2pcodistill.errors import ConfigError, MachineError, UserError, escaped, may_pass
 
@@ -42,10 +43,11 @@ and no shared file system.
 _EPILOG = """\
 getting started:
   p2pcodistill simulate pair                    try two sites on this machine
-  p2pcodistill new trial --sites berlin tokyo   write a file for each site
-  p2pcodistill keygen berlin                    create an identity for a site
+  p2pcodistill new trial --lead berlin ...      begin a run, and write its invitation
+  p2pcodistill accept trial.run.toml ...        take part in it, at another site
+  p2pcodistill admit berlin.toml LINE           admit that site, at the lead
   p2pcodistill node berlin.toml                 run the site
-  p2pcodistill status runs/run-berlin           see how it is doing
+  p2pcodistill status runs/trial-berlin         see how it is doing
   p2pcodistill topology ring:8                  see what a graph of sites costs
   p2pcodistill report RUN RUN                   compare two runs
 
@@ -120,24 +122,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     keygen.set_defaults(call=_keygen)
 
-    new = commands.add_parser(
-        "new",
-        help="write the files of a new run, one for each site",
-        description="Write a file for each site into FOLDER, whose name becomes the name of the run. Comments say what to "
-        "fill in, and what to type next.",
-    )
-    new.add_argument("folder", metavar="FOLDER", type=Path, help="folder for the files, such as trial")
-    new.add_argument(
-        "--sites", metavar="NAME", nargs="+", default=["north", "south"], help="names of the sites"
-    )
-    new.add_argument(
-        "--kind",
-        choices=("classifier", "language-model", "script"),
-        default="classifier",
-        help="what to train: a pretrained classifier of texts (the default), a pretrained language model, or a script of "
-        "your own",
-    )
-    new.set_defaults(call=_new)
+    add_consortium(commands)
 
     node = commands.add_parser(
         "node",
@@ -188,8 +173,8 @@ def _parser() -> argparse.ArgumentParser:
     node.add_argument(
         "--check",
         action="store_true",
-        help="start nothing: check that the site can start, and print a code for members, topology and model that has to be "
-        "the same at all sites",
+        help="start nothing: list all that keeps the site from starting, or print a code for members, topology and "
+        "model that has to be the same at all sites",
     )
     node.add_argument(
         "--check-peers",
@@ -292,15 +277,6 @@ def _keygen(options: argparse.Namespace) -> int:
     return 0
 
 
-def _new(options: argparse.Namespace) -> int:
-    from p2pcodistill.cli.new import write_sites
-
-    for file in write_sites(options.folder, options.sites, options.kind):
-        print(file)
-    print("Give each site its file. It says what to fill in, and what to type next.", file=sys.stderr)
-    return 0
-
-
 def _node(options: argparse.Namespace) -> int:
     if options.die_with_parent is not None:
         from p2pcodistill.group.orphans import die_with_parent
@@ -310,26 +286,18 @@ def _node(options: argparse.Namespace) -> int:
         import asyncio
 
         from p2pcodistill.node import Node
-        from p2pcodistill.node.plan import identity_file_of, run_folder_of
+        from p2pcodistill.node.process import RESTARTING
         from p2pcodistill.report.terminal.live import make_view
-        from p2pcodistill.runfolder import blame_machine_if_trained
-        from p2pcodistill.tasks.preflight import require_data
+        from p2pcodistill.tasks.preflight import require_own_data
         from p2pcodistill.telemetry.state.ending import tell_endings
 
+    if (options.check or options.check_peers) and options.job_key is None:
+        return _check_node(options)
     config, base_folder = _node_config(options)
     if options.job_key is not None:
         return _write_job_key(config, base_folder, options.job_key)
     if config.uses_task:
-        run_folder = run_folder_of(config, base_folder)
-        with blame_machine_if_trained(run_folder):
-            require_data(
-                config.task.located_in(base_folder),
-                own_files=(identity_file_of(config, base_folder), run_folder),
-                batch_size=config.training.batch_size,
-                num_ranks=config.group.num_ranks,
-            )
-    if options.check or options.check_peers:
-        return _check_node(config, base_folder, tries_peers=options.check_peers)
+        require_own_data(config, base_folder)
 
     async def run() -> int:
         with make_view(f"{config.run}: {config.name}", sys.stdout) as view:
@@ -341,7 +309,8 @@ def _node(options: argparse.Namespace) -> int:
             )
             if node.warning is not None:
                 print(f"p2pcodistill: {node.warning}", file=sys.stderr)
-            outcome = await node.run()
+            while (outcome := await node.run()) is RESTARTING:
+                node = node.successor()
         if outcome.reason == "finished":
             for told in tell_endings(config.name, node.state):
                 print(f"p2pcodistill: {told}", file=sys.stderr)
@@ -375,10 +344,9 @@ def _importing_quickly() -> Iterator[None]:
 
 
 def _write_job_key(config: NodeConfig, base_folder: Path, path: Path) -> int:
-    from p2pcodistill.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE
+    from p2pcodistill.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, identity_file_of
     from p2pcodistill.group.job.key import JobKey
     from p2pcodistill.identity import Identity
-    from p2pcodistill.node.plan import identity_file_of
     from p2pcodistill.transport.base import split_address
 
     if config.job.listen is None:
@@ -397,15 +365,17 @@ def _write_job_key(config: NodeConfig, base_folder: Path, path: Path) -> int:
     return 0
 
 
-def _check_node(config: NodeConfig, base_folder: Path, *, tries_peers: bool) -> int:
-    from p2pcodistill.cli.check import check_site, what_must_agree
+def _check_node(options: argparse.Namespace) -> int:
+    from p2pcodistill.cli.check import check_site, require_all, what_must_agree
     from p2pcodistill.cli.check_peers import try_peers
     from p2pcodistill.node.plan import SitePlan
 
+    table, base_folder, source = _node_table(options)
+    config = require_all(table, base_folder, source=source)
     plan = SitePlan(config, base_folder=base_folder)
-    for told in check_site(config, plan):
+    for told in check_site(config, plan, base_folder):
         print(escaped(told), flush=True)
-    status = try_peers(config, plan, sys.stdout) if tries_peers else 0
+    status = try_peers(config, plan, sys.stdout) if options.check_peers else 0
     print(what_must_agree(config, plan))
     return status
 
@@ -416,9 +386,20 @@ def _drop_output() -> None:
 
 
 def _node_config(options: argparse.Namespace) -> tuple[NodeConfig, Path]:
-    from p2pcodistill.config.site import NodeConfig, parse_peer
-    from p2pcodistill.config.strict import load_toml, override, parse_model
+    from p2pcodistill.config.site import NodeConfig
+    from p2pcodistill.config.strict import parse_model
+    from p2pcodistill.consortium.standing import among_members
+
+    table, base_folder, source = _node_table(options)
+    return among_members(parse_model(NodeConfig, table, source=source), base_folder), base_folder
+
+
+def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]:
+    """All settings of a site, the folder from which their paths start, and what to call them in messages."""
+    from p2pcodistill.config.site import parse_peer
+    from p2pcodistill.config.strict import load_toml, override
     from p2pcodistill.config.tasks.models import entry_in
+    from p2pcodistill.consortium.standing import with_run_file
     from p2pcodistill.topology.build import map_files
 
     _require_file_first(options.file, options.peers, options.data)
@@ -444,9 +425,13 @@ def _node_config(options: argparse.Namespace) -> tuple[NodeConfig, Path]:
             task["data"] = [str(entry_in(Path(), Path(entry))) for entry in options.data]
     table = override(table, options.set)
     if not any(key.lower() == "name" for key in table):  # `Name` is named as a misspelling below
+        if "membership" in table:
+            raise ConfigError(
+                f"{options.file} is the run's file: give the site's own, which `p2pcodistill accept` writes"
+            )
         raise ConfigError("a node needs a name: pass --name NAME, or a FILE that has one")
     source = str(options.file) if options.file else "the command line"
-    return parse_model(NodeConfig, table, source=source), base_folder
+    return with_run_file(table, base_folder, source=source), base_folder, source
 
 
 def _require_file_first(file: Path | None, *lists: Sequence[str | Path] | None) -> None:

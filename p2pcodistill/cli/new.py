@@ -1,12 +1,28 @@
-"""The files of a new run: one for each site, with what its engineer has to fill in."""
+"""The files of a new run: the run's file and the lead's own; or, without a lead, one for each site, to be filled in."""
 
 from __future__ import annotations
 
+import argparse
+import os
+import shlex
+import tomllib
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
+import tomli_w
+
+from p2pcodistill.cli.accept import OWN_FLAGS, agreement_with, check_new_site, flag_of, own_table, tell
+from p2pcodistill.config.site import NodeConfig, identity_file_of
+from p2pcodistill.config.strict import override, parse_model
+from p2pcodistill.config.tasks import TASKS
+from p2pcodistill.consortium.members import MemberList, fingerprint, short_digest
+from p2pcodistill.consortium.run_file import SUFFIX, RunFile
+from p2pcodistill.consortium.settings import check_settings, split_settings
+from p2pcodistill.consortium.site_file import write_site_file
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.identity import check_site_name, is_site_name
+from p2pcodistill.identity import Identity, check_site_name, is_site_name
+from p2pcodistill.topology.build import default_members
 
 _HEAD = """\
 # The site "{name}" of the run "{run}". In the folder of this file:
@@ -39,11 +55,15 @@ classes = ["negative", "positive"]  # as in the table, in quotes (["0", "1"]); i
 
 [training]
 num_steps = 300                     # of 16 texts each; raise it if you have more than a few thousand texts
+
+[global_model]                      # all sites end with the same model; remove it at all sites to keep one each
 """,
     "language-model": """
 [task]
 pretrained = "distilbert/distilgpt2"   # the same at all sites; or a folder with a copy
 data = ["letters/"]                 # stays at this site: text files, or tables with a text_column
+
+[global_model]                      # all sites end with the same model; remove it at all sites to keep one each
 """,
     "script": """
 [group]
@@ -55,16 +75,123 @@ KINDS = tuple(_KINDS)
 """What the sites of a new run can train."""
 
 
-def write_sites(folder: Path, names: Sequence[str], kind: str) -> list[Path]:
-    """Write a file for each site into `folder`, and return their paths. Raises ConfigError instead of replacing a file."""
-    if len(names) < 2 or len(set(names)) < len(names):
-        raise ConfigError("--sites needs two or more different names, such as --sites north south west")
-    files = {folder / f"{check_site_name(name)}.toml": name for name in names}
+_WITH_A_LEAD = ("task", "classes", "steps", "topology", "no_global_model", "address", *OWN_FLAGS)
+
+
+def new(options: argparse.Namespace) -> None:
+    """The command."""
+    if options.name is not None:
+        if options.sites or options.kind:
+            raise ConfigError(
+                "with --lead, each site names itself and --task says what to train: leave out --sites and --kind"
+            )
+        _write_run(options)
+        return
+    if given := [flag_of(key) for key in _WITH_A_LEAD if getattr(options, key)]:
+        raise ConfigError(f"{given[0]} is for a run with a lead: add --lead NAME, with the name of this site")
+    for file in write_sites(
+        options.folder, options.sites or ["north", "south"], options.kind or "classifier"
+    ):
+        print(file)
+    tell("Give each site its file. It says what to fill in, and what to type next.")
+
+
+def _write_run(options: argparse.Namespace) -> None:
+    """Write the run's file, and the lead's own file and key. Nothing is written unless all is in order."""
+    folder: Path = options.folder
+    run, source = _run_of(folder), "the command line"
+    run_path, path = folder / (run + SUFFIX), folder / f"{check_site_name(options.name)}.toml"
+    if existing := [file for file in (run_path, path) if file.exists()]:
+        raise ConfigError(f"{existing[0]} exists already: give another folder, or remove the file")
+    table = _whole_table(options, run)
+    told = table.pop("consortium", {})
+    config = parse_model(NodeConfig, table, source=source)
+    is_suited = "task" in table and config.task.starts_alike and not config.task.exchanges_predictions
+    if is_suited and not options.no_global_model:
+        table.setdefault("global_model", {})
+    default_members(config.topology)  # which refuses a name that no topology has
+    settings, own = split_settings(table, config.task)
+    settings = tomllib.loads(tomli_w.dumps(settings))
+    check_settings(settings, source=source)
+    key_path = identity_file_of(config, folder)
+    identity = Identity.load(key_path) if key_path.exists() else Identity.generate()
+    lead = {"name": config.name, "public_identity": str(identity.public), "only_relays": config.only_relays}
+    entries = {"settings": short_digest(settings), "members": [lead | {"address": told.get("address")}]}
+    run_file = RunFile.sign(settings, parse_model(MemberList, entries, source=source), 1, identity)
+    own["consortium"] = agreement_with(run_file) | told
+    check_new_site(own, run_file, Path(), source=source, run_source="the run's file")
+    folder.mkdir(parents=True, exist_ok=True)
+    if not key_path.exists():
+        identity.save(key_path)
+    write_site_file(path, _seen_from(folder, own, config), run=run)
+    run_file.write(run_path)
+    print(run_path)
+    tell(f"Wrote the run's file, and {path} and {key_path.name}, which stay here.")
+    tell(
+        f"Send the run's file to the other sites. They can check that the key of {config.name} is "
+        f"{fingerprint(identity.public)}."
+    )
+    tell(f"Each sends back one line: p2pcodistill admit {shlex.quote(str(path))} LINE")
+
+
+def _whole_table(options: argparse.Namespace, run: str) -> dict[str, Any]:
+    """What the flags say of the run and of the lead's site."""
+    table: dict[str, Any] = {"run": run, "topology": options.topology or "full"} | own_table(options)
+    given = {"name": options.task, "classes": options.classes}
+    if task := {key: value for key, value in given.items() if value} | table.get("task", {}):
+        table["task"] = task
+    if options.steps is not None:
+        table["training"] = {"num_steps": options.steps}
+    table = override(table, options.set)
+    has_code = any(
+        isinstance(table.get(name), dict) and key in table[name]
+        for name, key in (("group", "script"), ("job", "listen"))
+    )
+    if has_code and "task" in table:
+        raise ConfigError(
+            "a script makes its own model and reads its own data: leave out --task, --data and the like"
+        )
+    task = table.get("task", {})
+    if isinstance(task, dict) and "name" not in task and (task or not (has_code or options.only_relays)):
+        names = ", ".join(name for name, model in TASKS.items() if model.is_built_in)
+        raise ConfigError(
+            f"say what the sites train: --task with one of {names}; or --script, for code of their own"
+        )
+    return table
+
+
+def _seen_from(folder: Path, own: dict[str, Any], config: NodeConfig) -> dict[str, Any]:
+    """The lead's `own` settings for a file in `folder`: the paths in flags start from the current one."""
+
+    def moved(given: Any, located: Any) -> Any:
+        if isinstance(given, dict):
+            return {key: moved(value, located[key]) for key, value in given.items()}
+        if isinstance(given, list):
+            return [moved(*pair) for pair in zip(given, located, strict=True)]
+        is_relative = isinstance(given, str) and Path(located).is_absolute() and not Path(given).is_absolute()
+        return os.path.relpath(located, folder.resolve()) if is_relative else located
+
+    own = own | {"task": moved(own.get("task", {}), config.task.located_in(Path()).model_dump(mode="json"))}
+    if (script := config.group.script) is not None:
+        own["group"] = own["group"] | {"script": moved(str(script), str(script.absolute()))}
+    return own
+
+
+def _run_of(folder: Path) -> str:
     run = folder.resolve().name
     if not is_site_name(run):
         raise ConfigError(
             f"{run!r} would be the name of the run: name the folder with letters, digits, '-', '_' and '.'"
         )
+    return run
+
+
+def write_sites(folder: Path, names: Sequence[str], kind: str) -> list[Path]:
+    """Write a file for each site into `folder`, and return their paths. Raises ConfigError instead of replacing a file."""
+    if len(names) < 2 or len(set(names)) < len(names):
+        raise ConfigError("--sites needs two or more different names, such as --sites north south west")
+    files = {folder / f"{check_site_name(name)}.toml": name for name in names}
+    run = _run_of(folder)
     if existing := [str(file) for file in files if file.exists()]:
         raise ConfigError(f"{existing[0]} exists already: give another folder, or remove the file")
     folder.mkdir(parents=True, exist_ok=True)

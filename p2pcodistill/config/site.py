@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
+from p2pcodistill.config.consortium import ConsortiumConfig
 from p2pcodistill.config.global_model import MAX_MEMBERS, GlobalModelConfig
 from p2pcodistill.config.proxy import check_proxy, check_rule
 from p2pcodistill.config.strict import (
@@ -343,6 +344,7 @@ class NodeConfig(StrictModel):
     """Port that answers HTTP requests for `/metrics` (Prometheus) and `/ready`; none: there is none."""
     metrics_host: str = "127.0.0.1"
     """Address for that port; use `0.0.0.0` to let other machines read them. They are neither encrypted nor protected."""
+    consortium: ConsortiumConfig | None = None
     group: GroupConfig = GroupConfig()
     job: JobConfig = JobConfig()
     task: TaskConfig = LanguageModelConfig()
@@ -457,7 +459,7 @@ class NodeConfig(StrictModel):
         relays = self.relay_members
         everyone = sorted(name for name in (self.name, *names) if name not in relays)
         listed = [name for name in self.members if name not in relays]
-        if relays and len(everyone) < 2:
+        if relays and len(everyone) < 2 and self.consortium is None:  # otherwise it waits for them
             raise ConfigError(
                 f"{relays[0]} only relays, which takes at least two sites that train: list them in [[peers]]"
             )
@@ -466,6 +468,16 @@ class NodeConfig(StrictModel):
                 f"members ({', '.join(self.members)}) must list this site and its peers ({', '.join(everyone)}), each once"
             )
         return (*(listed or everyone), *relays)
+
+
+def identity_file_of(config: NodeConfig, base_folder: Path) -> Path:
+    """The absolute path of the file with a site's secret identity."""
+    return (base_folder / (config.identity or f"{config.name}.key")).absolute()
+
+
+def run_folder_of(config: NodeConfig, base_folder: Path) -> Path:
+    """The absolute path of a site's run folder."""
+    return (base_folder / (config.run_folder or f"runs/{config.run}-{config.name}")).absolute()
 
 
 class ExchangeSpec(StrictModel):

@@ -14,14 +14,14 @@ import typing
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, Tag, ValidationError
 from pydantic_core import PydanticCustomError, to_jsonable_python
 
 from p2pcodistill.errors import ConfigError, UserError
 from p2pcodistill.files.encoding import decode
-from p2pcodistill.identity import check_site_name
+from p2pcodistill.identity import check_site_name, is_site_name
 
 MAX_CONFIG_FILE_BYTES = 1 << 20
 MAX_KEY_PARTS = 32
@@ -160,6 +160,22 @@ def _excessive(source: str, error: RecursionError | ValueError) -> ConfigError:
 
 def parse_model(model: type[Model], table: Mapping[str, Any], *, source: str) -> Model:
     """Validate `table` as a `model`. Raises ConfigError: one line that names `source`, the key and what to write instead."""
+    parsed = parse_or_list(model, table, source=source)
+    if not isinstance(parsed, list):
+        return parsed
+    more = f" (and {len(parsed) - 1} more)" if len(parsed) > 1 else ""
+    raise ConfigError(f"{source}: {parsed[0].text}{more}")
+
+
+class Mistake(NamedTuple):
+    """What is wrong with one key. `keys` lead to it, with the positions in lists as text."""
+
+    keys: tuple[str, ...]
+    text: str
+
+
+def parse_or_list(model: type[Model], table: Mapping[str, Any], *, source: str) -> Model | list[Mistake]:
+    """The `model` that `table` describes, or the mistakes in its single keys. Raises ConfigError for any other one."""
     try:
         document = json.dumps(table, default=str, ensure_ascii=False).encode()
     except (RecursionError, ValueError) as error:
@@ -169,16 +185,24 @@ def parse_model(model: type[Model], table: Mapping[str, Any], *, source: str) ->
         return model.model_validate_json(document)
     except ValidationError as error:
         # A misspelt key often causes an error about a missing one, too: report the misspelling first.
-        first, *others = sorted(error.errors(include_url=False), key=lambda e: e["type"] != "extra_forbidden")
-        if first["type"] == "json_invalid":  # valid, but nested more deeply than pydantic allows
+        found = sorted(error.errors(include_url=False), key=lambda e: e["type"] != "extra_forbidden")
+        if found[0]["type"] == "json_invalid":  # valid, but nested more deeply than pydantic allows
             raise _excessive(source, RecursionError()) from None
-        more = f" (and {len(others)} more)" if others else ""
-        raise ConfigError(f"{source}: {_describe(model, first)}{more}") from None
+        return [Mistake(tuple(_keys_of(model, one["loc"])[0]), _describe(model, one, table)) for one in found]
     except UserError as error:
         raise ConfigError(f"{source}: {error}") from None
 
 
-def _describe(model: type[StrictModel], error: Any) -> str:
+def _by_name(keys: list[str], table: Mapping[str, Any]) -> list[str]:
+    """`keys`, with the name of a peer or member in place of its position in the list."""
+    if len(keys) > 2 and keys[0] in ("peers", "members") and keys[1].isdecimal():
+        name = table[keys[0]][int(keys[1])].get("name")
+        if isinstance(name, str) and is_site_name(name):
+            return [keys[0], name, *keys[2:]]
+    return keys
+
+
+def _describe(model: type[StrictModel], error: Any, table: Mapping[str, Any]) -> str:
     location = tuple(error["loc"])
     if error["type"] == "union_tag_invalid":  # an unknown `name` of a task
         wrong, names = str(error["ctx"]["tag"]), str(error["ctx"]["expected_tags"])
@@ -186,7 +210,7 @@ def _describe(model: type[StrictModel], error: Any) -> str:
             f"{'.'.join(map(str, (*location, 'name')))}: unknown name {_shorten(wrong)!r}: use one of {names}"
         )
     keys, _ = _keys_of(model, location)
-    key = ".".join(keys)
+    key = ".".join(_by_name(keys, table))
     if error["type"] == "extra_forbidden":
         _, valid = _keys_of(model, location[:-1])
         near = difflib.get_close_matches(str(location[-1]).lower(), valid, n=1, cutoff=0.5)

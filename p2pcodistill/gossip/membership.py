@@ -35,8 +35,16 @@ class Membership:
     """The run that one site belongs to, as its hellos state it."""
 
     def __init__(
-        self, *, run: str, members: Iterable[str], topology_digest: bytes, model_digest: bytes
+        self,
+        *,
+        run: str,
+        members: Iterable[str],
+        topology_digest: bytes,
+        model_digest: bytes,
+        has_lead: bool = False,
     ) -> None:
+        """`has_lead`: the members are not listed by hand, so there is other advice."""
+        self._has_lead = has_lead
         self.run = run
         self.terms = Terms(model_digest=model_digest)
         """What follows each hello of this site."""
@@ -68,7 +76,16 @@ class Membership:
             differences.append(
                 f"{peer} belongs to run {hello.run!r}, this site to run {self.run!r}: give both the same run name"
             )
-        if hello.members_digest != self._members_digest:
+        is_alike = (hello.members_digest, hello.topology_digest) == (
+            self._members_digest,
+            self._topology_digest,
+        )
+        if self._has_lead and not is_alike:
+            differences.append(
+                f"{peer} has another list of members, or other settings: if that does not pass by itself, one of "
+                "the two has pinned its members, or has yet to accept the lead's newest file"
+            )
+        elif hello.members_digest != self._members_digest:
             differences.append(
                 f"{peer} lists different members: both sites must list the same names in the same order"
             )

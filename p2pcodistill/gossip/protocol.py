@@ -108,7 +108,11 @@ class Gossip:
         self._site, self._teachers = site, tuple(teachers)
         self._members = members = dict(members)  # shared by all parts, because keys may be replaced
         self._membership = Membership(
-            run=run, members=members, topology_digest=topology_digest, model_digest=model_digest
+            run=run,
+            members=members,
+            topology_digest=topology_digest,
+            model_digest=model_digest,
+            has_lead=any(topic.precedes_agreement for topic in (topics or {}).values()),
         )
         self._announcements = Announcements(
             run=run,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,8 @@ from p2pcodistill.config.site import (
     NodeConfig,
     PeerConfig,
     TrainingConfig,
+    identity_file_of,
+    run_folder_of,
 )
 from p2pcodistill.config.strict import StrictModel, defaults_of, parse_model
 from p2pcodistill.config.tasks import TaskConfig
@@ -26,17 +29,6 @@ from p2pcodistill.topology.build import build_topology
 from p2pcodistill.topology.flooded import FloodedTopology
 from p2pcodistill.transport.base import check_address, is_loopback, split_address
 from p2pcodistill.transport.zeromq import PeerEndpoint
-
-
-def identity_file_of(config: NodeConfig, base_folder: Path) -> Path:
-    """The absolute path of the file with a site's secret identity."""
-    return (base_folder / (config.identity or f"{config.name}.key")).absolute()
-
-
-def run_folder_of(config: NodeConfig, base_folder: Path) -> Path:
-    """The absolute path of a site's run folder."""
-    return (base_folder / (config.run_folder or f"runs/{config.run}-{config.name}")).absolute()
-
 
 _INTERVALS = (
     "report_interval_steps",
@@ -107,7 +99,7 @@ class SitePlan:
         self.neighbours = self.topology.neighbours_of(config.name) if trains else self.training_members
         self.relays = tuple(dict.fromkeys((*config.relays, *config.relay_members))) if trains else ()
         # Any member may connect to this site to use it as a relay, but it only dials its neighbours and its own relays.
-        self.dialled = (*self.neighbours, *self.relays)
+        self.dialled = tuple(dict.fromkeys((*self.neighbours, *self.relays)))
         password_file = config.proxy_password_file and (base_folder / config.proxy_password_file).absolute()
         self.proxy = choose_proxy(config.proxy, password_file, config.no_proxy, os.environ)
         self.endpoints = {
@@ -129,6 +121,15 @@ class SitePlan:
         }
         """The tasks of teachers whose model is another one than this site's."""
         self._group = config.group.model_copy(update={"script": self.script})
+
+    @property
+    def topology_digest(self) -> bytes:
+        """What hellos state of the topology. With a lead, it also stands for the run's settings and the members' keys, so
+        that a site which has not agreed to a change exchanges nothing with those that have."""
+        if self._config.consortium is None:
+            return self.topology.digest
+        parts = (self.topology.digest.hex(), self._config.consortium.agreed, *map(str, self.keys.values()))
+        return hashlib.sha256(" ".join(parts).encode()).digest()
 
     @property
     def out_of_reach(self) -> dict[str, str]:
@@ -188,7 +189,8 @@ class SitePlan:
         """Open and lock the folder of this run. Raises RunFolderError.
 
         A run keeps all settings that its training depends on. Only two things may change at a restart: how it learns from
-        others, because nothing in the folder depends on this, and how often it reports, evaluates and saves.
+        others, because nothing in the folder depends on this, and how often it reports, evaluates and saves. In a run
+        with a lead, so may the members.
         """
         return RunFolder(self.run_folder, self._describe().model_dump(mode="json"), **self._tolerance())
 
@@ -201,7 +203,11 @@ class SitePlan:
         return {
             "defaults": {table: defaults_of(getattr(self._config, table)) for table in tables}
             | {"global_model": False},
-            "may_change": ["codistillation", *(f"training.{key}" for key in _INTERVALS)],
+            "may_change": [
+                *(("members", "topology") if self._config.consortium else ()),
+                "codistillation",
+                *(f"training.{key}" for key in _INTERVALS),
+            ],
         }
 
     def _describe(self) -> RunDescription:

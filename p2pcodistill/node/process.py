@@ -3,6 +3,9 @@
 It opens them, calls the site whenever something has arrived or is due, runs the workers, and has one TaskGroup and one
 shutdown path: when the workers have finished, it lingers and leaves.
 
+If the lead of the run changes the members, the node ends in the same orderly way, and its `successor` takes over in the same
+process. So whatever follows from the members is worked out in one place, at the start.
+
 Nothing that a peer sends can stop the node: it is refused. Any other failure stops the node and its workers.
 """
 
@@ -20,6 +23,8 @@ from typing import Any, ParamSpec, TypeVar
 
 from p2pcodistill.checkpoint.store.store import DEFAULT_MAX_STORE_BYTES, FrameStore
 from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.consortium.members import TOPIC as MEMBERS_TOPIC
+from p2pcodistill.consortium.standing import Standing
 from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.errors import MachineError, RunFolderError, UnansweredError, UserError
 from p2pcodistill.files import limits as open_files
@@ -36,16 +41,24 @@ from p2pcodistill.group.link_messages import (
 )
 from p2pcodistill.node.http_server import MetricsServer, open_metrics
 from p2pcodistill.node.linger import linger
+from p2pcodistill.node.members import MemberWatch
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.reload import Reload, compare
 from p2pcodistill.node.site import TICK_S, Site
-from p2pcodistill.node.workers import NodeHooks, RankNews, workers_of
+from p2pcodistill.node.workers import NodeHooks, RankNews, Workers, workers_of
 from p2pcodistill.node.workers.absent import NoWorkers
 from p2pcodistill.node.workers.supervise import StopSwitch, first_of
 from p2pcodistill.node.world import Role, World
 from p2pcodistill.runfolder import is_full_disk
 from p2pcodistill.telemetry.log import EventLog
-from p2pcodistill.telemetry.node_events import ConfigReloaded, NodeStarted, NodeStopped, Refused
+from p2pcodistill.telemetry.node_events import (
+    AdmissionAwaited,
+    ConfigReloaded,
+    MembersChanged,
+    NodeStarted,
+    NodeStopped,
+    Refused,
+)
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.state.ending import ending_of
 from p2pcodistill.telemetry.state.saving import read_state, saved
@@ -68,6 +81,10 @@ class Outcome:
     exit_status: int
 
 
+RESTARTING = Outcome("restarting", 1)
+"""The members have changed: run the node's `successor`."""
+
+
 class Node:
     """One site. Create it (invalid input raises UserError before anything starts), then `await run()` once."""
 
@@ -78,9 +95,13 @@ class Node:
         base_folder: Path,
         subscriber: Callable[[Record], None] | None = None,
         reload: Callable[[], NodeConfig] | None = None,
+        has_trained: bool = False,
     ) -> None:
         """Relative paths in `config` start from `base_folder`. `subscriber` receives every event as a record. `reload` reads
-        the configuration again on SIGHUP; without it, SIGHUP stops the node."""
+        the configuration again on SIGHUP; without it, SIGHUP stops the node. A site that `has_trained` launches nothing."""
+        standing = None if config.consortium is None else Standing(config, base_folder)
+        config = config if standing is None else standing.among_members(config)
+        self._subscriber, self._has_trained = subscriber, has_trained
         self._config, self._base_folder = config, base_folder
         self._plan = plan = SitePlan(config, base_folder=base_folder)
         self._transport = ZeroMQTransport(
@@ -110,11 +131,15 @@ class Node:
         )
         self._stop = StopSwitch(self._events)
         hooks = NodeHooks(self._begin_launch, self._welcome, self._hear)
-        self._workers = (
-            NoWorkers(self._stop, self._is_needed_as_relay)
-            if config.only_relays
-            else workers_of(config, plan, self._folder, self._events, self._stop, hooks)
-        )
+        self._members = None if standing is None else MemberWatch(standing, self._events.write)
+        self._awaited = None if standing is None else standing.awaited
+        self._workers: Workers
+        if self._awaited is not None or has_trained:
+            self._workers = NoWorkers(self._stop, lambda: self._awaited is not None)
+        elif config.only_relays:
+            self._workers = NoWorkers(self._stop, self._is_needed_as_relay)
+        else:
+            self._workers = workers_of(config, plan, self._folder, self._events, self._stop, hooks)
         role = Role(
             name=config.name,
             run=config.run,
@@ -123,17 +148,18 @@ class Node:
             teachers=plan.teachers,
             students=plan.students,
             students_of=plan.students_of,
-            topology_digest=plan.topology.digest,
+            topology_digest=plan.topology_digest,
             caps=UploadCaps.of(config),
             max_frame_bytes=config.max_frame_bytes,
             is_relay=config.is_relay,
             model_digest=plan.model_digest,
             neighbours_of=flooded_neighbours(plan.topology) if plan.teachers else None,
         )
-        world = World(
-            time.monotonic, on_thread, self._store, self._transport, self._workers, self._events.write
-        )
+        report = self._events.write if self._members is None else self._members.report
+        world = World(time.monotonic, on_thread, self._store, self._transport, self._workers, report)
         topics: dict[str, Topic] = {}
+        if standing is not None:
+            topics[MEMBERS_TOPIC] = standing.topic
         self._site = Site(role, world, topics=topics, kept=StatementStore(self._folder.store))
         self._metrics: MetricsServer | None = None
         self._reload = reload
@@ -150,6 +176,17 @@ class Node:
     def warning(self) -> str | None:
         """What the user should know at once, although the site can start."""
         return self._plan.burn_in_warning
+
+    def successor(self) -> Node:
+        """The node that goes on after this one has ended with RESTARTING. Raises UserError."""
+        return Node(
+            self._config,
+            base_folder=self._base_folder,
+            subscriber=self._subscriber,
+            reload=self._reload,
+            # The reference loop finds that it has finished, and takes in what new members bring. A script might begin anew.
+            has_trained=self._has_trained and self._config.has_own_training,
+        )
 
     async def run(self) -> Outcome:
         """Train and exchange checkpoints until the run is finished or stopped.
@@ -178,6 +215,8 @@ class Node:
                         only_relays=self._config.only_relays,
                     )
                 )
+                if self._awaited is not None:
+                    self._events.write(AdmissionAwaited(self._awaited))
                 for name, why in self._config.distrusted.items():
                     await self._site.feed(gossip.MemberRevoked(name, why))
                 outcome = await self._run_tasks()
@@ -204,6 +243,7 @@ class Node:
                     self._pump_transport,
                     self._pump_ticks,
                     self._pump_reloads,
+                    self._pump_members,
                     self._site.signer.run,
                     self._pump_uploads,
                     self._tell_who_is_out_of_reach,
@@ -236,14 +276,20 @@ class Node:
         site = self._site
         await _until(self._stop.at_once, site.signer.drained())
         if finished:
+            self._has_trained = True
             await site.feed(gossip.TrainingFinished())
             # Only its own frames count: it may relay those of others for as long as they train.
             delivered = functools.partial(site.uploads.delivered, self._config.name)
             lingering = linger(site.gossip, site.moved, linger_s=self._config.linger_s, delivered=delivered)
             await _until(self._stop.requested, lingering)
         self._folder.job_finished.unlink(missing_ok=True)  # the next start is meant for another job
-        if self._stop.requested.is_set():
+        if self._stop.is_pressed:
             return Outcome("stopped", 128 + self._stop.signal)
+        if self._stop.requested.is_set() and self._members is not None:
+            self._members.standing.among_members(
+                self._config
+            )  # which raises ConfigError if this site was revoked
+            return RESTARTING
         return Outcome("finished", UserError.exit_status if ending_of(self.state).is_fault else 0)
 
     def _is_needed_as_relay(self) -> bool:
@@ -293,7 +339,7 @@ class Node:
         """Those who connect all the same do so soon: from this machine, or through a tunnel."""
         await asyncio.sleep(Timing().unanswered_s)
         for name, why in self._plan.out_of_reach.items():
-            if name not in self.state.known_peers:
+            if name not in self.state.known_peers and self._awaited is None:
                 self._events.write(Refused(name, UnansweredError.reason, why))
 
     async def _pump_reloads(self) -> None:
@@ -318,12 +364,33 @@ class Node:
                     why = f"the node would not start again with this file: {error}"
                 self._events.write(Refused(None, "configuration", why))
 
+    async def _pump_members(self) -> None:
+        """Follow the lead's list: addresses and revocations count at once, and other members after a restart."""
+        while self._members is not None:
+            standing = self._members.standing
+            former = await self._members.next_list(self._site)
+            admitted, revoked = standing.listed.without(former), former.without(standing.listed)
+            restarts = standing.listed.digest != former.digest or standing.is_revoked
+            if not restarts:
+                found = compare(self._config, standing.among_members(self._config))
+                restarts = bool(found.needs_restart)
+            self._events.write(MembersChanged(standing.statement.serial, admitted, revoked, restarts))
+            for name in set(revoked).intersection(self._plan.endpoints):
+                await self._distrust(name, f"{former.lead.name} has revoked it")
+            if restarts:
+                self._stop.requested.set()
+                return
+            await self._adopt(found)
+
+    async def _distrust(self, name: str, why: str) -> None:
+        await self._site.feed(gossip.MemberRevoked(name, why))
+        self._transport.deny(name)  # after the last messages of gossip to it
+        await self._workers.send(TrustChanged(name, is_trusted=False))
+
     async def _adopt(self, found: Reload) -> None:
         self._config = found.config
         for name, why in found.revoked.items():
-            await self._site.feed(gossip.MemberRevoked(name, why))
-            self._transport.deny(name)  # after the last messages of gossip to it
-            await self._workers.send(TrustChanged(name, is_trusted=False))
+            await self._distrust(name, why)
         for name, public in found.identities.items():
             await self._site.feed(gossip.MemberRekeyed(name, public))
             self._transport.rekey(name, public)

@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Iterable
 from pathlib import Path
 
+from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.tasks import (
     TaskConfig,
     is_hub_source,
@@ -13,7 +14,20 @@ from p2pcodistill.config.tasks import (
 from p2pcodistill.data.entries import have_overlap
 from p2pcodistill.data.folders import linked_folders
 from p2pcodistill.errors import DataError
+from p2pcodistill.runfolder import blame_machine_if_trained
 from p2pcodistill.tasks.folder import offered
+
+
+def require_own_data(config: NodeConfig, base_folder: Path) -> None:
+    """Raise UserError if the data of the site's task is missing or unfit, as far as a quick look shows."""
+    run_folder = run_folder_of(config, base_folder)
+    with blame_machine_if_trained(run_folder):
+        require_data(
+            config.task.located_in(base_folder),
+            own_files=(identity_file_of(config, base_folder), run_folder),
+            batch_size=config.training.batch_size,
+            num_ranks=config.group.num_ranks,
+        )
 
 
 def require_data(

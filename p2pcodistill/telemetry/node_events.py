@@ -57,7 +57,7 @@ class NodeStopping(Event):
 
 @dataclass(frozen=True, slots=True)
 class NodeStopped(Event):
-    """The node has shut down. `reason` is `finished`, `stopped` (a signal) or `failed`."""
+    """The node has shut down. `reason` is `finished`, `stopped` (a signal), `failed`, or `restarting` with other members."""
 
     name: ClassVar[str] = "node-stopped"
     site: str
@@ -120,6 +120,35 @@ class MemberTrustChanged(Event):
     member: str
     is_trusted: bool
     why: str
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionAwaited(Event):
+    """The site cannot train before the lead has admitted it, or somebody else. `in_words` is the end of a sentence."""
+
+    name: ClassVar[str] = "admission-awaited"
+    in_words: str
+
+
+@dataclass(frozen=True, slots=True)
+class MembersChanged(Event):
+    """The lead's list `number` counts from now on. Unless only addresses have changed, the node `restarts` with it."""
+
+    name: ClassVar[str] = "members-changed"
+    number: int
+    admitted: list[str]
+    revoked: list[str]
+    restarts: bool
+
+    @property
+    def in_words(self) -> str:
+        """What has happened, as a sentence."""
+        changes = [
+            f"{verb} {', '.join(names)}"
+            for verb, names in (("admits", self.admitted), ("revokes", self.revoked))
+            if names
+        ]
+        return f"the lead's list {self.number} {' and '.join(changes) or 'has the same members'}"
 
 
 @dataclass(frozen=True, slots=True)

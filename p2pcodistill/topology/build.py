@@ -30,7 +30,7 @@ def build_topology(spec: str, members: Sequence[str], *, base_folder: Path = Pat
     start from `base_folder`, or `alternating:` or `files:` followed by a list of them. Raises TopologyError.
     """
     members = tuple(members)
-    if len(members) == 1:  # a site on its own needs no graph, whatever `spec` says
+    if len(members) <= 1:  # a site on its own needs no graph, whatever `spec` says
         return Topology(members, [], source=spec)
     phases: list[Sequence[Edge]] = []
     links: dict[tuple[str, str], LinkAttributes] = {}

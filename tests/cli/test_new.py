@@ -19,12 +19,13 @@ def test_each_site_gets_a_file_that_is_right_once_it_is_filled_in(tmp_path: Path
     assert [file.name for file in files] == ["north.toml", "south.toml", "west.toml"]
     for file, name in zip(files, names, strict=True):
         table = load_toml(file)
-        with pytest.raises(ConfigError, match=r"peers.0.public_identity: .*PASTE HERE"):
+        with pytest.raises(ConfigError, match=r"peers.(north|south).public_identity: .*PASTE HERE"):
             parse_model(NodeConfig, table, source=str(file))
         for peer in table["peers"]:
             peer["public_identity"] = str(Identity.generate().public)
         config = parse_model(NodeConfig, table, source=str(file))
         assert (config.name, config.run) == (name, "trial")
+        assert (config.global_model is None) == (kind == "script")
         members = [config.name, *(peer.name for peer in config.peers)]
         assert sorted(members) == names and build_topology(config.topology, sorted(members))
 

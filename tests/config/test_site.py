@@ -95,15 +95,15 @@ def test_order_and_initialisation_can_have_seeds_of_their_own():
         ({"name": "\udcff"}, "not Unicode"),
         (
             {"name": "b", "peers": [{"name": "t", "public_identity": 3}]},
-            r"peers\.0\.public_identity: .* got 3",
+            r"peers\.t\.public_identity: .* got 3",
         ),
         (
             {"name": "b", "peers": [{"name": "t", "public_identity": "PASTE HERE"}]},
-            r"peers\.0\.public_identity: a public identity must start with 'p2p1-', got 'PASTE HERE'$",
+            r"peers\.t\.public_identity: a public identity must start with 'p2p1-', got 'PASTE HERE'$",
         ),
         (
             {"name": "b", "peers": [{"name": "t", "public_identity": PUBLIC[:-1]}]},
-            r"peers\.0\.public_identity: a public identity is incomplete or mistyped.*copy it again",
+            r"peers\.t\.public_identity: a public identity is incomplete or mistyped.*copy it again",
         ),
     ],
 )

@@ -46,15 +46,17 @@ class StopSwitch:
         self.requested = asyncio.Event()
         self.at_once = asyncio.Event()
         self.signal = signal.SIGTERM
+        self.is_pressed = False
+        """Whether a signal has come. The node may also set `requested` itself, to start again with other members."""
         self._pressed_s = 0.0
 
     def press(self, number: signal.Signals) -> None:
         """Handle one signal."""
-        if self.requested.is_set():
+        if self.is_pressed:
             if number is signal.SIGINT or time.monotonic() - self._pressed_s >= ECHO_S:
                 self.at_once.set()
             return
-        self.signal, self._pressed_s = number, time.monotonic()
+        self.signal, self.is_pressed, self._pressed_s = number, True, time.monotonic()
         self.requested.set()
         self._events.write(NodeStopping(number.name))
 

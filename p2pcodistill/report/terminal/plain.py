@@ -22,11 +22,13 @@ from p2pcodistill.report.terminal.progress import (
 from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
+    AdmissionAwaited,
     ConfigReloaded,
     GroupExited,
     GroupHung,
     GroupStalled,
     JobAwaited,
+    MembersChanged,
     MemberTrustChanged,
     PeerQuarantined,
     PeerRecovered,
@@ -183,7 +185,7 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"fault: {progress.last_fault}"
         case GroupStalled():
             return stall_in_words(event)
-        case JobAwaited():
+        case JobAwaited() | AdmissionAwaited() | MembersChanged():
             return event.in_words
         case GroupHung():
             return f"its workers have made no step for {duration(event.silent_s)}, so they are restarted"

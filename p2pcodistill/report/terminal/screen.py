@@ -37,6 +37,7 @@ _STATE_STYLES: dict[State, str] = {
     "finished": "bold green",
     "restarting": "bold yellow",
     "no job": "yellow",
+    "admission": "yellow",
     "stopping": "yellow",
     "stopped": "yellow",
     "killed": "bold red",
@@ -318,6 +319,12 @@ def _warning_lines(groups: Groups) -> list[Text]:
         for group, sites in groups.items()
         for site, progress in sites.items()
         if progress.awaited is not None and progress.state == "no job"
+    ]
+    lines += [
+        f"! {site} ({group}) {progress.admission_awaited}"
+        for group, sites in groups.items()
+        for site, progress in sites.items()
+        if progress.state == "admission"
     ]
     lines += [
         f"! {site} ({group}) {wait_in_words(progress.mean_awaited)}"

@@ -195,6 +195,8 @@ class SiteStatus:
             yield "crash", f"its workers {state.last_crash.how}{state.last_crash.last_words}"
         if state.awaited is not None and state.state == "no job":
             yield "job", printable(state.awaited.in_words)
+        if state.admission_awaited is not None and state.state == "admission":
+            yield "members", state.admission_awaited
         if state.stalled is not None:
             yield "warning", stall_in_words(state.stalled)
         if state.reloaded is not None:

@@ -12,6 +12,7 @@ from typing import Literal, TypeAlias
 from p2pcodistill.errors import UnansweredError, UnresolvedError
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
+    AdmissionAwaited,
     ConfigReloaded,
     FrameFetched,
     FramePublished,
@@ -21,6 +22,7 @@ from p2pcodistill.telemetry.node_events import (
     GroupStarted,
     JobAwaited,
     LinkMeasured,
+    MembersChanged,
     MemberTrustChanged,
     NodeStarted,
     NodeStopped,
@@ -63,6 +65,7 @@ State: TypeAlias = Literal[
     "waiting",
     "starting",
     "no job",
+    "admission",
     "joining",
     "training",
     "evaluating",
@@ -79,7 +82,7 @@ State: TypeAlias = Literal[
 ]
 ENDED: frozenset[State] = frozenset({"finished", "stopped", "failed"})
 
-_ENDINGS: dict[str, State] = {"finished": "finished", "stopped": "stopped"}
+_ENDINGS: dict[str, State] = {"finished": "finished", "stopped": "stopped", "restarting": "restarting"}
 
 _SIGNS_OF_LIFE = (
     StepMeasured,
@@ -153,6 +156,8 @@ class SiteState:
     """How the workers last ended before they were started again by themselves."""
     awaited: JobAwaited | None = None
     """Where and why the node last waited for a job; it still does if the state is `no job`."""
+    admission_awaited: str | None = None
+    """For whose admission the site waits, if the state is `admission`."""
     stalled: GroupStalled | None = None
     """How long the workers had made no step when this was last noticed; None once there is a sign of a later one."""
     reloaded: ConfigReloaded | None = None
@@ -228,7 +233,9 @@ class SiteState:
                 self.refusals.note_reloaded()
             case GroupStalled():
                 self.stalled = event
-            case NodeStopping():
+            case AdmissionAwaited():
+                self.state, self.admission_awaited = "admission", printable(event.in_words)
+            case NodeStopping() | MembersChanged(restarts=True):
                 self.state = "stopping"
             case NodeStopped():
                 self.state = _ENDINGS.get(event.reason, "failed")

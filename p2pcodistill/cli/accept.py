@@ -1,0 +1,249 @@
+"""What any site of a lead's run does: `accept` the run's file, and show or pin the `members`."""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from p2pcodistill.config.consortium import ConsortiumConfig
+from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
+from p2pcodistill.config.strict import load_toml, override, parse_model
+from p2pcodistill.consortium.members import Member, fingerprint
+from p2pcodistill.consortium.request import Request, terms_of
+from p2pcodistill.consortium.run_file import SUFFIX, RunFile
+from p2pcodistill.consortium.settings import merge_settings
+from p2pcodistill.consortium.site_file import full_address, listen_for, set_key, write_site_file
+from p2pcodistill.consortium.standing import (
+    Standing,
+    newest_number,
+    require_lead,
+    require_own_part,
+    require_place,
+)
+from p2pcodistill.consortium.terms import changed_settings, describe_terms
+from p2pcodistill.errors import ConfigError, escaped
+from p2pcodistill.identity import Identity, check_site_name
+from p2pcodistill.runfolder import is_locked
+from p2pcodistill.tasks.preflight import require_own_data
+from p2pcodistill.transport.base import check_address
+
+OWN_FLAGS = (
+    "data",
+    "listen",
+    "proxy",
+    "pretrained",
+    "label_column",
+    "text_column",
+    "script",
+    "only_relays",
+    "set",
+)
+"""Those that describe a new site, besides its name and address."""
+
+
+def tell(text: str = "") -> None:
+    """Write a line for the user, and keep standard output for what is to be passed on. Others' text stays text."""
+    print(escaped(text), file=sys.stderr)
+
+
+def flag_of(key: str) -> str:
+    """The flag whose value argparse stores under `key`."""
+    return f"--{key.replace('_', '-')}"
+
+
+def own_table(options: argparse.Namespace) -> dict[str, Any]:
+    """What the flags of `accept` or `new` say of the site, except for `--set`. Raises UserError."""
+    for key in ("data", "pretrained", "script", "address", "proxy"):
+        if (value := getattr(options, key)) == "" or (isinstance(value, list) and "" in value):
+            raise ConfigError(f"{flag_of(key)} has an empty value: is a variable of your shell not set?")
+    if options.only_relays and options.data:
+        raise ConfigError("with --only-relays, nothing trains here: leave out --data")
+    address = options.address and full_address(options.address)
+    tables = {
+        "consortium": {"address": address},
+        "task": {key: getattr(options, key) for key in ("pretrained", "data", "label_column", "text_column")},
+        "group": {"script": options.script},
+    }
+    table = {
+        "name": check_site_name(options.name),
+        "listen": options.listen or listen_for(address),
+        "proxy": options.proxy,
+        "only_relays": options.only_relays,
+        **{name: {key: value for key, value in inner.items() if value} for name, inner in tables.items()},
+    }
+    return {key: value for key, value in table.items() if value}
+
+
+def check_new_site(
+    own: dict[str, Any], run_file: RunFile, folder: Path, *, source: str, run_source: str
+) -> NodeConfig:
+    """The configuration of a site whose file in `folder` will hold `own`. Raises UserError if it could not train."""
+    table = merge_settings(run_file.settings, own, base_folder=folder, source=source, run_source=run_source)
+    config = parse_model(NodeConfig, table, source=source)
+    check_address(config.listen, listen=True)
+    require_own_part(config, run_file)
+    if config.group.script is not None and not (folder / config.group.script).is_file():
+        raise ConfigError(f"no such script: {folder / config.group.script}")
+    if config.uses_task:
+        require_own_data(config, folder)
+    return config
+
+
+def agreement_with(run_file: RunFile) -> dict[str, str]:
+    """The keys of `[consortium]` by which a site agrees to this file."""
+    listed = run_file.listed
+    return {"run_file": run_file.run + SUFFIX, "lead": listed.lead.public_identity, "agreed": listed.settings}
+
+
+def accept(options: argparse.Namespace) -> None:
+    """The command. Nothing is written unless all is in order."""
+    run_file, path = RunFile.read(options.run_file), Path(f"{check_site_name(options.name)}.toml")
+    lead, lead_key = run_file.listed.lead.name, fingerprint(run_file.listed.lead.identity)
+    if options.lead_key is not None and _digits(options.lead_key) != _digits(lead_key):
+        raise ConfigError(
+            f"{options.run_file} is forged, or of another run: it is signed by the key {lead_key}"
+        )
+    is_new = not path.exists()
+    config, identity, own, changes = (_first if is_new else _again)(options, run_file, path)
+    assert config.consortium is not None, "it has just been checked"
+    _tell_table(f"{config.name} agrees to:", describe_terms(run_file, config))
+    _tell_table("Changed since it last agreed:", (("", change) for change in changes))
+    tell()
+    if is_new:
+        tell(f"Wrote {path} and {identity_file_of(config, Path()).name}, which never leaves this machine.")
+    if options.lead_key is None and is_new:
+        tell(
+            f"Ask {lead}, for example by phone, whether its key is {lead_key}. This site's is "
+            f"{fingerprint(identity.public)}."
+        )
+    if own.address is None and not any(member.address for member in run_file.listed.members):
+        tell(
+            f"No member can be reached yet: once {lead} has admitted one with an address, accept its file again."
+        )
+    if changes and is_locked(run_folder_of(config, Path())):
+        tell("Its node is running with the old settings: stop it.")
+    start = f"p2pcodistill node {shlex.quote(str(path))}"
+    if own in run_file.listed.members:
+        tell(f"{config.name} is a member. To train: {start}")
+    else:
+        tell(
+            f"Send this line to {lead}. The site can be started at once, and waits until it is admitted: {start}"
+        )
+        print(Request(own, terms_of(run_file)).sign(identity))
+
+
+def _first(
+    options: argparse.Namespace, run_file: RunFile, path: Path
+) -> tuple[NodeConfig, Identity, Member, list[str]]:
+    table = override(own_table(options), options.set)
+    table["consortium"] = agreement_with(run_file) | table.get("consortium", {})
+    config = check_new_site(
+        table, run_file, Path(), source="the command line", run_source=str(options.run_file)
+    )
+    key_path, copy = identity_file_of(config, Path()), Path(run_file.run + SUFFIX)
+    identity = Identity.load(key_path) if key_path.exists() else Identity.generate()
+    own = _entry_of(config, identity)
+    require_place(config, identity, run_file.listed, run_file.statement.serial)
+    if not copy.exists():
+        run_file.write(copy)
+    elif (
+        there := RunFile.read(copy)
+    ).listed.lead != run_file.listed.lead or there.settings != run_file.settings:
+        raise ConfigError(
+            f"{copy} in this folder is of another run, or has other settings: accept in another folder"
+        )
+    if not key_path.exists():
+        identity.save(key_path)
+    write_site_file(path, table, run=run_file.run)
+    return config, identity, own, []
+
+
+def _again(
+    options: argparse.Namespace, run_file: RunFile, path: Path
+) -> tuple[NodeConfig, Identity, Member, list[str]]:
+    table = load_toml(path)
+    if not isinstance(table.get("consortium"), dict):
+        raise ConfigError(f"{path} exists already, and belongs to no lead's run: accept in another folder")
+    before = parse_model(ConsortiumConfig, table["consortium"], source=f"{path}, [consortium]")
+    require_lead(run_file, before, options.run_file)
+    if given := [flag_of(key) for key in OWN_FLAGS if getattr(options, key)]:
+        raise ConfigError(
+            f"{path} exists already: leave out {', '.join(given)}, and change that file if you need to"
+        )
+    keys = {"consortium.agreed": run_file.listed.settings}
+    if options.address and (address := full_address(options.address)) != before.address:
+        keys |= {"consortium.address": address, "listen": listen_for(address)}
+    table = override(table, [f'{key}="{value}"' for key, value in keys.items()])
+    config = check_new_site(table, run_file, Path(), source=str(path), run_source=str(options.run_file))
+    number, known = run_file.statement.serial, newest_number(config, Path(), run_file)
+    if number < known:
+        raise ConfigError(
+            f"{options.run_file} is replayed or out of date: it has list {number}, and this site has {known}"
+        )
+    if before.pinned not in (None, run_file.listed.digest):
+        raise ConfigError(
+            f"{options.run_file} has other members than are pinned: `p2pcodistill members {path} --unpin` allows it"
+        )
+    identity = Identity.load(identity_file_of(config, Path()))
+    require_place(config, identity, run_file.listed, number)
+    changes = []
+    if before.agreed != run_file.listed.settings:
+        changes = ["the settings; the file with the former ones has been replaced"]
+        if (
+            before.run_file.exists()
+            and (old := RunFile.read(before.run_file, may_be_edited=True)).listed.settings == before.agreed
+        ):
+            changes = changed_settings(old.settings, run_file.settings)
+    for key, value in keys.items():
+        set_key(path, key, value)
+    run_file.write(before.run_file)
+    return config, identity, _entry_of(config, identity), changes
+
+
+def _entry_of(config: NodeConfig, identity: Identity) -> Member:
+    address = config.consortium and config.consortium.address
+    table = {"name": config.name, "public_identity": str(identity.public), "address": address}
+    return parse_model(Member, table | {"only_relays": config.only_relays}, source="--address")
+
+
+def _digits(text: str) -> str:
+    return "".join(filter(str.isalnum, text.lower()))
+
+
+def _tell_table(title: str, rows: Iterable[tuple[str, str]]) -> None:
+    for number, (heading, text) in enumerate(rows):
+        if not number:
+            tell(title)
+        tell(f"  {heading:<9} {text}")
+
+
+def show_members(options: argparse.Namespace) -> None:
+    """The command."""
+    path: Path = options.file
+    if options.unpin and isinstance(load_toml(path).get("consortium"), dict):
+        set_key(path, "consortium.pinned", None)
+    config, standing = Standing.of_file(path)
+    listed = standing.listed
+    if options.pin:
+        if standing.awaited is not None:
+            raise ConfigError(f"there are no members to pin yet: {config.name} {standing.awaited}")
+        if standing.statement != standing.run_file.statement:  # the pinned list has to outlast the run folder
+            RunFile(standing.run_file.settings, listed, standing.statement).write(standing.path)
+        set_key(path, "consortium.pinned", listed.digest)
+    print(f"run {config.run}, list {standing.statement.serial}, signed by {listed.lead.name}")
+    for member in listed.members:
+        print(f"  {member}")
+    for member in listed.revoked:
+        print(f"  revoked: {member.name} (key {fingerprint(member.identity)})")
+    if options.pin or (config.consortium and config.consortium.pinned):
+        print(
+            f"{config.name} has pinned these members: it exchanges nothing with sites that go on to other ones"
+        )
+    elif standing.awaited is not None and not standing.is_revoked:
+        print(f"{config.name} {standing.awaited}")
+    if (options.pin or options.unpin) and is_locked(run_folder_of(config, path.parent)):
+        tell("Its node is running: restart it for this to take effect.")

@@ -1,0 +1,187 @@
+"""The arguments of the commands of a run that one site leads: `new`, `accept`, `admit`, `revoke`, `invite` and `members`."""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from p2pcodistill.cli.tools import Commands
+
+_NEW_EPILOG = """\
+examples:
+  p2pcodistill new trial --lead berlin --address berlin.example:5600 \\
+      --task text-classification --pretrained distilbert/distilbert-base-uncased \\
+      --classes negative positive --data notes.csv
+  p2pcodistill new trial --sites berlin tokyo
+"""
+_ACCEPT_EPILOG = """\
+examples:
+  p2pcodistill accept trial.run.toml --name tokyo --data notes.csv
+  p2pcodistill accept trial.run.toml --name hub --only-relays --address hub.example:443
+
+Accept a newer file of the same run with --name alone.
+"""
+_CHANGE = (
+    "The new list travels from node to node. Each node restarts its workers from their last training checkpoint, with the "
+    "new members."
+)
+
+
+def add_consortium(commands: Commands) -> None:
+    """Add these commands to those of the command line."""
+    _add_new(commands)
+    _add_accept(commands)
+
+    admit = commands.add_parser(
+        "admit",
+        help="as the lead, admit sites to the run",
+        description=f"Add sites to the signed list of members, or change their addresses. {_CHANGE}",
+    )
+    _add_file(admit, "the lead's own file")
+    admit.add_argument(
+        "lines",
+        metavar="LINE",
+        nargs="+",
+        help="the line that 'accept' printed at a site, or a file that holds it",
+    )
+    admit.set_defaults(call=_calling("leading", "admit"))
+
+    revoke = commands.add_parser(
+        "revoke",
+        help="as the lead, remove sites from the run",
+        description=f"Remove sites from the signed list of members. Their keys are never admitted again. {_CHANGE}",
+    )
+    _add_file(revoke, "the lead's own file")
+    revoke.add_argument("names", metavar="NAME", nargs="+", help="the name of a member")
+    revoke.set_defaults(call=_calling("leading", "revoke"))
+
+    invite = commands.add_parser(
+        "invite",
+        help="as the lead, sign the run's file again after editing it",
+        description="Sign the run's file as it is now. If its settings have changed, every site has to accept it again.",
+    )
+    _add_file(invite, "the lead's own file")
+    invite.set_defaults(call=_calling("leading", "invite"))
+
+    members = commands.add_parser(
+        "members",
+        help="show the members of the run, or pin them",
+        description="Show the newest list of members that this site has.",
+    )
+    _add_file(members, "the site's own file")
+    pin = members.add_mutually_exclusive_group()
+    pin.add_argument("--pin", action="store_true", help="from now on, refuse every list with other members")
+    pin.add_argument("--unpin", action="store_true", help="accept the lead's changes again")
+    members.set_defaults(call=_calling("accept", "show_members"))
+
+
+def _add_new(commands: Commands) -> None:
+    new = commands.add_parser(
+        "new",
+        help="begin a run: write its file, which is the invitation for the other sites",
+        description="Begin a run in FOLDER, whose name becomes that of the run. With --lead, write the run's file, which "
+        "the other sites accept, and the lead's own file and key. Without, write a file for each of --sites, to "
+        "be filled in by hand.",
+        epilog=_NEW_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    new.add_argument("folder", metavar="FOLDER", type=Path, help="folder for the files, such as trial")
+    run = new.add_argument_group("the run, with --lead")
+    run.add_argument("--lead", dest="name", metavar="NAME", help="this site's name; it admits the others")
+    run.add_argument(
+        "--task", metavar="TASK", help="what all sites train, such as table or text-classification"
+    )
+    run.add_argument(
+        "--classes", metavar="CLASS", nargs="+", help="the labels, as they are written in the data"
+    )
+    run.add_argument("--steps", metavar="STEPS", type=int, help="length of the run in optimizer steps")
+    run.add_argument("--topology", metavar="SPEC", help="who connects to whom, by name (default: full)")
+    run.add_argument(
+        "--no-global-model",
+        action="store_true",
+        help="let each site keep a model of its own and learn by codistillation, although all start from the same weights",
+    )
+    _add_own(
+        new.add_argument_group("the lead's site, with --lead"),
+        "the model to fine-tune: its name on the hub, or a folder",
+    )
+    by_hand = new.add_argument_group("without a lead")
+    by_hand.add_argument(
+        "--sites", metavar="NAME", nargs="+", help="names of the sites (default: north south)"
+    )
+    by_hand.add_argument(
+        "--kind",
+        choices=("classifier", "language-model", "script"),
+        help="what to train: a pretrained classifier of texts (the default), a pretrained language model, or a script of "
+        "your own",
+    )
+    new.set_defaults(call=_calling("new", "new"))
+
+
+def _add_accept(commands: Commands) -> None:
+    accept = commands.add_parser(
+        "accept",
+        help="accept the invitation to a run",
+        description="Show what the run's file asks of this site, write the site's own file and key into the current folder, "
+        "and print one line to send back to the lead. Nothing leaves the site until its node is started.",
+        epilog=_ACCEPT_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    accept.add_argument("run_file", metavar="RUN_FILE", type=Path, help="the file that the lead has sent")
+    accept.add_argument("--name", metavar="NAME", required=True, help="this site's name in the run")
+    accept.add_argument(
+        "--lead-key", metavar="FINGERPRINT", help="refuse the file unless the lead's key has this fingerprint"
+    )
+    _add_own(accept, "a folder with this site's copy of the run's model, if it is not to come from the hub")
+    accept.set_defaults(call=_calling("accept", "accept"))
+
+
+def _add_own(parser: argparse._ActionsContainer, pretrained_help: str) -> None:
+    parser.add_argument(
+        "--data", metavar="PATH", nargs="+", action="extend", help="this site's files or folders to train on"
+    )
+    parser.add_argument(
+        "--address",
+        metavar="HOST:PORT",
+        help="where other sites can reach this one (default: nowhere, it only dials out)",
+    )
+    parser.add_argument(
+        "--listen",
+        metavar="ADDRESS",
+        help="address to listen on (default: the port of --address, on all interfaces)",
+    )
+    parser.add_argument("--proxy", metavar="URL", help="dial the other sites through this proxy")
+    parser.add_argument("--pretrained", metavar="MODEL", help=pretrained_help)
+    parser.add_argument("--label-column", metavar="COLUMN", help="the column with the labels")
+    parser.add_argument("--text-column", metavar="COLUMN", help="the column with the texts")
+    parser.add_argument(
+        "--script", metavar="FILE", help="this site's training script, in a run without a built-in task"
+    )
+    parser.add_argument(
+        "--only-relays", action="store_true", help="train nothing, and pass on what the others send"
+    )
+    parser.add_argument(
+        "--set",
+        metavar="KEY=VALUE",
+        action="append",
+        default=[],
+        help="set any other key, such as group.device=cuda; may be repeated",
+    )
+
+
+def _add_file(parser: argparse.ArgumentParser, whose: str) -> None:
+    parser.add_argument("file", metavar="FILE", type=Path, help=f"{whose}, such as berlin.toml")
+
+
+def _calling(module: str, function: str) -> Callable[[argparse.Namespace], int]:
+    """A command whose module is only imported when it is run."""
+
+    def call(options: argparse.Namespace) -> int:
+        getattr(importlib.import_module(f"p2pcodistill.cli.{module}"), function)(options)
+        return 0
+
+    return call

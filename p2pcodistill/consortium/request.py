@@ -1,0 +1,84 @@
+"""The line that a site sends back to the lead: who it is, and which run it has agreed to. It holds no secret.
+
+The site signs it, which shows that it has the key, and that nothing was lost in the mail.
+"""
+
+from __future__ import annotations
+
+import base64
+from dataclasses import dataclass
+
+import msgpack
+
+from p2pcodistill.config.strict import parse_model
+from p2pcodistill.consortium.members import Member, short_digest
+from p2pcodistill.consortium.run_file import RunFile
+from p2pcodistill.errors import SECRET_PREFIX, ConfigError, SignatureError
+from p2pcodistill.identity import KEY_BYTES, SIGNATURE_BYTES, Identity, PublicIdentity, tidy_key
+
+PREFIX = "p2p1-join-"
+MAX_REQUEST_CHARS = 1024
+_DOMAIN = b"p2pcodistill request 1\0"
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """`member` asks to be admitted to the run for which `terms_of` gives `terms`."""
+
+    member: Member
+    terms: bytes
+
+    def sign(self, identity: Identity) -> str:
+        """The line."""
+        member, public = self.member, identity.public
+        fields = (
+            member.name,
+            member.address,
+            member.only_relays,
+            public.signing_key + public.curve_key,
+            self.terms,
+        )
+        body = msgpack.packb(fields)
+        return PREFIX + base64.urlsafe_b64encode(body + identity.sign(_DOMAIN + body)).decode().rstrip("=")
+
+
+def terms_of(run_file: RunFile) -> bytes:
+    """What stands for a run, its lead and its settings in a request."""
+    return bytes.fromhex(short_digest([run_file.listed.lead.public_identity, run_file.listed.settings]))
+
+
+def parse_requests(text: str) -> list[Request]:
+    """The requests in `text`, one after the other, however a mail program has wrapped and quoted them. Raises
+    ConfigError."""
+    before, *lines = tidy_key(text).split(PREFIX)
+    if before.lower().startswith(SECRET_PREFIX):
+        raise ConfigError(
+            "this is a site's SECRET key, which is exposed now: that site has to accept again in a new folder"
+        )
+    if before or not lines:
+        raise ConfigError(
+            f"give the line that `p2pcodistill accept` printed at the site: it begins with {PREFIX}"
+        )
+    return [
+        _parse(tidy_key(line), f"line {number}" if len(lines) > 1 else "the line")
+        for number, line in enumerate(lines, 1)
+    ]
+
+
+def _parse(encoded: str, what: str) -> Request:
+    if len(encoded) > MAX_REQUEST_CHARS:
+        raise ConfigError(
+            f"{what} is oversized: it has {len(encoded)} characters, and no site's has over {MAX_REQUEST_CHARS}"
+        )
+    try:
+        raw = base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
+        body, signature = raw[:-SIGNATURE_BYTES], raw[-SIGNATURE_BYTES:]
+        name, address, only_relays, keys, terms = msgpack.unpackb(body, max_map_len=0, max_ext_len=0)
+        if type(keys) is not bytes or len(keys) != 2 * KEY_BYTES or type(terms) is not bytes:
+            raise ValueError("not a request")
+        public = PublicIdentity(keys[:KEY_BYTES], keys[KEY_BYTES:])
+        public.verify(signature, _DOMAIN + body)
+    except (ValueError, TypeError, msgpack.UnpackException, SignatureError):
+        raise ConfigError(f"{what} is incomplete, mistyped or forged: copy it again, in full") from None
+    table = {"name": name, "public_identity": str(public), "address": address, "only_relays": only_relays}
+    return Request(parse_model(Member, table, source=what), terms)

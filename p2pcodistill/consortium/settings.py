@@ -1,0 +1,186 @@
+"""Which settings are the run's, and which a site's own.
+
+The run's settings come from somebody else, so they are confined to what is trained, and how. They never name code to run, a
+path to read or write, a port to open or a device to use.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import parse_model
+from p2pcodistill.config.tasks import TaskConfig
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.topology.build import files_of
+
+TABLES = ("task", "training", "codistillation", "global_model", "frames")
+"""Those that the run's file may have."""
+SUPPLIED = "supplied_by_each_site"
+"""The key that lists the keys of `[task]` for which each site needs its own copy of a file, such as `pretrained`."""
+_OF_THE_RUN = ("run", "topology", SUPPLIED, *TABLES)
+_OF_THE_LIST = ("peers", "members", "relays")
+_FILES_OF_THE_MODEL = ("pretrained", "architecture", "vocabulary", "chat_template")
+"""Keys of `[task]` that decide the model, and may name a file or folder."""
+_OWN = {
+    "training": {
+        *("batch_size", "precision", "evaluation_interval_steps", "report_interval_steps"),
+        *("checkpoint_interval_steps", "kept_checkpoint_interval_steps"),
+    },
+    "codistillation": {"teacher_precision", "gate_margin", "final_average_wait_s"},
+    "global_model": {"weight", "wait_s", "corrects_label_shift"},
+    "frames": {"device"},
+}
+"""What a site may set whatever the run's file says: it depends on its machine, or on what it is willing to tell."""
+_ROWS = ("shards", "num_shards")
+"""Keys of `[task]` that choose among a site's rows. With them, some could be made shared examples."""
+_SEEDS = ("seed", "initialisation_seed")
+_HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
+_WORD = re.compile(r"\w*")
+
+
+def check_settings(settings: Mapping[str, Any], *, source: str) -> NodeConfig:
+    """The configuration of a site that has nothing but the run's `settings`. Raises ConfigError, which names `source`, if
+    they are not valid, or hold anything that only a site may decide."""
+    for key in settings:
+        if key not in _OF_THE_RUN:
+            raise ConfigError(f"{source}: a run's file may not set {key!r}, only {', '.join(_OF_THE_RUN)}")
+    table = {key: value for key, value in settings.items() if key != SUPPLIED} | {"name": "site"}
+    supplied, task = settings.get(SUPPLIED, []), settings.get("task", {})
+    if not isinstance(supplied, list) or any(key not in _FILES_OF_THE_MODEL for key in supplied):
+        raise ConfigError(f"{source}: {SUPPLIED} may only list {', '.join(_FILES_OF_THE_MODEL)}")
+    if supplied and isinstance(task, dict):
+        table["task"] = dict.fromkeys(supplied, "file") | task
+    config = parse_model(NodeConfig, table, source=source)
+    if "run" not in settings:
+        raise ConfigError(f"{source}: the key 'run' is missing")
+    if files_of(config.topology):
+        raise ConfigError(
+            f"{source}: topology names a file, which a run's file may not: use a name such as ring"
+        )
+    if not config.task.is_built_in:
+        raise ConfigError(
+            f"{source}: its task would run code, which a run's file may not: use a built-in task"
+        )
+    if paths := [key for key in task if _may_be_path(key, getattr(config.task, key))]:
+        raise ConfigError(
+            f"{source}: task.{paths[0]} names a path, which a run's file may not: each site sets that in its own file"
+        )
+    if chosen := [key for key in _ROWS if key in task]:
+        raise ConfigError(
+            f"{source}: task.{chosen[0]} chooses among a site's rows, which a run's file may not"
+        )
+    for key, value in task.get("architecture_options", {}).items():
+        if not all(_WORD.fullmatch(leaf) for leaf in _leaves(value) if isinstance(leaf, str)):
+            raise ConfigError(
+                f"{source}: task.architecture_options.{key} may only hold numbers and plain words"
+            )
+    return config
+
+
+def _may_be_path(key: str, value: object) -> bool:
+    if isinstance(value, str):
+        is_name = _HUB_NAME.fullmatch(value) is not None and not value.endswith(".json")
+        return Path(value).is_absolute() or (key in _FILES_OF_THE_MODEL and not is_name)
+    return any(isinstance(leaf, Path) for leaf in _leaves(value))
+
+
+def _leaves(value: Any) -> Iterator[object]:
+    if hasattr(value, "model_dump"):
+        value = value.model_dump()
+    if isinstance(value, dict | list | tuple):
+        for inner in value.values() if isinstance(value, dict) else value:
+            yield from _leaves(inner)
+    else:
+        yield value
+
+
+def split_settings(table: Mapping[str, Any], task: TaskConfig) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The run's settings and the lead's own, of a whole site's `table`, whose `task` is parsed. Paths start from here."""
+    settings = {key: value for key, value in table.items() if key in _OF_THE_RUN}
+    own = {key: value for key, value in table.items() if key not in _OF_THE_RUN}
+    for name, key in (("global_model", "weight"), ("frames", "device")):
+        if key in settings.get(name, {}):
+            settings[name] = dict(settings[name])
+            own[name] = {key: settings[name].pop(key)}
+    if "task" in settings:
+        located, shared = task.located_in(Path()), dict(settings["task"])
+        paths = [key for key in shared if _may_be_path(key, getattr(located, key))]
+        own["task"] = {key: shared.pop(key) for key in (*paths, *_ROWS, "format") if key in shared}
+        if "shared" in paths:
+            shared["shared"] = dict(own["task"]["shared"])
+            own["task"]["shared"] = {"data": shared["shared"].pop("data")}
+        settings["task"] = shared
+        if supplied := [key for key in paths if key in _FILES_OF_THE_MODEL]:
+            settings[SUPPLIED] = supplied
+    return settings, own
+
+
+def merge_settings(
+    settings: Mapping[str, Any], own: Mapping[str, Any], *, base_folder: Path, source: str, run_source: str
+) -> dict[str, Any]:
+    """The whole table of a site: the run's `settings`, and its `own` file, in `base_folder`. Raises ConfigError."""
+    task = check_settings(settings, source=run_source).task
+    merged = {key: value for key, value in settings.items() if key != SUPPLIED}
+    for name, value in own.items():
+        if name in _OF_THE_LIST:
+            raise ConfigError(f"{source}: the lead's list says who the members are: remove {name}")
+        if name in TABLES and isinstance(value, dict):
+            for key in value:
+                if not _is_open(settings, task, name, key) and value[key] != settings.get(name, {}).get(key):
+                    raise _not_own(f"{name}.{key}", source, run_source)
+            if value or name in settings:
+                merged[name] = _overlaid(settings.get(name, {}), value)
+        elif name in ("run", "topology") and value != settings.get(name):
+            raise _not_own(name, source, run_source)
+        else:
+            merged[name] = value
+    own_task = own["task"] if isinstance(own.get("task"), dict) else {}
+    if own.get("only_relays") is True:
+        return {key: value for key, value in merged.items() if key != "task"}
+    for key in settings.get(SUPPLIED, ()):
+        if key not in own_task:
+            raise ConfigError(
+                f"{source}: each site needs its own copy for task.{key}: get it from the lead, and set that"
+            )
+    name = settings.get("task", {}).get("pretrained")
+    if (
+        name is not None
+        and "pretrained" not in own_task
+        and ((base_folder / name).exists() or Path(name).exists())
+    ):
+        raise ConfigError(
+            f"{run_source} names the model {name!r} on the hub, but here that is also a path, which a run's file may not "
+            "choose: move it away, or set task.pretrained at this site if it is a copy of that model"
+        )
+    return merged
+
+
+def _is_open(settings: Mapping[str, Any], task: TaskConfig, table: str, key: str) -> bool:
+    """Whether a site may set this key. A key that no task has is left to the parser, which names the nearest one."""
+    if table == "task":
+        is_named = key in settings.get(table, {}) or key in settings.get(SUPPLIED, ())
+        if key == "shared" or (key in _FILES_OF_THE_MODEL and key not in task.local_keys):
+            return is_named  # the site only says where its own copy is
+        return key in task.not_of_the_model or key not in type(task).model_fields
+    if table == "global_model" and table not in settings:
+        return False
+    return key in _OWN[table] or (key not in settings.get(table, {}) and key not in _SEEDS)
+
+
+def _overlaid(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
+    merged = dict(below)
+    for key, value in above.items():
+        is_table = isinstance(value, dict) and isinstance(merged.get(key), dict)
+        merged[key] = _overlaid(merged[key], value) if is_table else value
+    return merged
+
+
+def _not_own(key: str, source: str, run_source: str) -> ConfigError:
+    return ConfigError(
+        f"{source}: {key} has to be the same at all sites, so {run_source} decides it: remove it here, or ask the lead to "
+        "change it there"
+    )

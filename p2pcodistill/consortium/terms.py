@@ -1,0 +1,76 @@
+"""What a site agrees to when it accepts a run's file, in words."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.consortium.run_file import RunFile
+from p2pcodistill.runfolder import flatten
+
+
+def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str, str]]:
+    """Pairs of a heading and a text, for the site of `config`. Every setting of the run is among them."""
+    listed = run_file.listed
+    yield "run", run_file.run
+    yield "lead", str(listed.lead)
+    for member in listed.members[1:]:
+        yield "member", str(member)
+    yield from _under("settings", _settings(run_file.settings))
+    if config.only_relays:
+        yield "does", "trains nothing, and passes on what the members send each other, which it can read"
+        return
+    if config.uses_task:
+        own = [*config.task.data, *config.task.held_out, *config.task.unlabelled_data]
+        yield (
+            "reads",
+            f"{', '.join(map(str, own)) or 'the data that comes with the task'}; no row leaves this site",
+        )
+        if name := run_file.settings.get("task", {}).get("pretrained"):
+            is_own = getattr(config.task, "pretrained", name) != name
+            yield (
+                "loads",
+                "its own copy of the model"
+                if is_own
+                else f"{name} from the Hugging Face hub, without its code",
+            )
+    else:
+        yield "runs", "its own training code, and none of the lead's"
+    yield from _under("sends", _what_leaves(config))
+    yield "to", f"every member that {listed.lead.name} admits, also later, unless this site pins the members"
+
+
+def _under(heading: str, texts: Iterable[str]) -> Iterator[tuple[str, str]]:
+    return (("" if number else heading, text) for number, text in enumerate(texts))
+
+
+def changed_settings(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
+    """The settings of a run that are new, or gone."""
+    old, new = _settings(before), _settings(after)
+    return [
+        *(f"+ {line}" for line in new if line not in old),
+        *(f"- {line}" for line in old if line not in new),
+    ]
+
+
+def _settings(settings: Mapping[str, Any]) -> list[str]:
+    values = flatten({key: value for key, value in settings.items() if key != "run"})
+    lines = [f"{key} = {json.dumps(value, default=str, ensure_ascii=False)}" for key, value in values.items()]
+    return [*lines, *(f"[{key}]" for key, value in settings.items() if value == {})]
+
+
+def _what_leaves(config: NodeConfig) -> Iterator[str]:
+    if config.uses_task and config.task.exchanges_predictions:
+        yield "its predictions on the shared examples, and no weights"
+        return
+    yield "the weights that it trains, which can reveal something of its data"
+    if config.uses_task and getattr(config.task, "measured_columns", ()) != ():
+        yield "the mean and standard deviation of its columns of numbers, unless task.scales has them"
+    if (global_model := config.global_model) is not None:
+        yield "its number of training rows, rounded" if global_model.weight is None else "global_model.weight"
+        if global_model.uses_importance:
+            yield "roughly how large its gradient for each weight is"
+        if global_model.corrects_label_shift:
+            yield "roughly how frequent each class is, unless it sets global_model.corrects_label_shift = false"
