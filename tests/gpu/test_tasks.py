@@ -53,6 +53,17 @@ TABLES = {
         "max_examples": 40,
     },
     "text-classification": text_classification,
+    "token-classification": lambda folder: {
+        "pretrained": str(tiny_models.save_encoder(folder / "base")),
+        "entities": list(WORDS),
+        "data": write_rows(
+            folder, lambda row, word: {"tokens": [word, str(row)], "tags": [f"B-{word}", "O"]}
+        ),
+    },
+    "chat": lambda folder: {
+        "pretrained": str(tiny_models.save_causal_model(folder / "base")),
+        "data": write_rows(folder, lambda row, word: {"prompt": str(row), "completion": word}),
+    },
     "table": lambda folder: {
         "classes": list(WORDS),
         "hidden_sizes": [4],
@@ -64,6 +75,15 @@ TABLES = {
     "custom": lambda _: {"task": "examples.rings:Rings", "options": {"noise": 0.1}},
 }
 VARIANTS = {
+    "a pretrained model of pictures": (
+        "images",
+        lambda folder: {
+            "pretrained": str(tiny_models.save_image_model(folder / "base")),
+            "max_held_out_examples": 8,
+            "max_examples": 40,
+        },
+        {},
+    ),
     "a transformer with smoothed labels and an average": (
         "language-model",
         lambda folder: language_model(folder, model="transformer"),
