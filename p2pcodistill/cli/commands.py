@@ -316,7 +316,10 @@ def _node(options: argparse.Namespace) -> int:
                 print(f"p2pcodistill: {told}", file=sys.stderr)
         folder, here = node.run_folder, Path.cwd()
         folder = folder.relative_to(here) if folder.is_relative_to(here) else folder
-        told = f"run folder: {folder} (for a report: p2pcodistill report {shlex.quote(str(folder))})"
+        hint = (
+            "" if config.only_relays else f" (for a report: p2pcodistill report {shlex.quote(str(folder))})"
+        )
+        told = f"run folder: {folder}{hint}"
         try:
             print(told, flush=True)
         except OSError:  # nobody reads the output any more, which must not change the exit status

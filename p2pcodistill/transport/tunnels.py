@@ -288,8 +288,12 @@ class _Request:
                 "and set proxy_password_file"
             )
         where = self._proxy.password_file or "proxy_password_file, or the variable that names the proxy"
+        password = self._credentials[1]
+        spaces = (
+            "" if password == password.strip() else ", where spaces around the password count as part of it"
+        )
         return _LoginError(
-            f"the proxy {self._proxy} refuses the user or the password ({answer}): check {where}"
+            f"the proxy {self._proxy} refuses the user or the password ({answer}): check {where}{spaces}"
         )
 
 

@@ -12,6 +12,8 @@ from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.telemetry.state.ending import ending_of
+from p2pcodistill.telemetry.state.site import SiteState
 
 RELAY = {"name": "hub", "only_relays": True, "address": "tcp://hub.example:443"}
 
@@ -37,6 +39,13 @@ def test_a_relay_is_dialled_by_all_and_has_no_place_in_the_topology(tmp_path, me
     assert relay.students_of == {"bern": ("zug",), "zug": ("bern",)}
     assert site.out_of_reach == {}, "it listens on loopback, but need not be reached"
     assert relay.out_of_reach.keys() == {"bern", "zug"}
+
+
+def test_a_teacher_is_not_called_offline_if_the_proxy_refused_the_relay():
+    state = SiteState(teachers=("bern",), step=1000, has_joined=True, has_finished=True)
+    state.refusals.note("hub", "proxy", "the proxy refuses to connect to hub")
+    (told,) = ending_of(state).shortfalls
+    assert told.endswith("it never connected; the proxy refuses to connect to hub")
 
 
 def test_a_run_goes_on_in_its_folder_when_a_relay_is_added(tmp_path):

@@ -120,6 +120,7 @@ async def test_a_peer_that_the_proxy_cannot_reach_is_absent_and_no_refusal_of_th
     [
         (None, "wants a user and a password"),
         ("mistyped", "refuses the user or the password"),
+        (f"{PASSWORD} ", "spaces around the password count as part of it"),
         (PASSWORD, "refuses to connect to hub at tcp://hub.invalid:5600 .* listen on port 443"),
     ],
 )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pcodistill.errors import HelloMismatchError, NoRoomError, RevokedError, UnknownPeerError
+from p2pcodistill.errors import HelloMismatchError, NoRoomError, ProxyError, RevokedError, UnknownPeerError
 from p2pcodistill.telemetry.state.global_model import shortfalls_of
 from p2pcodistill.telemetry.state.site import SiteState, printable
 from p2pcodistill.telemetry.state.teachers import TeacherState
@@ -137,7 +137,10 @@ def _unlearnt(state: SiteState, name: str) -> Shortfall | None:
             "for longer",
             is_fault=False,
         )
-    refusal = refusal or state.refusals.last_from(None)
+    of_proxy = (
+        one for one in state.refusals.open if one.reason == ProxyError.reason
+    )  # on the way to a relay
+    refusal = refusal or next(of_proxy, None) or state.refusals.last_from(None)
     if refusal is not None:
         return Shortfall(f"{never}it never connected; {refusal.sentence}", refusal.reason in _TO_CORRECT)
     return Shortfall(
