@@ -209,3 +209,9 @@ def test_a_site_has_learnt_from_weights_that_it_took_and_from_a_teacher_that_it_
 ) -> None:
     ending = ending_of(state_after(PUBLISHED, *events))
     assert (ending.is_fault, bool(ending.shortfalls)) == (is_fault, is_fault)
+
+
+def test_a_checkpoint_that_only_tells_the_end_is_no_further_step() -> None:
+    state = state_after(PUBLISHED)
+    state.update(to_record(replace(LAST_PUBLISHED, step=1001)))
+    assert state.step == 1000

@@ -206,7 +206,8 @@ class SiteState:
                 self.links[event.peer] = replace(event, num_connection_losses=num_losses)
             case FramePublished():  # a user's own script may report nothing else
                 self.state = "training" if self.state == "starting" else self.state
-                self.step = max(self.step, event.step)
+                if not self.has_finished:  # the last checkpoint may be numbered one past the last step
+                    self.step = max(self.step, event.step)
                 self.num_published += 1
                 self.published_s = self.time_s
                 self.unpublished = None
