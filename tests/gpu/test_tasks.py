@@ -1,6 +1,5 @@
 """Each task in the reference loop on the pretended GPU: two sites teach each other, evaluate, resume and save models."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -21,9 +20,8 @@ WORDS = ("snow", "sand")
 
 
 def write_rows(folder, make_row):
-    path = folder / "rows.jsonl"
-    path.write_text("".join(f"{json.dumps(make_row(row, WORDS[row % 2]))}\n" for row in range(60)))
-    return [str(path)]
+    rows = (make_row(row, WORDS[row % 2]) for row in range(60))
+    return [str(tiny_models.write_rows(folder / "rows.jsonl", rows))]
 
 
 def language_model(folder, **keys):
@@ -42,28 +40,36 @@ def text_classification(folder):
     }
 
 
-TABLES = {
-    "language-model": language_model,
-    "clicks": lambda _: {"num_generated_examples": 400, "num_buckets": 8, "hidden_sizes": [8]},
-    "images": lambda _: {
-        "width": 2,
-        "crop_padding": 1,
-        "flip": True,
-        "max_held_out_examples": 20,
-        "max_examples": 40,
-    },
-    "text-classification": text_classification,
-    "token-classification": lambda folder: {
+def token_classification(folder):
+    return {
         "pretrained": str(tiny_models.save_encoder(folder / "base")),
         "entities": list(WORDS),
+        "max_tokens": 16,
         "data": write_rows(
             folder, lambda row, word: {"tokens": [word, str(row)], "tags": [f"B-{word}", "O"]}
         ),
-    },
-    "chat": lambda folder: {
+    }
+
+
+def chat(folder):
+    return {
         "pretrained": str(tiny_models.save_causal_model(folder / "base")),
         "data": write_rows(folder, lambda row, word: {"prompt": str(row), "completion": word}),
-    },
+    }
+
+
+def pretrained_images(folder):
+    return {"pretrained": str(tiny_models.save_image_model(folder / "base", "vit")), **FEW_IMAGES}
+
+
+FEW_IMAGES = {"max_examples": 40, "max_held_out_examples": 20, "crop_padding": 1, "flip": True}
+TABLES = {
+    "token-classification": token_classification,
+    "chat": chat,
+    "language-model": language_model,
+    "clicks": lambda _: {"num_generated_examples": 400, "num_buckets": 8, "hidden_sizes": [8]},
+    "images": lambda _: {"width": 2, **FEW_IMAGES},
+    "text-classification": text_classification,
     "table": lambda folder: {
         "classes": list(WORDS),
         "hidden_sizes": [4],
@@ -75,15 +81,7 @@ TABLES = {
     "custom": lambda _: {"task": "examples.rings:Rings", "options": {"noise": 0.1}},
 }
 VARIANTS = {
-    "a pretrained model of pictures": (
-        "images",
-        lambda folder: {
-            "pretrained": str(tiny_models.save_image_model(folder / "base")),
-            "max_held_out_examples": 8,
-            "max_examples": 40,
-        },
-        {},
-    ),
+    "a pretrained model of images": ("images", pretrained_images, {}),
     "a transformer with smoothed labels and an average": (
         "language-model",
         lambda folder: language_model(folder, model="transformer"),
@@ -97,7 +95,9 @@ def test_no_task_is_left_out():
     assert TABLES.keys() == TASKS.keys()
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize(
+    "case", [*TABLES, *(pytest.param(name, marks=pytest.mark.soak) for name in VARIANTS)]
+)
 def test_two_sites_train(case, sites, tmp_path):
     name, make_table, keys = CASES[case]
     task = {"name": name, **make_table(tmp_path)}
