@@ -18,7 +18,7 @@ PEERS_READY := $(PEERS)/.ready
 ARGS ?=
 
 # What the GPU check imports, besides PyTorch. Pip adds what these need.
-GPU_PACKAGES := blake3 blosc2 cryptography msgpack networkx numpy pcodec psutil pydantic pyzmq rich safetensors
+GPU_PACKAGES := blake3 blosc2 cryptography msgpack networkx numpy pcodec psutil pydantic pyzmq rich safetensors tomli-w
 GPU_BUNDLE := build/gpu-check
 GPU_PYTHON ?= 3.12
 

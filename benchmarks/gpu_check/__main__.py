@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 import torch
 
 from benchmarks.gpu_check import speed, values
+from benchmarks.gpu_check.global_model import global_model
 from benchmarks.gpu_check.student import GPU, Finding, Scale
 
 CHECKS: dict[str, tuple[Callable[[Scale], Iterator[Finding]], float]] = {
@@ -25,6 +26,7 @@ CHECKS: dict[str, tuple[Callable[[Scale], Iterator[Finding]], float]] = {
     "teachers": (values.teachers, 45),
     "losses": (values.losses, 45),
     "reference_loop": (values.reference_loop, 50),
+    "global_model": (global_model, 30),
     "process_groups": (values.process_groups, 50),
     "step_times": (speed.step_times, 150),
     "loss_parts": (speed.loss_parts, 50),

@@ -19,6 +19,7 @@ from p2pcodistill.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.strategies import distillation
+from p2pcodistill.strategies.global_model.strategy import GlobalModel
 from p2pcodistill.teachers.bank import TeacherBank
 from p2pcodistill.teachers.losses import distillation_loss
 from p2pcodistill.trainer.loop import Training
@@ -69,6 +70,7 @@ def partly_frozen(model: Any, mesh: DeviceMesh) -> nn.Module:
             lambda *args, **kw: 1.001 * distillation_loss(*args, **kw),
         ),
         ("reference_loop", Training, "_restore_weights", lambda *_: None),
+        ("global_model", GlobalModel, "_adopt", lambda *_: None),
         ("process_groups", values, "fully_shard", partly_frozen),
     ],
 )

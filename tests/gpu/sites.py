@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import functools
-import itertools
 from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,67 +15,75 @@ from patience import GENEROUS_S
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.strict import parse_model
-from p2pcodistill.group import joining
-from p2pcodistill.group.exchange import RankExchange
+from p2pcodistill.group import exchange, joining
 from p2pcodistill.group.link_messages import (
     EventHappened,
     FrameOffered,
     FrameReady,
     FrameTaken,
+    RankMessage,
     TeachersFinished,
     VersionKnown,
     Welcome,
 )
-from p2pcodistill.group.machine import THIS_MACHINE, Thread, submit
-from p2pcodistill.group.receiving import FrameReceiver
-from p2pcodistill.group.sending import FrameSender
+from p2pcodistill.group.machine import submit
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.records import from_record
 
 NAMES = ("berlin", "tokyo")
 INTERVAL_STEPS = 12
 """Long enough for all that follows an exchange, and for some steps without any of it."""
+_MAX_POLLS = 20
 
 
-class Wire(RankExchange):
-    """Stands in for `GroupExchange`: each frame is taken at once, and offered to the other site."""
+class _Link:
+    """Stands in for the link to a node: each frame is taken at once, and offered to the other site."""
 
-    def __init__(self, sites: Sites, spec: GroupSpec, *, is_lead: bool, **receiving: Any) -> None:
-        self.spec, self._sites = spec, sites
+    def __init__(self, _address: str, _token: str, obey: Any) -> None:
+        self._wire: Wire = obey.__self__
+
+    def connect(self, _timeout_s: float) -> Welcome:
+        return Welcome(tuple(other.offer for other in self._wire.audience if other.offer), ())
+
+    def send(self, message: RankMessage) -> None:
+        wire = self._wire
+        if isinstance(message, EventHappened):
+            wire.events.append(from_record(message.record))
+        if not isinstance(message, FrameReady):
+            return
+        path, version = Path(message.path), (wire.incarnation, message.step)
+        stored = path.rename(path.with_name(f"{wire.incarnation}-{path.name}"))
+        before = wire.offer.frames if wire.offer and message.base_step is not None else ()
+        wire.offer = Offer(
+            wire.spec.site, *version, str(path.parent), (*before, ChainFile(*version, stored.name))
+        )
+        wire.obey(FrameTaken(message.step, message.base_step, accepted=True))
+        for other in wire.audience:
+            other.obey(VersionKnown(wire.spec.site, *version, 0.0))
+            other.obey(FrameOffered(wire.offer))
+
+    def close(self, _timeout_s: float) -> None:
+        pass
+
+
+class Wire(exchange.GroupExchange):
+    """The real exchange of a site, which tells the test what passes through it."""
+
+    def __init__(self, wires: dict[str, Wire], spec: GroupSpec, **options: Any) -> None:
+        before, wires[spec.site], self._wires = wires.get(spec.site), self, wires
+        self.offer: Offer | None = None if before is None else before.offer
+        self.incarnation: int = 1 if before is None else before.incarnation + 1
         self.events: list[Event] = []
         self.num_uses = 0
         """How often the training thread has published, asked for a checkpoint, or reported."""
-        self.offer: Offer | None = None
-        self._threads: list[Thread] = []
-        # Each look at this clock takes a second, so no frame is held back by the limit on their rate.
-        machine = replace(THIS_MACHINE, clock=itertools.count().__next__, start_thread=self._start_thread)
-        super().__init__(
-            FrameSender(spec.outbox_folder, spec.frames, self._pass_on, machine),
-            FrameReceiver(spec.outbox_folder, send=None, machine=machine, **receiving),
-            THIS_MACHINE.clock,
-        )
-        self.greet(Welcome(tuple(other.offer for other in self._others if other.offer), ()))
-        sites.wires[spec.site] = self
+        super().__init__(spec, **options)
 
     @property
-    def _others(self) -> list[Wire]:
-        return [wire for name, wire in self._sites.wires.items() if name != self.spec.site]
-
-    def _start_thread(self, name: str) -> Thread:
-        self._threads.append(THIS_MACHINE.start_thread(name))
-        return self._threads[-1]
-
-    def _pass_on(self, message: FrameReady | EventHappened) -> None:
-        if isinstance(message, EventHappened):
-            self.events.append(from_record(message.record))
-            return
-        before = self.offer.frames if self.offer and message.base_step is not None else ()
-        chain = (*before, ChainFile(1, message.step, Path(message.path).name))
-        self.offer = Offer(self.spec.site, 1, message.step, str(self.spec.outbox_folder), chain)
-        self.obey(FrameTaken(message.step, message.base_step, accepted=True))
-        for other in self._others:
-            other.obey(VersionKnown(self.spec.site, 1, message.step, 0.0))
-            other.obey(FrameOffered(self.offer))
+    def audience(self) -> list[Wire]:
+        """Those with whom it shares frames. Members of a global model are also offered their own."""
+        return [
+            wire for wire in self._wires.values() if wire is not self or self.spec.global_model is not None
+        ]
 
     def publish(self, snapshot: Any) -> None:
         self.num_uses += 1
@@ -93,14 +99,18 @@ class Wire(RankExchange):
 
     def settle(self) -> None:
         """Wait until the threads have nothing left to do, so that no test depends on how fast they are."""
-        for thread in 2 * self._threads:  # the answer to a frame comes after it
+        for thread in 2 * [
+            self._sender._thread,
+            self._receiver._thread,
+        ]:  # the answer to a frame comes after it
             if not thread.is_closed:
                 submit(thread, lambda: None).result(GENEROUS_S)
 
     def tell_finished(self) -> None:
         self.settle()
-        for other in self._others:
-            other.obey(TeachersFinished((self.spec.site,)))
+        for other in self._wires.values():
+            if other is not self:
+                other.obey(TeachersFinished((self.spec.site,)))
 
     def names_of_events(self) -> set[str]:
         return {type(event).__name__ for event in self.events}
@@ -115,7 +125,10 @@ class Sites:
         self.num_plain_steps = 0
         """Steps in which a site had nothing to do with the exchange."""
         self.waits_in_plain_steps: set[str] = set()
-        monkeypatch.setattr(joining, "GroupExchange", functools.partial(Wire, self))
+        monkeypatch.setattr(joining, "GroupExchange", functools.partial(Wire, self.wires))
+        monkeypatch.setattr(exchange, "RankLink", _Link)
+        # One thread makes the steps of both, so none may sleep until the other comes.
+        monkeypatch.setattr(joining, "Codistiller", functools.partial(joining.Codistiller, sleep=None))
         monkeypatch.setattr(joining, "prepare_launch", lambda _: None)
         monkeypatch.setattr(joining, "_join_once", lambda _: None)
 
@@ -156,6 +169,17 @@ class Sites:
             self.num_plain_steps += 1
             self.waits_in_plain_steps.update(self._gpu.waits)
         wire.settle()
+
+    def wait(self, is_held: Callable[[str], bool], poll: Callable[[str], object]) -> None:
+        """Let the sites that wait for each other look, until none does."""
+        for _ in range(_MAX_POLLS):
+            held = [name for name in NAMES if is_held(name)]
+            if not held:
+                return
+            for name in held:
+                poll(name)
+                self.wires[name].settle()
+        raise AssertionError(f"{held} still wait")
 
     def close(self) -> None:
         for wire in self.wires.values():

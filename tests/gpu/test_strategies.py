@@ -3,8 +3,10 @@
 import importlib
 import io
 import pkgutil
+import runpy
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,10 +17,10 @@ from torch.nn import functional as F
 
 import p2pcodistill
 import p2pcodistill.strategies
-from examples.fedprox import FedProx
 from p2pcodistill.strategies import base
 from p2pcodistill.teachers.bank import map_tensors
 
+FedProx = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "fedprox.py"))["FedProx"]
 NUM_STEPS = INTERVAL_STEPS + 8
 LOSSES = {
     "classes": lambda logits, labels: F.cross_entropy(logits, labels),
@@ -51,6 +53,16 @@ WAYS = {
     "distillation": distilling(),
     "averaging": Way("Averaging", {"codistillation": AVERAGING}, event="WeightsAveraged"),
     "shared examples": Way("SharedDistillation", options=lambda: shared_examples("cpu", has_labels=False)),
+    "a global model": Way(
+        "GlobalModel",
+        {"global_model": {}},
+        lambda: {
+            "weight": 100,
+            "class_counts": torch.tensor([1, 2, 3, 4], device="cuda"),
+            "num_steps": NUM_STEPS,
+        },
+        "GlobalModelFinished",
+    ),
 }
 VARIANTS = {
     "int8 teachers on half a batch": distilling(teacher_precision="int8", teacher_batch_share=0.5, loss="kl"),
@@ -101,14 +113,14 @@ class Script:
         self.model, options = Network("cuda:0", second_device), way.options()
         self.optimizer = torch.optim.Adam(self.model.parameters(), lr=0.02)
         self.outputs = options.get("outputs", "classes")
-        self.codistiller = p2pcodistill.join(self.model, **options)
+        self.codistiller = p2pcodistill.join(self.model, optimizer=self.optimizer, **options)
 
     def measure(self):
         inputs = torch.randn(32, 8, device="cuda:0")
         logits = self.model(inputs)
         targets = inputs[:, :4].to(logits.device)
         targets = targets.argmax(1) if self.outputs == "classes" else (targets > 0).float()
-        return LOSSES[self.outputs](logits, targets), (logits, inputs, targets)
+        return LOSSES[self.outputs](self.codistiller.correct(logits), targets), (logits, inputs, targets)
 
     def step(self):
         loss, batch = self.measure()
@@ -135,16 +147,24 @@ def train(sites, way, monkeypatch, second_device="cuda:0"):
     scripts = {name: Script(sites, name, way, second_device) for name in NAMES}
     assert len(set_up) == len(NAMES)
     losses_before = [script.evaluate() for script in scripts.values()]
+
+    def wait():
+        sites.wait(
+            lambda name: scripts[name].codistiller.is_held, lambda name: scripts[name].codistiller.poll()
+        )
+
     for step in range(NUM_STEPS):
+        wait()
         for name, script in scripts.items():
             sites.step(name, script.step, is_counted=step > 0)  # the first batch is looked at
     for name, script in scripts.items():
-        script.save_and_load()
         script.codistiller.publish()
         sites.wires[name].tell_finished()
-    for name, script in scripts.items():
-        while script.codistiller.try_final_mean(script.evaluate) is None:
-            sites.wires[name].settle()
+        script.save_and_load()
+    wait()
+    for script in scripts.values():
+        script.codistiller.finish(script.evaluate)
+    wait()
     for (name, script), before in zip(scripts.items(), losses_before, strict=True):
         script.codistiller.close()
         assert script.evaluate() < 0.8 * before
@@ -171,3 +191,18 @@ def test_with_a_model_on_two_gpus(name, sites, monkeypatch):
 def test_with_the_gpu_as_the_default_device(name, sites, monkeypatch):
     with torch.device("cuda"):  # what `torch.set_default_device` enters for good
         train(sites, WAYS[name], monkeypatch)
+
+
+def test_a_late_member_of_a_global_model_learns_from_the_predictions_of_the_others(sites):
+    way = replace(
+        WAYS["a global model"],
+        tables={"global_model": {"wait_s": 0.0}, "codistillation": {"exchange_interval_steps": 4}},
+    )
+    for name in NAMES:
+        script = Script(sites, name, way, "cuda:1")
+        for step in range(NUM_STEPS):
+            sites.step(name, script.step, is_counted=step > 0)
+        script.codistiller.publish()
+        sites.wires[name].tell_finished()
+    assert script.codistiller.last_distillation_loss > 0
+    assert not sites.waits_in_plain_steps

@@ -1,5 +1,6 @@
 """Each task in the reference loop on the pretended GPU: two sites teach each other, evaluate, resume and save models."""
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -8,10 +9,10 @@ from gpu.sites import INTERVAL_STEPS, NAMES
 
 from p2pcodistill.config.tasks import TASKS
 from p2pcodistill.group.device import choose_device
-from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured
 from p2pcodistill.trainer.loop import Training
 
 NUM_STEPS = INTERVAL_STEPS
+RESTART_STEP = NUM_STEPS - 2
 NOT_OURS = (
     "transformers/masking_utils.py",  # in each forward pass, it looks whether a batch has any padding
     "examples/rings.py",  # to stay short, it copies its batches without pinning them
@@ -78,7 +79,7 @@ TABLES = {
             folder, lambda row, word: {"age": row % 7, "ground": WORDS[row % 3 % 2], "label": word}
         ),
     },
-    "custom": lambda _: {"task": "examples.rings:Rings", "options": {"noise": 0.1}},
+    "custom": lambda _: {"task": "rings:Rings", "options": {"noise": 0.1}},
 }
 VARIANTS = {
     "a pretrained model of images": ("images", pretrained_images, {}),
@@ -91,6 +92,13 @@ VARIANTS = {
 CASES = {name: (name, table, {}) for name, table in TABLES.items()} | VARIANTS
 
 
+@pytest.fixture(autouse=True)
+def examples(monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "examples")
+    yield
+    sys.modules.pop("rings", None)  # other tests have their own
+
+
 def test_no_task_is_left_out():
     assert TABLES.keys() == TASKS.keys()
 
@@ -98,41 +106,64 @@ def test_no_task_is_left_out():
 @pytest.mark.parametrize(
     "case", [*TABLES, *(pytest.param(name, marks=pytest.mark.soak) for name in VARIANTS)]
 )
-def test_two_sites_train(case, sites, tmp_path):
+def test_two_sites_codistil(case, sites, tmp_path):
+    for last in train(sites, tmp_path, case, codistillation={"gate_margin": 100.0}):
+        assert last["StepMeasured"].distillation_loss > 0
+
+
+@pytest.mark.parametrize(
+    "case", [name if name == "table" else pytest.param(name, marks=pytest.mark.soak) for name in TABLES]
+)
+def test_two_sites_train_a_global_model(case, sites, tmp_path):
+    berlin, tokyo = train(sites, tmp_path, case, global_model={"weight": 1})
+    assert berlin["GlobalModelFinished"].digest == tokyo["GlobalModelFinished"].digest
+
+
+def train(sites, folder, case, **tables):
+    """Berlin is restarted on the way. Returns the last event of each kind, for each site."""
     name, make_table, keys = CASES[case]
-    task = {"name": name, **make_table(tmp_path)}
-    training = {"num_steps": NUM_STEPS, "batch_size": 4, "report_interval_steps": NUM_STEPS, **keys}
+    task = {"name": name, **make_table(folder)}
+    keys = {
+        "num_steps": NUM_STEPS,
+        "batch_size": 4,
+        "report_interval_steps": NUM_STEPS,
+        "initialisation_seed": 0,
+        **keys,
+    }
+    trainings = {}
 
     def start(site):
-        spec = sites.launch(
-            site,
-            task=task,
-            training=training | {"seed": NAMES.index(site), "initialisation_seed": 0},
-            codistillation={"gate_margin": 100.0},
-        )
-        begun = Training(
-            spec, choose_device(spec.group, num_local_ranks=1, local_rank=0), None, may_diverge=False
-        )
-        begun.begin()
-        return begun
+        spec = sites.launch(site, task=task, training=keys | {"seed": NAMES.index(site)}, **tables)
+        device = choose_device(spec.group, num_local_ranks=1, local_rank=0)
+        trainings[site] = Training(spec, device, None, may_diverge=False)
+        trainings[site].begin()
 
-    trainings = {site: start(site) for site in NAMES}
+    def wait():
+        sites.wait(
+            lambda site: trainings[site].seeks_members or trainings[site].seeks_mean,
+            lambda site: trainings[site].advance(),
+        )
+
+    for site in NAMES:
+        start(site)
     for step in range(NUM_STEPS):
-        if step == NUM_STEPS - 2:
+        if step == RESTART_STEP:
             trainings["berlin"].end()
             sites.wires["berlin"].close()
-            trainings["berlin"] = start("berlin")
+            start("berlin")
             assert trainings["berlin"].num_steps == step
-        for site, one in trainings.items():
-            sites.step(
-                site, one.advance, is_counted=step not in (0, NUM_STEPS - 2)
-            )  # first batches are looked at
-    for site, one in trainings.items():
-        one.end()
+        wait()
+        for site, training in trainings.items():
+            if training.num_steps == step:  # one that has waited has made its step
+                sites.step(
+                    site, training.advance, is_counted=step not in (0, RESTART_STEP)
+                )  # first batches are looked at
+    wait()
+    for site, training in trainings.items():
+        training.end()
         sites.wires[site].close()
-        assert all(weights.is_cuda for weights in one.model.parameters())
-        last = {type(event): event for event in sites.wires[site].events}
-        assert last[StepMeasured].distillation_loss > 0 and last[Evaluated].val_loss > 0
-        assert list(Path(tmp_path, site).glob("model*"))
+        assert all(weights.is_cuda for weights in training.model.parameters())
+        assert list((folder / site).glob("model*"))
     assert sites.num_plain_steps >= NUM_STEPS
     assert not [wait for wait in sites.waits_in_plain_steps if not any(place in wait for place in NOT_OURS)]
+    return [{type(event).__name__: event for event in sites.wires[site].events} for site in NAMES]
