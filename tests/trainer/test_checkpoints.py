@@ -211,6 +211,7 @@ def test_checkpoints_that_appear_after_the_start_are_not_deleted(
 def test_if_no_checkpoint_can_be_read_training_does_not_start_again(
     checkpoints: TrainingCheckpoints, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(checkpoints_module, "READ_AGAIN_S", 0.0)
     save(checkpoints, 10, 20)
 
     def fail(_path: Path, **_options: bool) -> None:
