@@ -28,6 +28,7 @@ from p2pcodistill.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
 from p2pcodistill.group.job.attach import attach, told_in_one_line
 from p2pcodistill.group.job.key import is_in_job, read_job
 from p2pcodistill.group.orphans import die_with_parent
+from p2pcodistill.privacy.wrapped import refuse_opacus
 from p2pcodistill.strategies.base import Strategy
 from p2pcodistill.strategies.global_model.strategy import LocalTraining
 from p2pcodistill.strategies.shared_examples import Shared, predictions_of
@@ -104,6 +105,7 @@ def join(
     Raises MachineError if the node does not answer, IdentityError if it does not take the key, GroupError if it has another
     job, or if called before `init_process_group` or twice, and ConfigError if the node's instructions cannot be read.
     """
+    refuse_opacus(model)
     options: dict[str, Any] = {
         "outputs": outputs,
         "class_axis": class_axis,

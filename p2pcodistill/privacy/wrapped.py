@@ -1,0 +1,17 @@
+"""Refuses models that a script has given to Opacus itself, since the epsilon that Opacus prints would not hold."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from p2pcodistill.errors import ConfigError
+
+
+def refuse_opacus(model: nn.Module) -> None:
+    """Raise ConfigError if Opacus has wrapped `model`. In each of its modes, it gives the parameters this counter."""
+    if any(hasattr(parameter, "_forward_counter") for parameter in model.parameters()):
+        raise ConfigError(
+            "Opacus has wrapped this model, and its epsilon would not hold: sites that are seeded alike draw the same "
+            "noise, a restart repeats it, and distillation, the gate and buffers pass private data on without any. Remove "
+            "make_private, and use the table [privacy] instead (docs/how-to/differential-privacy.md)"
+        )
