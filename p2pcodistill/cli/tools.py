@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pcodistill.cli.compare import add_compare
 from p2pcodistill.cli.evaluate import add_evaluate
 from p2pcodistill.cli.predict import add_predict
 from p2pcodistill.topology.density import CODEC_BITS, NUM_EXCHANGES, adaptive_bits
@@ -85,6 +86,7 @@ def add_tools(commands: Commands) -> None:
     """Add these commands to those of the command line."""
     add_evaluate(commands)
     add_predict(commands)
+    add_compare(commands)
     _add_status(commands)
     _add_report(commands)
     _add_topology(commands)

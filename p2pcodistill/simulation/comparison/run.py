@@ -1,0 +1,151 @@
+"""Runs a comparison: deals the data, writes a scenario for them, simulates it, and tests the models."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from pathlib import Path
+from typing import Any, TextIO
+
+import tomli_w
+
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import load_toml, override, parse_model
+from p2pcodistill.config.table_format import TableFormat
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.simulation.comparison.dealing import Dealing, SiteRows, deal
+from p2pcodistill.simulation.comparison.scoring import ALL_SITES, describe, score_arms
+from p2pcodistill.simulation.comparison.units import Columns, read_units, write_rows
+from p2pcodistill.simulation.files import create_run_folder
+from p2pcodistill.simulation.processes.run import simulate
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.tasks.folder import offered
+
+RESULTS_FILE = "comparison.json"
+_TABLES = ("task", "training", "codistillation", "frames", "global_model")
+"""What a comparison takes of a site's file."""
+_OF_ONE_SITE = ("data", "held_out", "shards", "num_shards")
+_OF_VALUES = {"decimal", "missing", "max_missing_share"}
+"""The keys of `[task.format]` that still apply once rows have been written as JSON Lines."""
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """What the user has asked for; see `p2pcodistill compare --help`."""
+
+    file: Path
+    data: Sequence[Path]
+    dealing: Dealing
+    site_column: str | None = None
+    split_column: str | None = None
+    test: Sequence[Path] = ()
+    seeds: Sequence[int] = (0,)
+    overrides: Sequence[str] = ()
+
+
+def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
+    """Run it in a new folder in `run_root`, report on `stream`, and return the exit status. Raises UserError."""
+    file = override(load_toml(comparison.file), comparison.overrides)
+    tables = {name: file[name] for name in _TABLES if name in file}
+    config = parse_model(NodeConfig, {"name": "site", **tables}, source=str(comparison.file))
+    task = config.task.located_in(comparison.file.parent.absolute())
+    table_format = getattr(task, "format", None)
+    if not isinstance(table_format, TableFormat) or offered(task.name, "saved", "load") is None:
+        raise ConfigError(
+            f"compare is for built-in tasks that read tables with labels or answers, not for {task.name}: write a scenario "
+            "for p2pcodistill simulate"
+        )
+    data = comparison.data or task.data
+    if not data:
+        raise ConfigError(
+            f"there is nothing to deal: name a table after {comparison.file}, or in its task.data"
+        )
+    has_label = comparison.dealing.alpha is not None
+    label = (getattr(task, "label_column", None) or "label") if has_label else None
+    columns = Columns(
+        comparison.site_column, comparison.split_column, label, getattr(task, "group_column", None)
+    )
+    sites = deal(read_units(data, table_format, columns), comparison.dealing, keeps_test=not comparison.test)
+    common_test = (
+        [row for unit in read_units(comparison.test, table_format, Columns()) for row in unit.rows]
+        if comparison.test
+        else []
+    )
+
+    folder = create_run_folder(run_root, "compare", datetime.now()).absolute()
+    keys = task.model_dump(mode="json", exclude_unset=True, exclude_none=True, exclude={*_OF_ONE_SITE})
+    keys["format"] = table_format.model_dump(mode="json", exclude_unset=True, include=_OF_VALUES)
+    if "pictures_folder" in type(task).model_fields:  # paths of pictures start from the table's folder
+        keys.setdefault("pictures_folder", str(Path(data[0]).absolute().parent))
+    scenario = _scenario(
+        sites, folder, tables | {"task": keys}, config, seeds=comparison.seeds, arms=file.get("arms")
+    )
+    path = folder / "scenario.toml"
+    path.write_text(tomli_w.dumps(scenario), encoding="utf-8")
+    if status := simulate(path, run_root=folder, stream=stream):
+        return status
+
+    tests = {
+        name: [write_rows(folder / "test" / f"{name}.jsonl", rows.test)]
+        for name, rows in sites.items()
+        if rows.test
+    }
+    everything = [file for files in tests.values() for file in files]
+    tests[ALL_SITES] = [write_rows(folder / "test.jsonl", common_test)] if common_test else everything
+    loaded = load_scenario(path)
+    results = score_arms(loaded, (folder / "latest").resolve(), loaded.task, tests)
+    sizes = {name: len(rows.train) for name, rows in sites.items()}
+    sizes[ALL_SITES] = sum(sizes.values())
+    summary = {"seeds": [*comparison.seeds], "num_training_rows": sizes, **asdict(results)}
+    (folder / RESULTS_FILE).write_text(json.dumps(summary, indent=2) + "\n", encoding="utf-8")
+    print(
+        "", *describe(results, sizes), f"These figures are in {folder / RESULTS_FILE}", sep="\n", file=stream
+    )
+    return 0
+
+
+def _scenario(
+    sites: dict[str, SiteRows],
+    folder: Path,
+    tables: dict[str, Any],
+    config: NodeConfig,
+    *,
+    seeds: Sequence[int],
+    arms: Any,
+) -> dict[str, Any]:
+    """Write the data of the `sites`, and return their scenario."""
+    for name in ("train", "test"):
+        (folder / name).mkdir()
+    validation = write_rows(
+        folder / "validation.jsonl", (row for rows in sites.values() for row in rows.validation)
+    )
+    num_steps = config.training.num_steps
+    rarely = {"evaluation_interval_steps": max(1, num_steps // 3), "checkpoint_interval_steps": num_steps}
+    training = rarely | {key: value for key, value in tables.get("training", {}).items() if key != "seed"}
+    return tables | {
+        "name": "arms",
+        "mode": "virtual",
+        "seeds": [*seeds],
+        "sites": [
+            {"name": name, "data": [str(write_rows(folder / "train" / f"{name}.jsonl", rows.train))]}
+            for name, rows in sites.items()
+        ],
+        "data": {"held_out": [str(validation)]},
+        "group": {"num_threads": 1},
+        "training": training,
+        "arms": arms
+        or [
+            {"name": "alone", "kind": "alone"},
+            {"name": "fedavg", "kind": "fedavg", "weighting": "size"},
+            {"name": "global-model", "kind": "global-model"},
+            # It reads as many rows as all sites together.
+            {
+                "name": "pooled",
+                "kind": "pooled",
+                "training": {"batch_size": len(sites) * config.training.batch_size},
+            },
+        ],
+        "report": {"title": f"{len(sites)} simulated sites"},
+    }
