@@ -20,6 +20,7 @@ import p2pcodistill
 
 SITE = int(sys.argv[1]) if len(sys.argv) > 1 else 0
 NUM_CLASSES = 11  # the background, and ten digits
+NUM_LABELLED = 80  # digits that a site trains on: masks are costly
 digits = load_digits()
 ink = torch.tensor(digits.images[SITE::2], dtype=torch.float32) / 16
 classes = torch.tensor(digits.target[SITE::2]) + 1
@@ -70,8 +71,8 @@ model = UNet()
 optimizer = torch.optim.AdamW(model.parameters(), lr=5e-3)
 codistiller = p2pcodistill.join(model, outputs="classes", class_axis=1)  # 1
 
-while codistiller.num_steps < 600 and not codistiller.stop_requested:
-    pictures, labels = scan(torch.randint(600, (32,)))
+while codistiller.num_steps < 900 and not codistiller.stop_requested:
+    pictures, labels = scan(torch.randint(NUM_LABELLED, (16,)))
     logits = model(pictures)
     loss = F.cross_entropy(logits, labels)
     optimizer.zero_grad()

@@ -9,18 +9,23 @@ def training_step(self, batch):
 
 from __future__ import annotations
 
+import math
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sized
 from pathlib import Path
 from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.utilities import CombinedLoader
 from torch import nn
+from torch.utils.data import SubsetRandomSampler
 
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.codistill.updates import Updates, describe_site
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, CodistillationConfig
 from p2pcodistill.group.joining import check_options, join
+from p2pcodistill.strategies.global_model.description import describe_global_model
 from p2pcodistill.teachers.part import Published
 
 
@@ -32,6 +37,9 @@ class Codistillation(Callback):  # type: ignore[misc]
     the teachers' lag are logged beside it. By default, only weights that need a gradient when training begins are
     `published`; choose "all" if others change, such as those of a momentum encoder.
 
+    If the site's file has the table `[global_model]`, the module is the global model when `fit` returns, and so is
+    `last.ckpt`. To correct for label shift, pass `class_counts`, and compute the loss from `codistiller.correct(logits)`.
+
     Asked to stop, the trainer writes `last.ckpt` and ends, from which `fit(ckpt_path="last")` resumes. The trial steps of
     Lightning's `Tuner` have no teachers.
     """
@@ -40,6 +48,7 @@ class Codistillation(Callback):  # type: ignore[misc]
         check_options(options, "Codistillation")
         self._options = {"published": published, **options}
         self._codistiller: Codistiller | None = None
+        self._updates: Updates | None = None
         self._saved: Mapping[str, Any] = {}
         self._step = 0
         self._hidden = _hide_single_rank()
@@ -58,21 +67,32 @@ class Codistillation(Callback):  # type: ignore[misc]
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         del pl_module.codistiller  # teachers are copies of the module
-        pl_module.codistiller = self._codistiller = join(pl_module, **self._options)
+        options: dict[str, Any] = {
+            "weight": 1.0,
+            **self._options,
+        }  # the real one follows when training begins
+        pl_module.codistiller = self._codistiller = join(pl_module, **options)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._step = trainer.global_step
+        self._begin(trainer, pl_module.codistiller)
+
+    def _begin(self, trainer: Trainer, codistiller: Codistiller) -> None:
+        self._step, num_steps = trainer.global_step, None
+        if codistiller.has_global_model:
+            known = _site_of(trainer)
+            describe_site(codistiller, known, self._options)
+            num_steps = known["num_steps"]
         if self._step > 0:
             # A checkpoint that was made without codistillation only tells the step.
-            state = {**self.state_dict(), "num_steps": self._step, **self._saved}
-            pl_module.codistiller.load_state_dict(state)
+            codistiller.load_state_dict({**self.state_dict(), "num_steps": self._step, **self._saved})
+        self._updates = Updates(codistiller, min(self._step, codistiller.num_steps), num_steps)
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:
-        if trainer.global_step == self._step:
+        if trainer.global_step == self._step or self._updates is None:
             return  # gradients are still being accumulated
         self._step = trainer.global_step
         codistiller = pl_module.codistiller
-        codistiller.step(is_last=_is_last_step(trainer))
+        self._updates.step(is_last=_is_last_step(trainer))
         if self._step % max(1, trainer.log_every_n_steps) == 0:
             self._log(trainer, pl_module)
         if codistiller.stop_requested:
@@ -99,7 +119,35 @@ class Codistillation(Callback):  # type: ignore[misc]
             self._codistiller.log(val_loss=metrics.pop("loss"), **metrics)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        pl_module.codistiller.publish()
+        # With a correction, the validation loss is for the classes of all sites, and would blame members for theirs.
+        is_fair = "val_loss" in trainer.callback_metrics and pl_module.codistiller.logit_shift is None
+        self._finish(
+            trainer,
+            pl_module,
+            (lambda: _validate(trainer)) if trainer.enable_validation and is_fair else None,
+        )
+
+    def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if (
+            self._codistiller is not None
+        ):  # resumed from the last step, Lightning skips training and its hooks
+            self._begin(trainer, self._codistiller)
+            self._finish(trainer, pl_module, None)
+
+    def _finish(
+        self, trainer: Trainer, pl_module: LightningModule, evaluate: Callable[[], float] | None
+    ) -> None:
+        codistiller = pl_module.codistiller
+        assert self._updates is not None, "training has begun"
+        self._updates.finish(evaluate)
+        self._saved = codistiller.state_dict()  # for checkpoints that are written after the end
+        if codistiller.has_global_model and trainer.checkpoint_callback and not codistiller.stop_requested:
+            path = _last_checkpoint(trainer)
+            if trainer.is_global_zero and path.is_symlink():  # to a checkpoint of the site's own weights
+                path.unlink()
+            trainer.save_checkpoint(path)
+            if codistiller.global_model is not None:
+                describe_global_model(path.parent, codistiller.global_model)
         self._end(pl_module)
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
@@ -109,11 +157,11 @@ class Codistillation(Callback):  # type: ignore[misc]
     def _end(self, pl_module: LightningModule) -> None:
         pl_module.codistiller.close()
         del pl_module.codistiller
-        self._codistiller = None
+        self._codistiller = self._updates = None
 
     def state_dict(self) -> dict[str, Any]:
         """What Lightning keeps of the codistiller in its checkpoints."""
-        return {} if self._codistiller is None else self._codistiller.state_dict()
+        return dict(self._saved) if self._codistiller is None else self._codistiller.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Remember the state until training begins."""
@@ -128,6 +176,38 @@ def _hide_single_rank() -> dict[str, str]:
     if GROUP_SPEC_VARIABLE not in os.environ or os.environ.get("WORLD_SIZE") != "1":
         return {}
     return {name: os.environ.pop(name) for name in ("LOCAL_RANK", "RANK") if name in os.environ}
+
+
+def _site_of(trainer: Trainer) -> dict[str, Any]:
+    """What the trainer knows of the keywords of `join` for the global model."""
+    num_steps = trainer.estimated_stepping_batches  # which loads the training data
+    weight: float | None = None
+    if trainer.train_dataloader is not None:
+        examples = [
+            loader.sampler
+            if isinstance(getattr(loader, "sampler", None), SubsetRandomSampler)
+            else getattr(loader, "dataset", None)
+            for loader in CombinedLoader(trainer.train_dataloader).flattened
+        ]
+        if all(isinstance(part, Sized) for part in examples):
+            weight = sum(len(part) for part in examples if isinstance(part, Sized))
+    has_one = len(trainer.optimizers) == 1  # Lightning counts the steps of all
+    return {
+        "optimizer": trainer.optimizers[0] if has_one else None,
+        "weight": weight,
+        "num_steps": int(num_steps) if has_one and 0 < num_steps < math.inf else None,
+    }
+
+
+def _validate(trainer: Trainer) -> float:
+    """The module's `val_loss` with the weights that it has now. Callbacks and loggers do not see them: they are on trial."""
+    callbacks, loggers = trainer.callbacks, trainer.loggers
+    trainer.callbacks, trainer.loggers, trainer.validating = [], [], True
+    try:
+        trainer.fit_loop.epoch_loop.val_loop.run()
+    finally:
+        trainer.callbacks, trainer.loggers, trainer.training = callbacks, loggers, True
+    return float(trainer.callback_metrics["val_loss"])
 
 
 def _is_last_step(trainer: Trainer) -> bool:

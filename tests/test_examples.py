@@ -18,6 +18,7 @@ from torch import nn
 from transformers import AutoModelForSequenceClassification
 
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.teachers.part import ModelPart
 
@@ -52,7 +53,7 @@ def test_examples_learn_from_a_teacher_and_end_with_a_model(
         board.exchange("tokyo", []).publish(part.take_snapshot(1))
         exchange = board.exchange("berlin", ["tokyo"])
         joined.append(
-            Codistiller(
+            make_codistiller(
                 model, EACH_STEP, exchange=exchange, teachers=[{"tokyo": 1.0}], num_students=0, **options
             )
         )
@@ -98,7 +99,7 @@ def test_segmentation_is_distilled_over_the_classes(tmp_path: Path, monkeypatch:
     monkeypatch.setattr("p2pcodistill.join", join)
     names: dict[str, Any] = {}
     exec(
-        compile((EXAMPLES / "segmentation.py").read_text().replace("< 600", "< 4"), "segmentation", "exec"),
+        compile((EXAMPLES / "segmentation.py").read_text().replace("< 900", "< 4"), "segmentation", "exec"),
         names,
     )
     theirs = names["codistiller"].teacher_models["tokyo"](names["pictures"])

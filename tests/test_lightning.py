@@ -16,9 +16,13 @@ from torch.nn import functional
 from torch.utils.data import DataLoader
 
 from p2pcodistill import lightning as integration
+from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE
-from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
+from p2pcodistill.group.joining import make_codistiller
+from p2pcodistill.simulation.board import MemoryBoard
+from p2pcodistill.teachers.part import ModelPart
+from p2pcodistill.telemetry.training_events import Evaluated, FinalMeanTried, StepMeasured, TrainingEnded
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:.*LeafSpec",
@@ -54,8 +58,10 @@ class Classifier(lightning.LightningModule):
 def make_trainer(
     exchange: ScriptedExchange, folder: Path, monkeypatch: pytest.MonkeyPatch, *callbacks: Any, **options: Any
 ) -> lightning.Trainer:
+    config = options.pop("config", EACH_STEP)
+
     def join(model: nn.Module, **others: Any) -> Codistiller:
-        return Codistiller(model, EACH_STEP, exchange=exchange, teachers=[{"tokyo": 1.0}], **others)
+        return make_codistiller(model, config, exchange=exchange, teachers=[{"tokyo": 1.0}], **others)
 
     monkeypatch.setattr(integration, "join", join)
     quiet = {
@@ -131,6 +137,23 @@ def test_the_callback_takes_the_keywords_of_join(tmp_path: Path, monkeypatch: py
     assert measured[-1].distillation_loss == pytest.approx(expected, rel=1e-2)
     with pytest.raises(TypeError, match="no keyword 'output'"):
         integration.Codistillation(output="numbers")
+
+
+def test_sites_that_average_try_the_mean_of_their_last_weights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    torch.manual_seed(0)
+    teacher, board, events = ModelPart.of(Classifier()), MemoryBoard(), list[Any]()
+    start = Start(teacher.read())
+    teacher.state()["layer.weight"] += 5 * torch.eye(4, 3)
+    board.exchange("tokyo", []).publish(start.mark(teacher.take_snapshot(1), is_last=True))
+    exchange: Any = board.exchange("berlin", ["tokyo"], on_event=events.append)
+    torch.manual_seed(0)
+    config = EACH_STEP.model_copy(update={"averaging_share": 0.5})
+    model = fit(exchange, tmp_path, monkeypatch, config=config, max_steps=1, val_check_interval=1)
+    (tried,) = (event for event in events if isinstance(event, FinalMeanTried))
+    found = functional.cross_entropy(model(torch.eye(3)), torch.arange(3)).item()
+    assert tried.loss == pytest.approx(found, rel=1e-5) and found < tried.own_loss / 2
 
 
 def test_the_tuner_tries_its_steps_before_the_site_joins(

@@ -233,6 +233,11 @@ class Codistiller:
         return self._exchanger is not None and self._exchanger.rounds.stop_requested
 
     @property
+    def exchanging(self) -> Exchanging | None:
+        """The strategy of the global model, for integrations with libraries; None without one."""
+        return self._exchanging
+
+    @property
     def has_global_model(self) -> bool:
         """Whether the site's file has the table `[global_model]`."""
         return self._exchanging is not None

@@ -262,3 +262,14 @@ class Exchanging(Teaching):
     def logit_shift(self) -> Tensor | None:
         """What is to be added to the logits of each class in the loss on labels; None: nothing."""
         return None
+
+    @property
+    def wants_class_counts(self) -> bool:
+        """Whether it is worth counting the classes of the site's data."""
+        return False
+
+    def describe_site(self, **known: Any) -> None:
+        """Before the first `poll`: replace the `optimizer`, `weight`, `class_counts` or `num_steps` that `join` was given.
+
+        A library's loop may only know them once training begins. Raises ConfigError like `join`.
+        """

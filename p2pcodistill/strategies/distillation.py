@@ -8,7 +8,6 @@ within the limits on staleness and age (`teachers.staleness`), and are not gated
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -23,8 +22,6 @@ from p2pcodistill.teachers.batch_checks import keep_sound
 from p2pcodistill.teachers.outputs import Outputs
 from p2pcodistill.teachers.schedule import distillation_weight, teachers_due
 from p2pcodistill.teachers.staleness import weigh_by_age
-
-_logger = logging.getLogger("p2pcodistill")
 
 
 def first_rows(inputs: Any, num_taken: int, *, of: int) -> Any:
@@ -99,7 +96,7 @@ class Distillation(Teaching):
         self._student, self._config, self._schedule = context.model, context.config, context.schedule
         self._bank, self._gate, self._limits = context.teachers, context.gate, context.limits
         self._is_rehearsed = not context.teachers.teachers
-        self._inference: Inference | None = None
+        self._inference = Inference(context, distils=context.config.weight > 0)
 
     def teacher_weights(self, step: int) -> dict[str, float]:
         """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank.
@@ -147,8 +144,8 @@ class Distillation(Teaching):
         if not self._is_rehearsed:
             _require_axis(outputs, logits, self._config.teacher_batch_share)
         mask = None if mask is None else outputs.spread(mask, logits)
-        if outputs.kind is None and self._bank.teachers and self._config.loss != "squared-error":
-            self._infer(logits, targets, mask)
+        if self._bank.teachers:
+            self._inference.check(batch)
         weight = self._weight(step)
         is_due = bool(self._bank.teachers and (weight > 0 or self._gate.on_trial))
         psi = None
@@ -164,19 +161,6 @@ class Distillation(Teaching):
                 psi = self._distil(rows, step)
         self.last_loss = None if psi is None else psi.detach()
         return None if psi is None else weight * psi
-
-    def _infer(self, logits: Tensor, targets: Any, mask: Tensor | None) -> None:
-        """Make sure that outputs of which nothing was said are classes. A site that only averages can do without."""
-        gate, distils = self._gate, self._config.weight > 0
-        self._inference = self._inference or Inference(self._student, gate.criterion, warns=distils)
-        try:
-            self._inference.check(logits, targets, mask)
-        except ConfigError as error:
-            if distils:
-                raise
-            gate.outputs = Outputs("none")
-            if gate.criterion is None and targets is not None:
-                _logger.warning("the gate cannot compare losses, as %s", error)
 
     def _distil(self, batch: _Batch, step: int) -> Tensor | None:
         """The psi of this batch; None if nobody teaches. Also runs the teachers that are being probed."""

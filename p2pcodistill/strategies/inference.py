@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.teachers.criterion import Criterion
-from p2pcodistill.teachers.outputs import CHOICES
+from p2pcodistill.strategies.base import Batch, Context
+from p2pcodistill.teachers.outputs import CHOICES, Outputs
 
 MAX_DOUBTFUL_BATCHES = 100
 """So many batches are looked at while targets leave it open. Each look waits for the device."""
@@ -26,17 +26,30 @@ _logger = logging.getLogger("p2pcodistill")
 
 
 class Inference:
-    """Checks that the outputs of `model` are classes on the last axis. `criterion` is the script's own, if it has one."""
+    """Checks that the student's outputs are classes on the last axis. A site that never `distils` can do without."""
 
-    def __init__(self, model: nn.Module, criterion: Criterion | None, *, warns: bool = True) -> None:
-        self._model, self._criterion, self._warns = model, criterion, warns
-        self._num_left = MAX_DOUBTFUL_BATCHES
+    def __init__(self, context: Context, *, distils: bool) -> None:
+        self._model, self._gate = context.model, context.gate
+        self._distils = self._warns = distils
+        # The squared error of the site's file is right for any outputs.
+        self._num_left = 0 if context.config.loss == "squared-error" else MAX_DOUBTFUL_BATCHES
 
-    def check(self, logits: Tensor, targets: Any, mask: Tensor | None) -> None:
+    def check(self, batch: Batch) -> None:
         """Look at a batch, unless earlier ones have settled it. Raises ConfigError, which names the argument to pass."""
-        if not self._num_left:
+        gate = self._gate
+        if not self._num_left or gate.outputs.kind is not None:
             return
-        doubt, may_settle = self._doubt(logits.detach(), targets, mask)
+        logits = batch.logits.detach()
+        mask = None if batch.mask is None else gate.outputs.spread(batch.mask, logits)
+        try:
+            doubt, may_settle = self._doubt(logits, batch.targets, mask)
+        except ConfigError as error:
+            if self._distils:
+                raise
+            gate.outputs = Outputs("none")
+            if gate.criterion is None and batch.targets is not None:
+                _logger.warning("the gate cannot compare losses, as %s", error)
+            return
         if doubt and self._warns:
             _logger.warning(
                 "the model's outputs are taken for logits of classes on the last axis, but %s: to confirm or correct this, "
@@ -84,7 +97,8 @@ class Inference:
 
         Such a loss stays the same if all logits of a position are shifted alike, whatever the batch holds.
         """
-        if self._criterion is None or targets is None or not logits.numel():
+        criterion = self._gate.criterion
+        if criterion is None or targets is None or not logits.numel():
             return None
         logits = logits.float()
         if logits.logsumexp(axis).abs().max() < _TOLERANCE:
@@ -95,7 +109,7 @@ class Inference:
         try:
             with torch.autocast(logits.device.type, enabled=False):
                 plain, moved, other = (
-                    float(self._criterion(given, targets)) for given in (logits, shifted, logits + 3 * noise)
+                    float(criterion(given, targets)) for given in (logits, shifted, logits + 3 * noise)
                 )
         except Exception:  # the dry run tells what is wrong with it
             return None

@@ -30,6 +30,7 @@ from p2pcodistill.group.device import choose_precision, require_same_device
 from p2pcodistill.group.joining import Join as Join
 from p2pcodistill.group.joining import join
 from p2pcodistill.runfolder import CONFIG_FILE, OWN_MODEL_FILE, PREDICTIONS_FILE
+from p2pcodistill.strategies.global_model.description import describe_global_model
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import Evaluation, FineTuning, Predictions, Task, load_task
 from p2pcodistill.teachers.bank import State, map_tensors
@@ -48,7 +49,7 @@ from p2pcodistill.telemetry.training_events import (
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.meter import Meter
-from p2pcodistill.trainer.model_file import describe_global_model, remove_model, require_writable, save_model
+from p2pcodistill.trainer.model_file import folder_of, remove_model, require_writable, save_model
 from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_step
 from p2pcodistill.trainer.own_model import MAX_OWN_LOSS_RATIO, OwnModel
 from p2pcodistill.trainer.predictions import save_predictions
@@ -304,7 +305,7 @@ class Training:
             loss = self._evaluate()
             self._save_results()
             if (finished := self._codistiller.global_model) is not None:
-                describe_global_model(self._model_path, finished)
+                describe_global_model(folder_of(self._model_path), finished)
                 self._save_own_model(loss)
 
     def _measure_held_out_loss(self) -> float:

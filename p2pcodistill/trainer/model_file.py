@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 from pathlib import Path
@@ -13,10 +12,7 @@ from torch import nn
 
 from p2pcodistill.checkpoint.snapshot import Schema, take_snapshot
 from p2pcodistill.errors import GroupError
-from p2pcodistill.files.atomic import write_durably
-from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.tasks.base import FineTuning
-from p2pcodistill.telemetry.training_events import GlobalModelFinished
 
 
 def require_writable(schema: Schema) -> None:
@@ -50,19 +46,9 @@ def save_model(model: nn.Module, path: Path, fine_tuning: FineTuning | None) -> 
     partial.replace(folder)
 
 
-def describe_global_model(path: Path, finished: GlobalModelFinished) -> None:
-    """Say in or beside the model that `save_model` has written to `path` which contributions went into it."""
-    members = {
-        name: {
-            "step": step,
-            "weight": finished.weights[name],
-            "has_finished": name not in finished.unfinished,
-        }
-        for name, step in finished.steps.items()
-    }
-    description = {"digest": finished.digest, "members": members, "left_out": finished.left_out}
-    folder = path.with_suffix("") if path.with_suffix("").is_dir() else path.parent
-    write_durably(folder / GLOBAL_MODEL_FILE, json.dumps(description, indent=2).encode() + b"\n")
+def folder_of(path: Path) -> Path:
+    """The folder that holds what `save_model` has written to `path`."""
+    return path.with_suffix("") if path.with_suffix("").is_dir() else path.parent
 
 
 def remove_model(path: Path) -> None:

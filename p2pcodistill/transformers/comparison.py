@@ -146,7 +146,13 @@ class Comparison:
             known = self._ask_model(step, observe)
             axis = known.class_axis if self._outputs.class_axis == -1 else self._outputs.class_axis
             self._outputs = Outputs(self._outputs.kind or known.kind, axis)
-        if self._outputs.kind is None and not codistiller.distils:
+        if self._outputs.kind is None and codistiller.has_global_model:
+            _logger.warning(
+                "it is not certain what the model's outputs mean, so the global model may forget members that finish long "
+                "before this site: to distil from them, or to silence this, pass codistil %s",
+                CHOICES,
+            )
+        if self._outputs.kind is None and (codistiller.has_global_model or not codistiller.distils):
             self._outputs = Outputs("none")
         is_float = isinstance(step.labels, Tensor) and step.labels.is_floating_point()
         if self._outputs.kind is None and not is_float:  # floats may still turn out to be distributions

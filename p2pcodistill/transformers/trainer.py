@@ -10,11 +10,11 @@ force, and nothing of the library is copied.
 from __future__ import annotations
 
 import copy
+import logging
 import math
 import os
-import time
 import weakref
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
 from pathlib import Path
 from typing import Any
 
@@ -24,15 +24,18 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
 
 from p2pcodistill.checkpoint.snapshot import unwrap
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.codistill.updates import Updates, describe_site
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.group.joining import check_options, find_site, join
+from p2pcodistill.strategies.global_model.description import describe_global_model
+from p2pcodistill.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.teachers.part import Published
 from p2pcodistill.transformers.checkpoints import STATE_FILE, choose_checkpoint, load_state, lock
 from p2pcodistill.transformers.comparison import Comparison, Step, answer
+from p2pcodistill.transformers.label_shift import correction, count_classes, has_plain_loss, is_classifier
 from p2pcodistill.transformers.logits import depends_on, observed, own_model
 
-SEEK_INTERVAL_S = 0.2
-"""How often to check whether the other sites' last weights have arrived."""
+_logger = logging.getLogger("p2pcodistill")
 
 
 def codistil(trainer: Trainer, *, published: Published = "trained", **options: Any) -> None:
@@ -45,6 +48,9 @@ def codistil(trainer: Trainer, *, published: Published = "trained", **options: A
     `vocabulary`, unless they are given. A `forward` gets the batch as a dict, and also runs for the student. A `criterion`
     gets the logits and the batch's labels; of classes, only the positions that have one. `shared` inputs are a dict of the
     model's keywords.
+
+    If the site's file has the table `[global_model]`, the model is the global one when `trainer.train()` returns. The
+    trainer counts its examples and their classes, and corrects a classifier's loss for label shift.
 
     Under a node, `trainer.train()` resumes by itself from the newest complete checkpoint that this site has written in this
     run. Without a node, it trains alone, as before. The trainer takes care of `trainer.codistiller`, which with
@@ -77,9 +83,9 @@ def codistil(trainer: Trainer, *, published: Published = "trained", **options: A
         comparison.student.keep_hidden()
     # The trainer only shards its model when training begins.
     codistiller = None if trainer.is_fsdp_enabled else _join(trainer, options)
-    kind = type(trainer)
+    kind, is_plain = type(trainer), is_classifier(trainer) and has_plain_loss(trainer)
     trainer.__class__ = type(kind.__name__, (_CodistillingTrainer, kind), {"__module__": kind.__module__})
-    trainer.begin_codistillation(codistiller, options, comparison, site)
+    trainer.begin_codistillation(codistiller, options, comparison, site, has_plain_loss=is_plain)
 
 
 def _join(trainer: Trainer, options: Mapping[str, Any]) -> Codistiller:
@@ -96,7 +102,13 @@ def _join(trainer: Trainer, options: Mapping[str, Any]) -> Codistiller:
         if "forward" in vars(part)
     }
     try:
-        known: dict[str, Any] = {"forward": answer, "classes": classes, "vocabulary": vocabulary}
+        # The real weight follows when training begins.
+        known: dict[str, Any] = {
+            "forward": answer,
+            "classes": classes,
+            "vocabulary": vocabulary,
+            "weight": 1.0,
+        }
         return join(model, **known | {name: value for name, value in options.items() if value is not None})
     finally:
         for part, forward in replaced.items():
@@ -112,13 +124,15 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         options: Mapping[str, Any],
         comparison: Comparison,
         site: str | None,
+        *,
+        has_plain_loss: bool,
     ) -> None:
         """`site` names the run and the site; None without a node."""
         self._codistiller, self._join_options = codistiller, options
         self.codistillation_site = site
-        self._comparison = comparison
+        self._comparison, self._has_plain_loss = comparison, has_plain_loss
         self._checkpoint: Path | None = None
-        self._has_trained = self.is_trying_mean = False
+        self._has_trained = self.is_trying_weights = False
         self._divides: bool | None = None  # the label loss by the number of labels in the update
         self._distillation_losses: list[Tensor] = []
         self.add_callback(_Steps(self))
@@ -147,28 +161,36 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self._checkpoint = Path(checkpoint) if isinstance(checkpoint, str) else None
         try:
             output = super().train(checkpoint, *args, **kwargs)
-            self.codistiller.publish(has_changed=self.args.load_best_model_at_end)
-            self._try_final_mean()
+            self._finish()
         finally:
             if self._codistiller is not None:
                 self._codistiller.close()
         return output
 
-    def _try_final_mean(self) -> None:
-        """If sites average, end with the mean of their last weights, provided that it is better on the evaluation set."""
+    def _finish(self) -> None:
+        """End with the global model or, if sites average, with the mean of their last weights if that is better."""
 
         def evaluate() -> float:
             return float(self.evaluate().get(f"{self.evaluation_prefix}loss", math.inf))
 
-        self.is_in_train = self.is_trying_mean = (
-            True  # otherwise, some evaluations leave the model in half precision
-        )
+        codistiller, can_evaluate = self.codistiller, self.eval_dataset is not None
+        if self.args.load_best_model_at_end and not codistiller.has_global_model:
+            codistiller.publish(has_changed=True)
+        # Outside of training, some evaluations leave the model in half precision.
+        self.is_in_train = self.is_trying_weights = True
         try:
-            while self.eval_dataset is not None and self.codistiller.may_take_final_mean:
-                if self.codistiller.try_final_mean(evaluate) is None:
-                    time.sleep(SEEK_INTERVAL_S)
+            self.updates.finish(evaluate if can_evaluate else None)
+            self.is_trying_weights = False
+            if can_evaluate and codistiller.has_global_model and not codistiller.stop_requested:
+                self.evaluate()
         finally:
-            self.is_in_train = self.is_trying_mean = False
+            self.is_in_train = self.is_trying_weights = False
+
+    def _load_best_model(self) -> None:
+        if self.codistiller.has_global_model:
+            _logger.warning("load_best_model_at_end is disregarded: all sites end with the global model")
+        else:
+            super()._load_best_model()
 
     @property
     def evaluation_prefix(self) -> str:
@@ -182,7 +204,10 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         Its value remains that of the label loss, so that curves can be compared with those of other trainings.
         """
         try:
-            if not (self.model.training and torch.is_grad_enabled() and self._is_learning):
+            is_training = self.model.training and torch.is_grad_enabled()
+            if self.is_trying_weights and not is_training and self._corrects_labels:
+                return self._evaluate_corrected(model, inputs, *args, **kwargs)
+            if not (is_training and (self._is_learning or self._corrects_labels)):
                 return super().compute_loss(model, inputs, *args, **kwargs)
             batch = dict(inputs)  # some trainers take the labels out
             num_items = kwargs.get("num_items_in_batch")
@@ -205,9 +230,21 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         finally:
             self._comparison.student.forget_hidden()
 
+    def _evaluate_corrected(
+        self, model: nn.Module, inputs: Any, return_outputs: bool = False, **kwargs: Any
+    ) -> Any:
+        """The loss for this site's class frequencies. Otherwise, every member with other labels would seem to do harm."""
+        labels = self._labels_in(inputs)
+        loss, output = super().compute_loss(model, inputs, return_outputs=True, **kwargs)
+        loss = loss + correction(self.codistiller, output["logits"], labels, self.args.label_smoothing_factor)
+        return (loss, output) if return_outputs else loss
+
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
         """Save the model. In checkpoints, also save the codistiller, before the trainer deletes older ones."""
         super().save_model(output_dir, _internal_call=_internal_call)
+        finished = None if self._codistiller is None else self._codistiller.global_model
+        if finished is not None and not _internal_call and self.args.should_save:
+            describe_global_model(Path(output_dir or self.args.output_dir), finished)
         if _internal_call and output_dir is not None and self.args.should_save:
             Path(output_dir).mkdir(parents=True, exist_ok=True)  # a sharded model is saved later
             state = {"site": self.codistillation_site, "codistiller": self.codistiller.state_dict()}
@@ -224,10 +261,27 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
                 logs[f"teacher_staleness_steps/{name}"] = num_steps
         super().log(logs, *args, **kwargs)
 
-    def restore_codistiller(self) -> None:
-        """Join, if that had to wait, and continue from the checkpoint from which the trainer has just resumed, if any."""
+    def begin_updates(self) -> None:
+        """Join, if that had to wait, resume, and wait for the other members of a global model."""
         if self._codistiller is None:
             self._codistiller = _join(self, self._join_options)
+        if self.codistiller.has_global_model and not hasattr(self, "updates"):
+            self._describe_site()
+        self._restore_codistiller()
+        self.updates = Updates(self.codistiller, self.state.global_step, self.state.max_steps)
+
+    def _describe_site(self) -> None:
+        """Tell the global model what the trainer only knows by now, unless the script has said it."""
+        given, exchanging = self._join_options, self.codistiller.exchanging
+        known = {"optimizer": _LiveOptimizer(self), "num_steps": self.state.max_steps}
+        known["weight"] = len(self.train_dataset) if isinstance(self.train_dataset, Sized) else None
+        has_classes = given.get("outputs") in (None, "classes") and "class_counts" not in given
+        if has_classes and exchanging is not None and exchanging.wants_class_counts:
+            known["class_counts"] = count_classes(self, is_plain=self._has_plain_loss)
+        describe_site(self.codistiller, known, given)
+
+    def _restore_codistiller(self) -> None:
+        """Continue from the checkpoint from which the trainer has just resumed, if any."""
         if self._checkpoint is None:
             if self.accelerator.num_processes > 1:  # fails at once if another rank has found a checkpoint
                 self.codistiller.load_state_dict(self.codistiller.state_dict())
@@ -247,11 +301,16 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         codistiller = self.codistiller
         if self._comparison.is_idle or self._join_options.get("strategies"):
             return not self._comparison.is_idle
-        return codistiller.has_teachers and (
+        return (codistiller.has_teachers or codistiller.distils) and (
             not self._comparison.is_settled
             or codistiller.num_running_teachers > 0
             or codistiller.last_distillation_loss is not None
         )
+
+    @property
+    def _corrects_labels(self) -> bool:
+        """A loss of the script's own has to call `Codistiller.correct` by itself."""
+        return self._has_plain_loss and self.codistiller.logit_shift is not None
 
     def _labels_in(self, batch: Mapping[str, Any]) -> Any:
         """A tensor, a dict if the model takes several, or None."""
@@ -271,13 +330,21 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         return loss
 
     def _distil(self, step: Step, num_items: Tensor | int | None) -> Tensor:
-        """A term of value 0 with the gradient of the distillation loss, which is weighed like the label loss.
+        """A term of value 0 with the gradients of the distillation loss and of the correction for label shift, which are
+        weighed like the label loss.
 
         Given `num_items`, the number of labels in the whole update, some models and subclasses return a sum over the batch,
         divided by it. Others return the mean over the batch all the same. The trainer multiplies either by the number of
         ranks.
         """
-        loss, num_labels = self._comparison.loss(self.codistiller, step)
+        loss = step.loss.new_zeros(())
+        num_labels: Tensor | int | None = None
+        if self._is_learning:
+            loss, num_labels = self._comparison.loss(self.codistiller, step)
+        if self._corrects_labels:
+            logits, smoothing = step.calls[0].output["logits"], self.args.label_smoothing_factor
+            loss = loss + correction(self.codistiller, logits, step.labels, smoothing)
+            num_labels = (step.labels != IGNORED_CLASS).sum() if num_labels is None else num_labels
         has_labels = not isinstance(num_labels, int) or num_labels > 0
         if has_labels and self.codistiller.last_distillation_loss is not None:
             self._distillation_losses.append(self.codistiller.last_distillation_loss)
@@ -297,6 +364,17 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             self.codistiller.note_held_out_loss(loss)
 
 
+class _LiveOptimizer:
+    """The state of whatever optimizer the trainer has: with `auto_find_batch_size`, training may begin several times."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer = trainer
+
+    @property
+    def state(self) -> Any:
+        return self._trainer.optimizer.state
+
+
 class _Steps(TrainerCallback):  # type: ignore[misc]
     """Tells a trainer's codistiller about steps and evaluations, and the trainer when to stop."""
 
@@ -308,10 +386,10 @@ class _Steps(TrainerCallback):  # type: ignore[misc]
         return self._trainer.codistiller
 
     def on_train_begin(self, *_: Any, **__: Any) -> None:
-        self._trainer.restore_codistiller()
+        self._trainer.begin_updates()
 
     def on_step_end(self, args: Any, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        self._codistiller.step(
+        self._trainer.updates.step(
             is_last=state.global_step >= state.max_steps and not args.load_best_model_at_end
         )
         if self._codistiller.stop_requested:
@@ -324,7 +402,7 @@ class _Steps(TrainerCallback):  # type: ignore[misc]
 
     def on_evaluate(self, *_: Any, metrics: Mapping[str, float], **__: Any) -> None:
         prefix = self._trainer.evaluation_prefix
-        if self._trainer.is_in_train and not self._trainer.is_trying_mean and f"{prefix}loss" in metrics:
+        if self._trainer.is_in_train and not self._trainer.is_trying_weights and f"{prefix}loss" in metrics:
             named = {
                 key.removeprefix(prefix): value for key, value in metrics.items() if key.startswith(prefix)
             }

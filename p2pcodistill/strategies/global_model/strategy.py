@@ -21,6 +21,7 @@ from p2pcodistill.strategies.global_model.member import Member, Origin, Roster
 from p2pcodistill.strategies.global_model.memory import Memory
 from p2pcodistill.strategies.global_model.shares import class_rarities, label_shift
 from p2pcodistill.strategies.global_model.weights import Weights
+from p2pcodistill.strategies.inference import Inference
 from p2pcodistill.telemetry.training_events import GlobalModelJoined
 
 
@@ -57,8 +58,7 @@ class GlobalModel(Exchanging):
     def __init__(self, config: GlobalModelConfig, roster: Roster, local: LocalTraining) -> None:
         """Raises ConfigError for a weight or class counts that no site can have."""
         self._config, self._roster, self._local = config, roster, local
-        self._weight = _weight_of(config, local.weight)
-        self._class_counts = _counts_of(local.class_counts) if config.corrects_label_shift else None
+        self.describe_site()
         self._orders = _Orders(is_held=True)
         self._member: Member | None = None
         self._saved: Mapping[str, Any] | None = None
@@ -69,9 +69,19 @@ class GlobalModel(Exchanging):
         self._has_begun = self._has_published_last = self._is_stale = False
         self._num_new_steps = 0
 
+    @property
+    def wants_class_counts(self) -> bool:
+        return self._config.corrects_label_shift
+
+    def describe_site(self, **known: Any) -> None:
+        self._local = local = replace(self._local, **known)
+        self._weight = _weight_of(self._config, local.weight)
+        self._class_counts = _counts_of(local.class_counts) if self.wants_class_counts else None
+
     def setup(self, context: Context) -> None:
         self._context, self._part = context, context.teachers.student
         self._is_lead = context.ranks.place[0] == 0
+        self._inference = Inference(context, distils=self.distils)
         state = self._part.read()
         self._layout = Layout(state)
         self._weights = Weights(self._part, self._layout)
@@ -108,6 +118,8 @@ class GlobalModel(Exchanging):
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
         self.last_loss = None
+        if self.distils:
+            self._inference.check(batch)
         if self._memory is None or not self._orders.teaching_share:
             return None
         psi = self._memory.loss(batch)
@@ -331,7 +343,7 @@ def _weight_of(config: GlobalModelConfig, counted: float | None) -> float:
     if counted is None:
         raise ConfigError(
             "the global model needs to know how much this site counts: pass its number of training examples as "
-            "p2pcodistill.join(model, weight=...), or set global_model.weight in the site's file"
+            "weight= to p2pcodistill.join, codistil or the Lightning callback, or set global_model.weight in the site's file"
         )
     if not 0 < counted <= MAX_WEIGHT:
         raise ConfigError(f"weight= is this site's number of training examples, and cannot be {counted}")

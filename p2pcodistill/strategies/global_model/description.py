@@ -1,0 +1,24 @@
+"""The file beside a saved global model that says which contributions went into it."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from p2pcodistill.files.atomic import write_durably
+from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
+from p2pcodistill.telemetry.training_events import GlobalModelFinished
+
+
+def describe_global_model(folder: Path, finished: GlobalModelFinished) -> None:
+    """Write that file into `folder`. Raises OSError."""
+    members = {
+        name: {
+            "step": step,
+            "weight": finished.weights[name],
+            "has_finished": name not in finished.unfinished,
+        }
+        for name, step in finished.steps.items()
+    }
+    description = {"digest": finished.digest, "members": members, "left_out": finished.left_out}
+    write_durably(folder / GLOBAL_MODEL_FILE, json.dumps(description, indent=2).encode() + b"\n")

@@ -1,0 +1,96 @@
+"""The correction for label shift in a `Trainer`, whose loss is computed inside the model.
+
+It is only made where the loss is known to be the plain cross-entropy of one class for each example, drawn as often as the
+training set has it. Class weights, a focal loss or a balanced sampler would be corrected twice.
+"""
+
+from __future__ import annotations
+
+import logging
+import numbers
+from collections.abc import Iterable, Sized
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+from transformers import Trainer
+
+from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.transformers.logits import head_of, own_model
+
+MAX_LOADED_EXAMPLES = 20_000
+"""A data set without columns is only counted up to this size, because each of its examples has to be loaded."""
+_HEADS = tuple(f"For{what}Classification" for what in ("Sequence", "Image", "Audio", "Video"))
+_LABEL_KEYS = ("labels", "label")
+_logger = logging.getLogger("p2pcodistill")
+
+
+def is_classifier(trainer: Trainer) -> bool:
+    """Whether the trainer's model has one of several classes for each example, as far as it knows before training."""
+    config = getattr(own_model(trainer.model), "config", None)
+    is_single = getattr(config, "problem_type", None) in (None, "single_label_classification")
+    return head_of(trainer.model).endswith(_HEADS) and is_single and getattr(config, "num_labels", 0) > 1
+
+
+def has_plain_loss(trainer: Trainer) -> bool:
+    """Whether the model's loss and the order of examples are those of transformers. Call it before `codistil` has changed
+    the trainer's class."""
+    methods = ("compute_loss", "training_step", "get_train_dataloader", "_get_train_sampler")
+    is_own = all(
+        name not in vars(trainer) and getattr(type(trainer), name, None) is getattr(Trainer, name, None)
+        for name in methods
+    )
+    model = own_model(trainer.model)
+    is_stock = type(model).forward.__module__.startswith("transformers.") and "_loss_function" not in vars(
+        model
+    )
+    return is_own and is_stock and trainer.compute_loss_func is None
+
+
+def count_classes(trainer: Trainer, *, is_plain: bool) -> list[int] | None:
+    """The training examples of each class; None if the trainer's loss is not to be corrected, which a warning explains."""
+    if not is_classifier(trainer):
+        return None
+    labels = _labels_of(trainer.train_dataset) if is_plain else None
+    if labels is None:
+        why = (
+            "the training set's labels cannot be counted: pass codistil its class_counts="
+            if is_plain
+            else "the trainer has a loss or a sampler of its own: unless that balances the classes, pass codistil the "
+            "class_counts=, and compute the loss from trainer.codistiller.correct(logits)"
+        )
+        _logger.warning("the global model is not corrected for label shift at this site, as %s", why)
+        return None
+    counts = [0] * own_model(trainer.model).config.num_labels  # type: ignore[union-attr, operator]
+    for label in labels:
+        value = label.item() if isinstance(label, Tensor) and label.numel() == 1 else label
+        if not isinstance(value, numbers.Integral):
+            return None  # several labels, or distributions
+        if 0 <= int(value) < len(counts):
+            counts[int(value)] += 1
+    return counts
+
+
+def _labels_of(examples: Any) -> Iterable[Any] | None:
+    if not isinstance(examples, Sized):
+        return None
+    rows: Any = examples
+    if hasattr(rows, "column_names") and hasattr(rows, "with_format"):
+        column = next((key for key in _LABEL_KEYS if key in rows.column_names), None)
+        if column is not None:
+            return list(rows.with_format(None)[column][:])
+    if not len(rows) or (len(rows) > MAX_LOADED_EXAMPLES and not isinstance(rows, list)):
+        return None
+    key = next((key for key in _LABEL_KEYS if hasattr(rows[0], "keys") and key in rows[0]), None)
+    return None if key is None else (rows[index][key] for index in range(len(rows)))
+
+
+def correction(codistiller: Codistiller, logits: Tensor, labels: Tensor, smoothing: float) -> Tensor:
+    """What turns the mean cross-entropy of `logits` into that of the corrected ones."""
+    logits_BK, labels_B = logits.float(), labels.flatten()
+    corrected, plain = (
+        functional.cross_entropy(given_BK, labels_B, label_smoothing=smoothing)
+        for given_BK in (codistiller.correct(logits_BK), logits_BK)
+    )
+    return torch.nan_to_num(corrected - plain)  # a batch may have no label

@@ -1,0 +1,239 @@
+"""The global model in the `Trainer` and in Lightning. Members train one after the other."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import lightning
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, SubsetRandomSampler
+from transformers import BertForSequenceClassification, Trainer, TrainerCallback
+
+from p2pcodistill import lightning as lightning_integration
+from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.group.joining import make_codistiller
+from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
+from p2pcodistill.simulation.board import MemoryBoard
+from p2pcodistill.strategies.global_model.contribution import NOTE, Note
+from p2pcodistill.transformers import trainer as integration
+from tests.test_lightning import Classifier
+from tests.test_lightning import pytestmark as pytestmark
+from tests.transformers.test_trainer import arguments, bert, texts, varied
+from tests.transformers.test_trainer import quick_collection as quick_collection
+
+INPUTS = torch.eye(3).repeat(8, 1)
+
+
+class Members:
+    """Berlin and Tokyo, which do not wait for each other. What they publish stays, as it does at their nodes."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.board, self._patch = MemoryBoard(), monkeypatch
+
+    def start(self, site: str, **table: Any) -> Callable[..., Codistiller]:
+        """From now on, libraries join as `site`."""
+
+        def join(model: nn.Module, **options: Any) -> Codistiller:
+            return make_codistiller(
+                model,
+                CodistillationConfig(exchange_interval_steps=2),
+                exchange=self.board.exchange(site, ["berlin", "tokyo"]),
+                teachers=[{name: 1.0 for name in ("berlin", "tokyo") if name != site}],
+                site=site,
+                global_model=GlobalModelConfig(wait_s=0.0, **table),
+                **options,
+            )
+
+        for module in (integration, lightning_integration):
+            self._patch.setattr(module, "join", join)
+        return join
+
+    def note_of(self, site: str) -> Note:
+        return Note.decode(self.board.newest[site].tensors[NOTE])
+
+
+@pytest.fixture
+def members(monkeypatch: pytest.MonkeyPatch) -> Members:
+    return Members(monkeypatch)
+
+
+def classifier() -> nn.Module:
+    return varied(lambda: bert(BertForSequenceClassification), seed=1)
+
+
+def make_trainer(folder: Path, labels: list[int], kind: type[Trainer] = Trainer, **options: Any) -> Trainer:
+    rows = [row | {"labels": label} for row, label in zip(texts(len, len(labels)), labels, strict=True)]
+    options = {"max_steps": 4, "learning_rate": 0.01} | options
+    trainer = kind(classifier(), arguments(folder, **options), train_dataset=rows, eval_dataset=rows)
+    integration.codistil(trainer)
+    return trainer
+
+
+def trained(*given: Any, resume: bool = False, **options: Any) -> Trainer:
+    trainer = make_trainer(*given, **options)
+    trainer.train(resume_from_checkpoint=resume)
+    return trainer
+
+
+def are_equal(one: dict[str, Tensor], other: dict[str, Tensor]) -> bool:
+    return all(torch.equal(tensor, other[name]) for name, tensor in one.items())
+
+
+BERLIN, TOKYO = [0] * 7 + [1], [2] * 20 + [1] * 4
+
+
+def test_trainers_end_with_one_model_and_the_same_script_takes_a_late_member_in(
+    members: Members, tmp_path: Path
+) -> None:
+    saving = {"save_strategy": "steps", "save_steps": 3, "max_steps": 10}
+    members.start("berlin")
+    early = trained(tmp_path / "berlin", BERLIN, **saving)
+    members.start("tokyo")
+    best = {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 3}
+    late = trained(
+        tmp_path / "tokyo", TOKYO, **saving | best, metric_for_best_model="loss", greater_is_better=True
+    )
+    assert any(record.get("distillation_loss") for record in late.state.log_history), "from the early one"
+    assert not are_equal(early.model.state_dict(), late.model.state_dict())
+    members.start("berlin")
+    again = trained(tmp_path / "berlin", BERLIN, resume=True, **saving)
+    for trainer, name in ((again, "one"), (late, "other")):
+        trainer.save_model(str(tmp_path / name))
+    assert are_equal(*(load_file(tmp_path / name / "model.safetensors") for name in ("one", "other")))
+    described = json.loads((tmp_path / "one" / GLOBAL_MODEL_FILE).read_text())["members"]
+    assert {name: (told["weight"], told["step"]) for name, told in described.items()} == {
+        "berlin": (8, 10),
+        "tokyo": (24, 10),
+    }
+    note = members.note_of("tokyo")
+    assert note.has_importance and note.num_steps == 10
+
+
+def test_steps_that_were_contributed_before_a_crash_do_not_count_twice(
+    members: Members, tmp_path: Path
+) -> None:
+    class Crash(TrainerCallback):
+        def on_step_begin(self, _: Any, state: Any, *__: Any, **___: Any) -> None:
+            if state.global_step == 5:
+                raise KeyboardInterrupt
+
+    members.start("berlin")
+    expected = trained(tmp_path / "whole", BERLIN, max_steps=6, optim="sgd").model.state_dict()
+    members.board.newest.clear()
+    options = {"max_steps": 6, "optim": "sgd", "save_strategy": "steps", "save_steps": 3}
+    trainer = make_trainer(tmp_path, BERLIN, **options)
+    trainer.add_callback(Crash())
+    with pytest.raises(KeyboardInterrupt):
+        trainer.train()
+    assert members.note_of("berlin").step == 4
+    found = trained(tmp_path, BERLIN, resume=True, **options).model.state_dict()
+    assert members.note_of("berlin").step == 6
+    start = classifier().state_dict()["classifier.bias"]
+    torch.testing.assert_close(
+        found["classifier.bias"] - start, expected["classifier.bias"] - start, rtol=0.05, atol=0
+    )
+
+
+@pytest.mark.parametrize("options", [{}, {"label_smoothing_factor": 0.1}])
+def test_a_classifier_is_trained_on_corrected_logits(
+    options: dict[str, Any], members: Members, tmp_path: Path
+) -> None:
+    members.start("tokyo")
+    trained(tmp_path, TOKYO, learning_rate=0.0)
+    members.start("berlin", distillation_weight=0.0)
+    trainer, gradients = make_trainer(tmp_path, BERLIN, max_steps=1, **options), []
+    trainer.model.classifier.bias.register_hook(gradients.append)
+    trainer.train()
+    shift, model = trainer.codistiller.logit_shift, classifier()
+    assert shift[0] > 0.5 > -0.5 > shift[2]
+    logits = model(torch.tensor([row["input_ids"] for row in trainer.train_dataset])).logits
+    smoothing = options.get("label_smoothing_factor", 0.0)
+    functional.cross_entropy(logits + shift, torch.tensor(BERLIN), label_smoothing=smoothing).backward()
+    torch.testing.assert_close(gradients[0], model.classifier.bias.grad)
+
+
+def test_a_loss_of_the_scripts_own_is_not_corrected(
+    members: Members, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Weighted(Trainer):
+        def compute_loss(self, model: nn.Module, inputs: Any, return_outputs: bool = False, **_: Any) -> Any:
+            output = model(**inputs)
+            loss = functional.cross_entropy(output.logits, inputs["labels"], torch.tensor([1.0, 7.0, 1.0]))
+            return (loss, output) if return_outputs else loss
+
+    members.start("berlin")
+    assert trained(tmp_path, BERLIN, Weighted, max_steps=1).codistiller.logit_shift is None
+    assert "codistiller.correct(logits)" in caplog.text
+
+
+def test_a_stream_of_examples_needs_a_weight(members: Members, tmp_path: Path) -> None:
+    class Stream(torch.utils.data.IterableDataset[Any]):
+        def __iter__(self) -> Any:
+            return iter(texts(lambda row: row[0] % 3))
+
+    def train(**options: Any) -> None:
+        trainer = Trainer(classifier(), arguments(tmp_path), train_dataset=Stream())
+        integration.codistil(trainer, **options)
+        trainer.train()
+
+    members.start("berlin")
+    with pytest.raises(ConfigError, match="weight= to"):
+        train()
+    train(weight=500)
+    assert members.note_of("berlin").weight == 500
+
+
+def test_a_loop_of_ones_own_is_asked_what_its_outputs_mean(members: Members) -> None:
+    model, images = nn.Conv2d(3, 5, 1), torch.randn(2, 3, 4, 6)
+    with pytest.raises(ConfigError, match="class_axis=1"):
+        members.start("berlin")(model, weight=2).loss(model(images), images, images.argmax(1))
+
+
+class Adaptive(Classifier):
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.Adam(self.parameters(), lr=0.05)
+
+
+def fit(folder: Path, num_rows: int) -> lightning.LightningModule:
+    quiet = {
+        "enable_progress_bar": False,
+        "enable_model_summary": False,
+        "logger": False,
+        "accelerator": "cpu",
+    }
+    saving = lightning.pytorch.callbacks.ModelCheckpoint(folder, save_last=True)
+    trainer = lightning.Trainer(
+        max_epochs=2, callbacks=[lightning_integration.Codistillation(), saving], **quiet
+    )
+    torch.manual_seed(0)
+    model, rows = Adaptive(), DataLoader(INPUTS, batch_size=4, sampler=SubsetRandomSampler(range(num_rows)))
+    trainer.fit(model, rows, DataLoader(INPUTS, batch_size=24), ckpt_path="last")
+    return model
+
+
+def test_lightning_ends_with_the_global_model_in_the_module_and_its_last_checkpoint(
+    members: Members, tmp_path: Path
+) -> None:
+    models = []
+    for site, num_rows in (("berlin", 8), ("tokyo", 20), ("berlin", 8)):
+        members.start(site)
+        models.append(fit(tmp_path / site, num_rows).state_dict())
+    early, late, again = models
+    assert are_equal(late, again) and not are_equal(early, again)
+    for site in ("berlin", "tokyo"):
+        assert are_equal(torch.load(tmp_path / site / "last.ckpt")["state_dict"], again)
+    notes = [members.note_of(site) for site in ("berlin", "tokyo")]
+    assert [(note.weight, note.step, note.num_steps, note.has_importance) for note in notes] == [
+        (8, 4, 4, True),
+        (20, 10, 10, True),
+    ]
