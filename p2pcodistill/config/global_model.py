@@ -6,7 +6,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from p2pcodistill.config.strict import NonNegativeFloat, NonNegativeInt, StrictModel
+from p2pcodistill.config.strict import NonNegativeFloat, StrictModel
 
 MAX_MEMBERS = 64
 """Every member fetches and holds the contributions of all others, so traffic and memory grow with their number."""
@@ -22,9 +22,9 @@ class GlobalModelConfig(StrictModel):
     wait_s: NonNegativeFloat = 600.0
     """The longest that this site waits for other members: at the start, when it is ahead of them, and at the end. After
     that, it goes on without them. 0: never wait."""
-    max_lead_intervals: NonNegativeInt = 1
-    """Pause while this site is more than this many exchange intervals ahead of another member. With 0, all train in
-    lockstep, which is slower and slightly more accurate."""
+    max_lead_intervals: NonNegativeFloat = 0.2
+    """How long this site trains on, in exchange intervals, while another member's contribution is overdue; then it pauses.
+    With 0, all train in lockstep. More hides slow links, and costs accuracy."""
     corrects_label_shift: bool = True
     """Whether a classifier trains for the class frequencies of all members instead of this site's. To this end, the site
     tells the others roughly how frequent each class is in its data."""

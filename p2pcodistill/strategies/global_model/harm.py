@@ -19,7 +19,7 @@ MAX_SUSPECTS = 3
 MAX_ALIGNMENT = -0.05
 """The cosine between two contributions below which they contradict each other. With other classes, it is near 0."""
 MAX_LOSS_RATIO = 0.9
-MIN_LOSS_GAIN = 0.03
+MIN_LOSS_GAIN = 0.1
 """A suspect is named if the loss without it is at most that share of the loss with it, and lower by at least this."""
 
 

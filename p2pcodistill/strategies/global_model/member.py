@@ -150,19 +150,20 @@ class Member:
                 self._exchange.report(ContributionLeftOut(self.own.note.step, name, why))
         self._told_left_out = set(self.total.left_out)
 
-    def _behind(self) -> list[str]:
-        others = self.others
+    def _behind(self, num_new_steps: int = 0) -> list[str]:
+        """The members whose next contribution is overdue once this site has made `num_new_steps` since its last."""
+        others, own = self.others, replace(self.own.note, step=self.own.note.step + num_new_steps)
         return [
             name
-            for name, lead in leads(self.own.note, others).items()
-            if lead > self.config.max_lead_intervals and not others[name].is_final
+            for name, lead in leads(own, others).items()
+            if lead >= 1 + self.config.max_lead_intervals and not others[name].is_final
         ]
 
-    def must_wait(self) -> bool:
-        """Whether the next interval has to wait: for all members at the start, and later for those that are behind."""
+    def must_wait(self, num_new_steps: int) -> bool:
+        """Whether the next update has to wait: for all members at the start, and later for those that are behind."""
         if self.stop_requested:
             return False
-        step, now_s = self.own.note.step, self.clock()
+        step, now_s = self.own.note.step + num_new_steps, self.clock()
         if not self._has_started:
             if not self.has_greeted:
                 return True
@@ -171,16 +172,17 @@ class Member:
             if is_coming or self.waiting.goes_on(unheard, "start", step=step, now_s=now_s):
                 return True
             self._has_started = True
-        return self.waiting.goes_on(self._behind(), "pace", step=step, now_s=now_s)
+        return self.waiting.goes_on(self._behind(num_new_steps), "pace", step=step, now_s=now_s)
 
     def far_ahead(self, before: Sequence[str]) -> list[str]:
-        """The members that do not train along with this site. Those of `before` that have finished stay among them."""
+        """The members that do not train along with this site. Those of `before` that have finished stay among them,
+        and so do all that have finished if this site does not know how long it will go on."""
         others = self.others
         return [
             name
             for name, lead in leads(self.own.note, others).items()
-            if -lead > FAR_AHEAD_INTERVALS + self.config.max_lead_intervals - 1
-            or (name in before and others[name].is_final)
+            if -lead > max(FAR_AHEAD_INTERVALS, 1 + self.config.max_lead_intervals)
+            or (others[name].is_final and (name in before or not self.own.note.num_steps))
         ]
 
     @property

@@ -13,19 +13,18 @@ from p2pcodistill.strategies.global_model.contribution import Contribution, Note
 
 MAX_PROGRESS_RATIO = 10.0
 """A member whose weights move this many times as far in an interval as those of the others has diverged."""
-_EXPONENTS = (-16, 16)
+_EXPONENTS = (-32, 8)
 """Importance is kept within these powers of two, so that no member's claim can be absurd."""
 
 
 def importance_of(second_moments_N: Tensor) -> Tensor | None:
     """The root of each weight's mean squared gradient, as the exponent of a power of two; None if there is nothing to tell.
 
-    It is relative to that of all weights together, so the scale of a site's loss does not matter.
+    It is not normalised: a site that has nothing left to learn, as with a single class, should count little everywhere.
     """
-    mean = float(second_moments_N.mean())
-    if not 0 < mean < math.inf:
+    if not 0 < float(second_moments_N.mean()) < math.inf:
         return None
-    return ((second_moments_N / mean).log2() / 2).round().clamp(*_EXPONENTS).to(torch.int8)
+    return (second_moments_N.log2() / 2).round().clamp(*_EXPONENTS).to(torch.int8)
 
 
 def share_of(own: Contribution, others: Collection[Contribution]) -> Tensor:

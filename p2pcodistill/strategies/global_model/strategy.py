@@ -135,7 +135,7 @@ class GlobalModel(Exchanging):
             self.poll()
         elif step % context.config.exchange_interval_steps == 0 and step != self._local.num_steps:
             self._exchange(is_final=False)
-            self._sync(replaces=True, may_hold=True)
+            self._sync(replaces=True)
         elif context.ranks.place[1] == 1 or step % context.config.agreement_interval_steps == 0:
             self._sync()
         if self.stop_requested and self._num_new_steps and self._has_begun:
@@ -144,7 +144,7 @@ class GlobalModel(Exchanging):
     def poll(self) -> None:
         if self._is_lead and self._member is None:
             self._member = self._make_member()
-        self._sync(may_hold=True)
+        self._sync()
 
     def before_last_publish(self, step: int) -> None:
         if self._has_begun and not self._has_published_last and not self.stop_requested:
@@ -188,11 +188,11 @@ class GlobalModel(Exchanging):
             member.contribute(weights_N - self._aligned_N, num_steps, buffers, moments_N, is_final=is_final)
             self._aligned_N = weights_N
 
-    def _sync(self, *, replaces: bool = False, may_hold: bool = False) -> None:
+    def _sync(self, *, replaces: bool = False) -> None:
         """Bring what has arrived into the weights of all ranks. With `replaces`, they become the global model."""
         vectors: list[Tensor] = []
         if self._member is not None:
-            self._orders, vectors = self._decide(self._member, replaces=replaces, may_hold=may_hold)
+            self._orders, vectors = self._decide(self._member, replaces=replaces)
         if self._context.ranks.place[1] > 1:
             stop, held, step, share, *kinds = self._repeat(astuple(self._orders))
             self._orders = _Orders(bool(stop), bool(held), int(step), share, *map(bool, kinds))
@@ -214,25 +214,27 @@ class GlobalModel(Exchanging):
         if orders.shifts_labels and self._class_counts is not None:
             self._shift_K = receive(len(self._class_counts)).to(self._context.teachers.device)
 
-    def _decide(self, member: Member, *, replaces: bool, may_hold: bool) -> tuple[_Orders, list[Tensor]]:
+    def _decide(self, member: Member, *, replaces: bool) -> tuple[_Orders, list[Tensor]]:
         known = set(member.total.counted)
         changed = member.listen()
-        is_held = may_hold and member.must_wait()
+        is_held = member.must_wait(self._num_new_steps if self._has_begun else 0)
         orders = _Orders(member.stop_requested, is_held, member.own.note.step, self._orders.teaching_share)
         if not member.has_greeted:
             return orders, []
         global_N, vectors = member.total.weights_N, []
         self._is_stale |= bool(changed)
-        # Between two intervals, there is no progress to keep.
-        if replaces or not self._has_begun or (may_hold and self._is_stale and not is_held):
+        is_due = self._is_stale and not is_held and not self._has_published_last
+        if (
+            replaces or not self._has_begun or (is_due and not self._num_new_steps)
+        ):  # no progress has to be kept
             orders.replaces, self._is_stale = True, False
             vectors.append(global_N)
             self._aligned_N = self._weights.rounded(global_N)
-        elif changed and not may_hold and self._weights.is_exact and not self._has_published_last:
+        elif is_due and self._weights.is_exact:
             orders.adds, self._is_stale = True, False
             vectors.append(global_N - self._aligned_N)
             self._aligned_N = global_N.clone()
-        if changed or may_hold:
+        if changed or orders.replaces:
             before, self._far_ahead = self._far_ahead, member.far_ahead(self._far_ahead)
             orders.teaching_share = self._teaching_share(member)
             if orders.teaching_share and (

@@ -13,8 +13,8 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.global_model.contribution import Layout
 from p2pcodistill.teachers.part import ModelPart
 
-_SECOND_MOMENTS = ("exp_avg_sq", "square_avg", "sum")
-"""Where Adam and its relatives, RMSprop and Adagrad keep the squares of past gradients."""
+_SECOND_MOMENT = "exp_avg_sq"
+"""Where Adam, AdamW and their relatives keep the moving average of squared gradients."""
 
 
 class Weights:
@@ -45,13 +45,22 @@ class Weights:
 
     def read_second_moments(self, optimizer: torch.optim.Optimizer) -> Tensor:
         """The optimizer's mean squared gradients; 0 where it keeps none."""
-        own_name, moments = own_names(self._part.module), {}
-        for name, parameter in self._part.module.named_parameters():
-            state = optimizer.state.get(parameter, {})
-            found = next((state[key] for key in _SECOND_MOMENTS if key in state), None)
-            if isinstance(found, Tensor) and found.shape == parameter.shape:
-                moments[own_name(name)] = found
-        return self._gather(moments)
+        own_name = own_names(self._part.module)
+        names = {parameter: own_name(name) for name, parameter in self._part.module.named_parameters()}
+        moments, corrections = {}, {}
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                state = optimizer.state.get(parameter, {})
+                found = state.get(_SECOND_MOMENT)
+                if parameter in names and isinstance(found, Tensor) and found.shape == parameter.shape:
+                    moments[names[parameter]] = found
+                    # The average begins at 0, and sites may have made different numbers of steps.
+                    decay, step = group.get("betas", (0, 0))[1], state.get("step", group.get("step", 1))
+                    corrections[names[parameter]] = 1 - float(decay) ** max(1.0, float(step))
+        moments_N = self._gather(moments)
+        for name, part in self._layout.split(moments_N).items():
+            part /= corrections.get(name, 1.0)
+        return moments_N
 
     def rounded(self, vector_N: Tensor) -> Tensor:
         """What `read` returns after `vector_N` has been written."""
