@@ -46,10 +46,14 @@ class OwnModel:
         return contextlib.nullcontext() if bias_C is None or shift_C is None else _shifted(bias_C, shift_C)
 
     def _try_biases(self, num_classes: int) -> Tensor | None:
-        """The trained parameter that is added to the logits; None if there is none."""
-        trained = [
-            own for own in self._model.parameters() if own.requires_grad and own.shape == (num_classes,)
+        """The trained weights that are added to the logits; None if there are none."""
+        rows = [
+            own.detach()
+            for own in self._model.parameters()
+            if own.requires_grad and own.shape[:1] == (num_classes,)
         ]
+        # A linear model may have its bias as the weight of a last input that is always 1.
+        trained = [own[:, -1] for own in rows if own.ndim == 2] + [own for own in rows if own.ndim == 1]
         before_NC = self._predict().probabilities_NC if trained else None
         if before_NC is None or before_NC.shape[1:] != (num_classes,):
             return None

@@ -1,0 +1,49 @@
+"""A script for a global model, as `plain`, `ddp` or `fsdp`. Each rank saves the whole model with which it ends."""
+
+import os
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+
+import p2pcodistill
+from p2pcodistill.checkpoint.shards import whole
+
+kind, first_class, num_steps = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+if kind != "plain":
+    dist.init_process_group("gloo")
+rank = dist.get_rank() if kind != "plain" else 0
+torch.manual_seed(0)
+centres = 2 * torch.randn(6, 8)
+model = inner = torch.nn.Sequential(torch.nn.Linear(8, 15), torch.nn.ReLU(), torch.nn.Linear(15, 6))
+if kind == "fsdp":
+    from torch.distributed.fsdp import fully_shard
+
+    for module in (model[0], model):
+        fully_shard(module)
+elif kind == "ddp":
+    model = torch.nn.parallel.DistributedDataParallel(model)
+optimizer = torch.optim.Adam(model.parameters(), lr=0.03)
+counts = [100 * (first_class <= index < first_class + 3) for index in range(6)]
+codistiller = p2pcodistill.join(model, optimizer=optimizer, weight=300, class_counts=counts)
+torch.manual_seed(10 * first_class + rank)
+for _ in range(num_steps):
+    targets = first_class + torch.randint(3, (16,))
+    inputs = centres[targets] + torch.randn(16, 8)
+    logits = model(inputs)
+    loss = F.cross_entropy(codistiller.correct(logits), targets) + codistiller.loss(logits, inputs, targets)
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    codistiller.step()
+codistiller.finish()
+with torch.no_grad():
+    state = {name: whole(tensor) for name, tensor in inner.state_dict().items()}
+    state["predictions"] = model(centres).argmax(1)
+torch.save(state, Path(os.environ["P2PCODISTILL_RUN_FOLDER"]) / f"rank-{rank}.pt")
+codistiller.close()
+if kind != "plain":
+    dist.barrier()
+    os._exit(0)

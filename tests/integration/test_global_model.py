@@ -1,0 +1,73 @@
+"""Real nodes end with one global model: with a built-in task after a kill -9, and with scripts of several ranks."""
+
+import json
+import random
+import tomllib
+from pathlib import Path
+
+import pytest
+import torch
+
+SCRIPT = Path(__file__).with_name("global_training.py")
+
+
+def models_of(site) -> list[bytes]:
+    return [path.read_bytes() for path in sorted(site.run_folder.glob("model/*.safetensors"))]
+
+
+async def test_unequal_sites_on_a_star_end_alike_although_one_is_killed(sites):
+    made = sites.make("berlin", "lagos", "tokyo")
+    for site, num_rows, ill_share in zip(made, (600, 200, 100), (0.1, 0.5, 0.9), strict=True):
+        draw, table = random.Random(num_rows), sites.folder / f"{site.name}.csv"
+        labels = [draw.random() < ill_share for _ in range(num_rows)]
+        table.write_text(
+            "fever,label\n" + "".join(f"{draw.gauss(37 + 2 * ill, 1):.1f},{ill:d}\n" for ill in labels)
+        )
+        tables = {
+            "topology": "star",
+            "task": {"name": "table", "classes": [0, 1], "data": [str(table)]},
+            "training": {"num_steps": 100},
+            "codistillation": {"exchange_interval_steps": 10},
+            "global_model": {},
+        }
+        site.write(tomllib.loads(site.file.read_text()) | tables)
+        await site.start()
+    berlin, _, tokyo = made
+    ranks = await berlin.pause()  # so that nobody can finish
+    await tokyo.until("frame-published")
+    tokyo.kill()
+    await tokyo.wait()
+    for rank in ranks:
+        rank.resume()
+    await tokyo.start()
+    for site in made:
+        assert await site.wait() == 0, site.log()
+    assert models_of(berlin) and all(models_of(site) == models_of(berlin) for site in made)
+    described = json.loads((tokyo.run_folder / "model" / "global-model.json").read_text())
+    assert {name: member["step"] for name, member in described["members"].items()} == {
+        site.name: 100 for site in made
+    }
+    assert f"ends with the global model {described['digest']}" in (sites.folder / "berlin.log").read_text()
+    assert tokyo.all("own-model-compared")[-1]["is_saved"] and (tokyo.run_folder / "own-model").is_dir()
+
+
+@pytest.mark.parametrize(
+    "kinds", [("fsdp", "plain"), pytest.param(("ddp", "fsdp"), marks=pytest.mark.soak)], ids="-".join
+)
+async def test_all_ranks_of_all_sites_end_with_the_same_weights(sites, kinds):
+    made = sites.make("berlin", "tokyo", global_model={})
+    for index, (site, kind) in enumerate(zip(made, kinds, strict=True)):
+        group = {
+            "script": str(SCRIPT),
+            "script_arguments": [kind, str(3 * index), str(40 + 30 * (1 - index))],
+        }
+        site.set(group=group | {"num_ranks": 1 if kind == "plain" else 2, "max_restarts": 0})
+        await site.start()
+    for site in made:
+        assert await site.wait() == 0, site.log()
+    states = [
+        torch.load(path, weights_only=True) for site in made for path in site.run_folder.glob("rank-*.pt")
+    ]
+    assert len(states) == sum(1 if kind == "plain" else 2 for kind in kinds)
+    assert all(torch.equal(state[name], tensor) for state in states for name, tensor in states[0].items())
+    assert (states[0]["predictions"] == torch.arange(6)).sum() >= 5  # each site knows three classes

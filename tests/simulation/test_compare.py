@@ -1,0 +1,95 @@
+"""`p2pcodistill compare`: how rows are dealt, and what it reports."""
+
+import csv
+import json
+from collections import Counter
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from p2pcodistill.cli import main
+from p2pcodistill.config.table_format import TableFormat
+from p2pcodistill.errors import UserError
+from p2pcodistill.simulation.comparison.dealing import Dealing, SiteRows, Unit, deal
+from p2pcodistill.simulation.comparison.units import Columns, read_units
+
+UNITS = [Unit([{"id": index, "label": index % 10}], label=str(index % 10)) for index in range(1000)]
+
+
+def all_rows(site: SiteRows) -> list[dict[str, int]]:
+    return site.train + site.validation + site.test
+
+
+def test_a_dirichlet_draw_deals_every_row_once_and_skews_the_labels() -> None:
+    def largest_share(alpha: float) -> float:
+        sites = deal(UNITS, Dealing(4, alpha), keeps_test=True).values()
+        assert sorted(row["id"] for site in sites for row in all_rows(site)) == list(range(1000))
+        counts = [Counter(row["label"] for row in all_rows(site)) for site in sites]
+        return float(np.mean([max(count[label] for count in counts) / 100 for label in range(10)]))
+
+    assert largest_share(0.1) > 0.7 > 0.35 > largest_share(100.0)
+
+
+def test_sites_get_their_sizes() -> None:
+    sites = deal(UNITS, Dealing(sizes=(500, 100, 20)), keeps_test=False).values()
+    assert [(len(all_rows(site)), len(site.test)) for site in sites] == [(500, 0), (100, 0), (20, 0)]
+
+
+@pytest.mark.parametrize(
+    ("dealing", "named"),
+    [(Dealing(sizes=(900, 200)), "--sizes"), (Dealing(64, 0.01), "--sites"), (Dealing(), "2 to 64")],
+)
+def test_what_cannot_be_dealt_is_refused(dealing: Dealing, named: str) -> None:
+    with pytest.raises(UserError, match=named):
+        deal(UNITS, dealing, keeps_test=True)
+
+
+@pytest.fixture
+def patients(tmp_path: Path) -> Path:
+    """One hospital only has healthy patients, and one mostly ill ones."""
+    random, path = np.random.default_rng(0), tmp_path / "patients.csv"
+    with path.open("w", newline="") as file:
+        writer = csv.writer(file, delimiter=";")
+        writer.writerow(["Hospital", "patient", "fever", "label"])
+        for hospital, num_rows, ill_share in (("St. Mary's", 240, 0.0), ("north", 120, 0.9)):
+            for index in range(num_rows):
+                is_ill = random.random() < ill_share
+                fever = f"{37 + 2 * is_ill + random.normal(0, 0.5):.1f}".replace(".", ",")
+                writer.writerow([hospital, index // 3, fever, ("well", "ill")[is_ill]])
+    return path
+
+
+def test_a_patient_stays_on_one_side_and_the_site_column_is_not_learnt(patients: Path) -> None:
+    units = read_units([patients], TableFormat(), Columns(site="hospital", group="patient"))
+    sites = deal(units, Dealing(), keeps_test=True)
+    assert [*sites] == ["St.-Mary-s", "north"]
+    for site in sites.values():
+        assert {row["patient"] for row in site.test}.isdisjoint(row["patient"] for row in site.train)
+        assert [*site.train[0]] == ["patient", "fever", "label"]
+
+
+def test_the_command_reports_each_arm_at_each_site(
+    patients: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "task.toml"
+    file.write_text(
+        '[task]\nname = "table"\nclasses = ["well", "ill"]\ngroup_column = "patient"\n'
+        "[training]\nnum_steps = 50\nlearning_rate = 0.1\nbatch_size = 16\n"
+    )
+    arguments = [
+        "compare",
+        str(file),
+        str(patients),
+        "--site-column",
+        "hospital",
+        "--runs",
+        str(tmp_path / "runs"),
+    ]
+    assert main(arguments) == 0
+    results = json.loads(next(tmp_path.glob("runs/compare-*/comparison.json")).read_text())
+    assert (results["metric"], [*results["values"]]) == ("accuracy", ["St.-Mary-s", "north", "all sites"])
+    overall = {arm: values[0] for arm, values in results["values"]["all sites"].items()}
+    assert [*overall] == ["alone", "fedavg", "global-model", "pooled"]
+    assert overall["global-model"] > max(0.9, overall["alone"])
+    assert "too few rows" in capsys.readouterr().out
