@@ -84,24 +84,26 @@ def _words_column(path: Path, config: TokenClassificationConfig) -> int:
 
 
 def _tags_column(path: Path, config: TokenClassificationConfig, tags: TagReader, words_at: int) -> int:
-    """The one that the user has chosen, or the only one with this task's tags. Failing that, the one whose error helps."""
+    """The one that the user has chosen, or the only one with this task's entities, or else the last with any tags."""
     if isinstance(config.tags_column, int):
         return config.tags_column - 1
-    fitting: set[int] | None = None
-    tagged: set[int] = set()
+    tagged: set[int] | None = None
     with_entities: set[int] = set()
     for lines in _sentences(path, config):
         for _, fields in lines:
-            if fitting is None:
-                fitting = set(range(words_at + 1, min(len(fields), _MAX_COLUMNS)))
-                tagged = {column for column in fitting if looks_like_tag(fields[column])}
-            for column in range(words_at + 1, min(len(fields), _MAX_COLUMNS)):
-                if (tag := tags.find(fields[column])) is None:
-                    fitting.discard(column)
-                elif tag[1] >= 0:
-                    with_entities.add(column)
-    if len(chosen := sorted(with_entities & (fitting or set()))) > 1:
+            found = {
+                column: tags.find(fields[column])
+                for column in range(words_at + 1, min(len(fields), _MAX_COLUMNS))
+            }
+            with_entities.update(column for column, tag in found.items() if tag is not None and tag[1] >= 0)
+            if tagged is None:
+                tagged = {
+                    column
+                    for column, tag in found.items()
+                    if tag is not None or looks_like_tag(fields[column])
+                }
+    if len(chosen := sorted(with_entities)) > 1:
         raise DataError(
             f"{path} has tags in the columns {chosen[0] + 1} and {chosen[1] + 1}: set task.tags_column to one"
         )
-    return max(chosen or with_entities or tagged or fitting or {words_at + 1})
+    return max(chosen or tagged or {words_at + 1})
