@@ -13,7 +13,7 @@ from p2pcodistill.config.consortium import ConsortiumConfig
 from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import load_toml, override, parse_model
 from p2pcodistill.consortium.members import Member, fingerprint
-from p2pcodistill.consortium.request import Request, terms_of
+from p2pcodistill.consortium.request import PREFIX, Request, terms_of
 from p2pcodistill.consortium.run_file import SUFFIX, RunFile
 from p2pcodistill.consortium.settings import merge_settings
 from p2pcodistill.consortium.site_file import full_address, listen_for, set_key, write_site_file
@@ -114,7 +114,9 @@ def accept(options: argparse.Namespace) -> None:
     _tell_table("Changed since it last agreed:", (("", change) for change in changes))
     tell()
     if is_new:
-        tell(f"Wrote {path} and {identity_file_of(config, Path()).name}, which never leaves this machine.")
+        tell(
+            f"Wrote {path} and the secret key {identity_file_of(config, Path()).name}. Both stay on this machine."
+        )
     if options.lead_key is None and is_new:
         tell(
             f"Ask {lead}, for example by phone, whether its key is {lead_key}. This site's is "
@@ -131,7 +133,7 @@ def accept(options: argparse.Namespace) -> None:
         tell(f"{config.name} is a member. To train: {start}")
     else:
         tell(
-            f"Send this line to {lead}. The site can be started at once, and waits until it is admitted: {start}"
+            f"Send {lead} the line that begins with {PREFIX}. You can start at once, and wait to be admitted: {start}"
         )
         print(Request(own, terms_of(run_file)).sign(identity))
 
@@ -150,9 +152,7 @@ def _first(
     require_place(config, identity, run_file.listed, run_file.statement.serial)
     if not copy.exists():
         run_file.write(copy)
-    elif (
-        there := RunFile.read(copy)
-    ).listed.lead != run_file.listed.lead or there.settings != run_file.settings:
+    elif terms_of(RunFile.read(copy)) != terms_of(run_file):
         raise ConfigError(
             f"{copy} in this folder is of another run, or has other settings: accept in another folder"
         )

@@ -22,6 +22,7 @@ from p2pcodistill.errors import HelloMismatchError, ProxyError, RefusedError, Un
 from p2pcodistill.gossip.codec import decode_message, encode_message
 from p2pcodistill.gossip.membership import Membership, common_version
 from p2pcodistill.gossip.messages import HELLO_VERSION, PROTOCOL_VERSION, Ballast, Hello, Lane, Refusal, Terms
+from p2pcodistill.node.members import is_key_unknown
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.runfolder import is_locked
@@ -140,7 +141,7 @@ class PeerCheck:
 
     def __init__(self, config: NodeConfig, plan: SitePlan) -> None:
         self._plan = plan
-        self._unknown = config.distrusted
+        self._unknown, self._has_lead = config.distrusted, config.consortium is not None
         self._only_relays, self._relay_members = config.only_relays, config.relay_members
         self._peers = [name for name in dict.fromkeys(plan.dialled) if name not in config.distrusted]
         self._membership = Membership(
@@ -148,7 +149,7 @@ class PeerCheck:
             members=plan.keys,
             topology_digest=plan.topology_digest,
             model_digest=plan.model_digest,
-            has_lead=config.consortium is not None,
+            has_lead=self._has_lead,
         )
         # As a process of another run, it takes the place of no node that holds this site's key, wherever that is running.
         self._transport = ZeroMQTransport(
@@ -287,6 +288,9 @@ class PeerCheck:
 
     def _explain_silence(self, peer: str, address: str | None) -> Fault:
         reason, why = self._heard[peer].refusal or ("", "")
+        if self._has_lead and is_key_unknown(reason, why):
+            what = f"{peer} can be reached, but has no list of members with this site: is it admitted yet?"
+            return Fault(Stage.RECOGNISING, what, may_pass=True)
         if why and reason not in (UnansweredError.reason, UnresolvedError.reason):
             return Fault(Stage.RECOGNISING, why)
         if address is None:
@@ -305,7 +309,10 @@ class PeerCheck:
         try:
             self._membership.check(peer, hello)
         except HelloMismatchError as error:
-            found.faults += [Fault(Stage.AGREEING, what) for what in str(error).split("; ")]
+            found.faults += [
+                Fault(Stage.AGREEING, what, may_pass=self._has_lead and hello.run == self._membership.run)
+                for what in str(error).split("; ")
+            ]
         else:
             found.facts.append("same run, members and topology")
         version = common_version(ours, theirs)

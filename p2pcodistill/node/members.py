@@ -33,6 +33,11 @@ DELIVERY_GRACE_S = 1.0
 """How long to wait for the others after that. Whoever has the list passes it on anyway."""
 
 
+def is_key_unknown(reason: str, why: str) -> bool:
+    """Whether a refusal of the transport says that a peer was reached, and has turned down this site's key."""
+    return reason == UnknownPeerError.reason and "does not know our key" in why
+
+
 class MemberWatch:
     """Looks for newer lists than that of `standing`: from peers, and in the site's copy of the run's file."""
 
@@ -43,16 +48,17 @@ class MemberWatch:
 
     def report(self, event: Event) -> None:
         """Report an event of the site. Where peers are listed by hand, an unknown key is a mistake; here it passes."""
-        if isinstance(event, Refused) and event.peer is not None:
-            is_unknown = event.reason == UnknownPeerError.reason and "does not know our key" in event.why
-            if is_unknown and self.standing.awaited:
+        if isinstance(event, Refused):
+            if event.reason == UnknownPeerError.reason and self.standing.awaited:
                 return  # that is what the site waits for
-            if event.reason == HelloMismatchError.reason and event.why.startswith(
-                f"{event.peer} has another list"
+            if (
+                event.peer
+                and event.reason == HelloMismatchError.reason
+                and event.why.startswith(f"{event.peer} has another list")
             ):
                 self._disagreements.setdefault(event.peer, (time.monotonic(), event))
                 return
-            if is_unknown:
+            if is_key_unknown(event.reason, event.why):
                 why = f"{event.peer} does not know our key: it has not got the newest list of members, or this site has not"
                 event = replace(event, why=why)
         self._report(event)
