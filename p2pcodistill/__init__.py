@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from p2pcodistill.config.site import CodistillationConfig as CodistillationConfig
     from p2pcodistill.group.evaluating import evaluate_teachers as evaluate_teachers
     from p2pcodistill.group.joining import join as join
+    from p2pcodistill.privacy.training import PrivateTraining as PrivateTraining
     from p2pcodistill.strategies.base import Strategy as Strategy
     from p2pcodistill.strategies.shared_examples import Shared as Shared
     from p2pcodistill.tasks.table.saved import load_table_model as load_table_model
@@ -31,6 +32,7 @@ sys.meta_path.append(MovedModules())
 _HOMES = {
     "CodistillationConfig": "p2pcodistill.config.site",
     "Codistiller": "p2pcodistill.codistill.codistiller",
+    "PrivateTraining": "p2pcodistill.privacy.training",
     "Shared": "p2pcodistill.strategies.shared_examples",
     "Strategy": "p2pcodistill.strategies.base",
     "evaluate_teachers": "p2pcodistill.group.evaluating",
@@ -41,6 +43,7 @@ _HOMES = {
 __all__ = [
     "CodistillationConfig",
     "Codistiller",
+    "PrivateTraining",
     "Shared",
     "Strategy",
     "__version__",

@@ -21,6 +21,7 @@ from p2pcodistill.identity import Identity
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.workers.group_process import require_script
+from p2pcodistill.privacy.ledger import require_ledger
 from p2pcodistill.runfolder import CONFIG_FILE, RunPaths, is_locked, require_access
 from p2pcodistill.tasks.data_summary import summarise_data
 from p2pcodistill.tasks.preflight import is_read_early, require_own_data
@@ -162,6 +163,11 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
     yield f"run folder: {plan.run_folder}, {'whose run it continues' if is_known else 'with a new run'}"
     if training:
         yield training
+    if plan.privacy is not None:
+        from p2pcodistill.privacy.accounting import import_opacus
+
+        import_opacus()
+        yield f"privacy: {require_ledger(plan.privacy).spent.in_words}"
     if config.job.listen is not None:
         yield f"launches nothing, and waits for a job at {config.job.listen}; --job-key writes the key that this needs"
     if not is_own and plan.task.exchanges_predictions:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from p2pcodistill.cli.compare import add_compare
 from p2pcodistill.cli.evaluate import add_evaluate
 from p2pcodistill.cli.predict import add_predict
+from p2pcodistill.cli.privacy import add_privacy
 from p2pcodistill.topology.density import CODEC_BITS, NUM_EXCHANGES, adaptive_bits
 
 if TYPE_CHECKING:
@@ -86,6 +87,7 @@ def add_tools(commands: Commands) -> None:
     """Add these commands to those of the command line."""
     add_evaluate(commands)
     add_predict(commands)
+    add_privacy(commands)
     add_compare(commands)
     _add_status(commands)
     _add_report(commands)

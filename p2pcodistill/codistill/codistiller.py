@@ -34,6 +34,7 @@ from p2pcodistill.codistill.selection import Predictions, select_strategies
 from p2pcodistill.codistill.training_log import Number, TrainingLog, to_float
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.privacy.wrapped import refuse_opacus
 from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, Strategy, Teaching, unmeasured
 from p2pcodistill.teachers.bank import Forward, TeacherBank, forward_stateless
 from p2pcodistill.teachers.criterion import Criterion
@@ -161,7 +162,7 @@ class Codistiller:
                 snapshots_on_device=snapshots_on_device,
                 tells_start=stand_in is None and (published == "trained" or mixes_weights),
             )
-        self._num_steps = 0
+        self._num_steps, self._has_stepped = 0, False
         self._log = TrainingLog(self._model, self.report, clock=clock)
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
@@ -357,7 +358,9 @@ class Codistiller:
 
         With an `averaging_share`, `is_last` saves `publish` a checkpoint that only tells that this update was the last.
         """
-        self._num_steps += 1
+        if not self._has_stepped:  # a script may wrap its model after it has joined
+            refuse_opacus(self._model)
+        self._num_steps, self._has_stepped = self._num_steps + 1, True
         start_s = time.perf_counter()
         for strategy in self._strategies:
             strategy.after_update(self._num_steps)

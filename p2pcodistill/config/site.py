@@ -15,6 +15,7 @@ from pydantic import Field, model_validator
 
 from p2pcodistill.config.consortium import ConsortiumConfig
 from p2pcodistill.config.global_model import MAX_MEMBERS, GlobalModelConfig
+from p2pcodistill.config.privacy import PrivacyConfig, PrivacySpec, fit_to_privacy
 from p2pcodistill.config.proxy import check_proxy, check_rule
 from p2pcodistill.config.strict import (
     NonNegativeFloat,
@@ -352,8 +353,10 @@ class NodeConfig(StrictModel):
     codistillation: CodistillationConfig = CodistillationConfig()
     frames: FramesConfig = FramesConfig()
     global_model: GlobalModelConfig | None = None
+    privacy: PrivacyConfig | None = None
 
     _take_suggestions = model_validator(mode="after")(take_suggestions)
+    _fit_to_privacy = model_validator(mode="after")(fit_to_privacy)
 
     @model_validator(mode="after")
     def _check_global_model(self) -> Self:
@@ -516,6 +519,7 @@ class GroupSpec(ExchangeSpec):
     training: TrainingConfig
     teacher_tasks: dict[str, TaskConfig] = Field(default_factory=dict)
     """The tasks of teachers whose model is another one, by their names."""
+    privacy: PrivacySpec | None = None
 
     @property
     def machine_error_path(self) -> Path:

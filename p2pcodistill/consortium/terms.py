@@ -65,6 +65,10 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
     if config.uses_task and config.task.exchanges_predictions:
         yield "its predictions on the shared examples, and no weights"
         return
+    if (privacy := config.privacy) is not None:
+        yield f"the weights that it trains, with differential privacy at epsilon = {privacy.epsilon:g}"
+        yield "privacy.num_units, as its rough size"
+        return
     yield "the weights that it trains, which can reveal something of its data"
     if config.uses_task and getattr(config.task, "measured_columns", ()) != ():
         yield "the mean and standard deviation of its columns of numbers, unless task.scales has them"

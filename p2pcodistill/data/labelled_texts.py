@@ -20,10 +20,11 @@ from p2pcodistill.errors import DataError
 
 @dataclass(frozen=True, slots=True)
 class LabelledTexts:
-    """Texts, and the index of each one's class; with `multi_label`, a list of them."""
+    """Texts, and the index of each one's class; with `multi_label`, a list of them. `groups` may have their keys."""
 
     texts: list[str]
     labels: list[Any]
+    groups: Sequence[int] = ()
 
     @property
     def first_labels(self) -> list[int]:
@@ -33,8 +34,9 @@ class LabelledTexts:
     def take(self, indices: Iterable[int]) -> LabelledTexts:
         """The texts with these indices."""
         chosen = list(indices)
+        groups = [self.groups[index] for index in chosen] if self.groups else ()
         return LabelledTexts(
-            [self.texts[index] for index in chosen], [self.labels[index] for index in chosen]
+            [self.texts[index] for index in chosen], [self.labels[index] for index in chosen], groups
         )
 
 

@@ -59,6 +59,10 @@ def evaluate_teachers(
         raise GroupError("a site that only evaluates has one rank: launch a single process")
     if launch is not None:
         prepare_launch(launch)
+        if launch.privacy is not None:
+            raise GroupError(
+                "[privacy] does not cover the predictions of evaluate_teachers: remove one of the two"
+            )
     part = ModelPart.of(model, published)
     others = {name: ModelPart.of(other, published) for name, other in teacher_models.items()}
     exchange = connect(launch, part, others, is_lead=True)

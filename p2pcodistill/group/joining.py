@@ -21,6 +21,7 @@ from torch import nn
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.selection import add_global_model
 from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.config.privacy import PrivacySpec
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, CodistillationConfig, GroupSpec
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, GroupError, UserError, may_pass
@@ -28,6 +29,8 @@ from p2pcodistill.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
 from p2pcodistill.group.job.attach import attach, told_in_one_line
 from p2pcodistill.group.job.key import is_in_job, read_job
 from p2pcodistill.group.orphans import die_with_parent
+from p2pcodistill.privacy.selection import private_strategies
+from p2pcodistill.privacy.training import PrivateTraining
 from p2pcodistill.privacy.wrapped import refuse_opacus
 from p2pcodistill.strategies.base import Strategy
 from p2pcodistill.strategies.global_model.strategy import LocalTraining
@@ -63,6 +66,7 @@ def join(
     weight: float | None = None,
     class_counts: Sequence[float] | torch.Tensor | None = None,
     num_steps: int | None = None,
+    private: PrivateTraining | None = None,
 ) -> Codistiller:
     """Create this rank's `Codistiller` for the model that it trains. Call it once, on every rank, at the same point.
 
@@ -94,10 +98,13 @@ def join(
 
     `strategies` are ways of learning of your own (see `Strategy`), besides those that the site's file selects.
 
-    The last four keywords only count if the site's file has the table `[global_model]`. `weight` is the site's number of
+    The next four keywords only count if the site's file has the table `[global_model]`. `weight` is the site's number of
     training examples, unless that table gives one. The second moments of the `optimizer` say which weights matter to this
     site; without them, shares go by `weight` alone. `class_counts` has the training examples of each class, for
     `Codistiller.correct`. Give `num_steps`, the updates that the site will make, if sites make different numbers of them.
+
+    With the table `[privacy]`, and only then, pass `private` and the `optimizer`. `weight`, `class_counts` and `num_steps`
+    are then not used.
 
     A script that you launch yourself attaches to the node that P2PCODISTILL_NODE names, with the key in the file
     P2PCODISTILL_JOB_KEY. Without these, and if no node has started it, it runs alone: the same loop, without teachers.
@@ -120,7 +127,13 @@ def join(
     if launch is None and not is_in_job():
         _logger.warning("no p2pcodistill node has started this script: it trains alone, without teachers")
         return make_codistiller(
-            model, CodistillationConfig(), exchange=None, teachers=[], shared=shared, **options
+            model,
+            CodistillationConfig(),
+            exchange=None,
+            teachers=[],
+            shared=shared,
+            private=private,
+            **options,
         )
     if launch is not None:
         prepare_launch(launch)
@@ -143,8 +156,10 @@ def join(
     others = {name: part_of(other) for name, other in teacher_models.items()}
     exchange = connect(launch, part, others, is_lead=is_lead)
     spec = exchange.spec
-    options["strategies"] = add_global_model(strategies, spec.global_model, spec.site, spec.teachers, local)
-    return Codistiller(
+    privacy, run = launch and launch.privacy, (spec.global_model, spec.site, spec.teachers)
+    guarded = private_strategies(private, privacy, model, optimizer, strategies, *run)
+    options["strategies"] = guarded or add_global_model(strategies, *run, local)
+    codistiller = Codistiller(
         part,
         spec.codistillation,
         exchange=exchange,
@@ -156,6 +171,7 @@ def join(
         teacher_models=others,
         **options,
     )
+    return codistiller if private is None else private.begin(codistiller)
 
 
 def make_codistiller(
@@ -167,13 +183,15 @@ def make_codistiller(
     vocabulary: Mapping[str, int] | None = None,
     site: str = "",
     global_model: GlobalModelConfig | None = None,
+    privacy: PrivacySpec | None = None,
+    private: PrivateTraining | None = None,
     **options: Any,
 ) -> Codistiller:
     """What `join` does without a node. `options` are its other keywords, and those of `Codistiller` about the exchange."""
     local = LocalTraining(**{field.name: options.pop(field.name, None) for field in fields(LocalTraining)})
-    options["strategies"] = add_global_model(
-        options.get("strategies", ()), global_model, site, options["teachers"], local
-    )
+    added, run = options.get("strategies", ()), (global_model, site, options["teachers"])
+    guarded = private_strategies(private, privacy, model, local.optimizer, added, *run)
+    options["strategies"] = guarded or add_global_model(added, *run, local)
     if shared is not None:
         return Codistiller(
             model, config, shared=predictions_of(model, shared, options.get("forward")), **options
@@ -181,7 +199,8 @@ def make_codistiller(
     part = ModelPart.of(model, options.get("published", "all")).meaning(
         classes=classes, vocabulary=vocabulary
     )
-    return Codistiller(part, config, **options)
+    codistiller = Codistiller(part, config, **options)
+    return codistiller if private is None else private.begin(codistiller)
 
 
 def check_options(options: Mapping[str, Any], caller: str) -> None:

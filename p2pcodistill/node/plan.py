@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.config.privacy import privacy_spec_of
 from p2pcodistill.config.proxy import choose_proxy
 from p2pcodistill.config.site import (
     CodistillationConfig,
@@ -24,6 +25,7 @@ from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model
+from p2pcodistill.privacy.ledger import require_ready
 from p2pcodistill.runfolder import RunFolder, RunPaths, require_same_run
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.topology.flooded import FloodedTopology
@@ -61,6 +63,8 @@ class RunDescription(StrictModel):
     """Digest of the topology."""
     global_model: bool
     """Whether the site's file has that table. Its keys may change."""
+    privacy: bool
+    """Likewise. The ledger holds what may not change."""
     task: TaskConfig
     training: TrainingConfig
     codistillation: CodistillationConfig
@@ -120,6 +124,7 @@ class SitePlan:
             if peer.task is not None and peer.name in self.teachers
         }
         """The tasks of teachers whose model is another one than this site's."""
+        self.privacy = privacy_spec_of(config, identity_file_of(config, base_folder))
         self._group = config.group.model_copy(update={"script": self.script})
 
     @property
@@ -186,23 +191,25 @@ class SitePlan:
                 )
 
     def open_run_folder(self) -> RunFolder:
-        """Open and lock the folder of this run. Raises RunFolderError.
+        """Open and lock the folder of this run. Raises RunFolderError, or ConfigError if the privacy ledger does not fit.
 
         A run keeps all settings that its training depends on. Only two things may change at a restart: how it learns from
         others, because nothing in the folder depends on this, and how often it reports, evaluates and saves. In a run
         with a lead, so may the members.
         """
+        require_ready(self._config, self._base_folder)
         return RunFolder(self.run_folder, self._describe().model_dump(mode="json"), **self._tolerance())
 
     def check_run_folder(self) -> None:
-        """Raise RunFolderError if the folder of this run belongs to another configuration. Changes nothing."""
+        """Raise UserError if the folder or the ledger of this run belongs to another configuration. Changes nothing."""
+        require_ready(self._config, self._base_folder)
         require_same_run(self.run_folder, self._describe().model_dump(mode="json"), **self._tolerance())
 
     def _tolerance(self) -> dict[str, Any]:
         tables = ("task", "training", "codistillation", "frames", "group")
         return {
             "defaults": {table: defaults_of(getattr(self._config, table)) for table in tables}
-            | {"global_model": False},
+            | {"global_model": False, "privacy": False},
             "may_change": [
                 *(("members", "topology") if self._config.consortium else ()),
                 "codistillation",
@@ -218,6 +225,7 @@ class SitePlan:
             members=self.training_members,
             topology=self._graph.digest.hex(),
             global_model=config.global_model is not None,
+            privacy=config.privacy is not None,
             task=config.task,
             training=config.training,
             codistillation=config.codistillation,
@@ -257,4 +265,5 @@ class SitePlan:
             task=self.task,
             training=config.training.of_site(config.name, starts_alike=config.starts_alike),
             teacher_tasks=self.teacher_tasks,
+            privacy=self.privacy,
         )

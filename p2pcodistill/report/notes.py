@@ -45,6 +45,8 @@ def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
 
 
 def _on_training(history: SiteHistory, num_steps: int) -> Iterator[str]:
+    if (privacy := history.state.privacy) is not None:
+        yield f"trained with differential privacy: {privacy.in_words}. This report itself is not covered."
     if not history.evaluations:
         yield "was never evaluated."
     elif history.final_val_loss is None or not math.isfinite(history.final_val_loss):

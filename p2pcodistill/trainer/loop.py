@@ -53,6 +53,7 @@ from p2pcodistill.trainer.model_file import folder_of, remove_model, require_wri
 from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_step
 from p2pcodistill.trainer.own_model import MAX_OWN_LOSS_RATIO, OwnModel
 from p2pcodistill.trainer.predictions import save_predictions
+from p2pcodistill.trainer.private import make_private
 from p2pcodistill.trainer.rng import random_states, restore_random_states, seed_random_states
 
 MAX_SAVING_RATIO = 0.05
@@ -141,6 +142,7 @@ class Training:
         self._published: Published = (
             "trained" if getattr(self._task, "published", "all") == "trained" else "all"
         )
+        self._private = spec.privacy and make_private(self._task, self._model, spec.privacy)
         self._codistiller = join(
             self._model,
             forward=self._task.forward,
@@ -152,6 +154,7 @@ class Training:
             if getattr(spec.task, "balances_classes", False)
             else getattr(self._task, "class_counts", None),
             num_steps=config.num_steps,
+            private=self._private,
             shared=shared if isinstance(shared, Shared) else None,
             teacher_models={
                 name: self._task.make_model(task)  # type: ignore[call-arg]  # only for built-in ones
@@ -306,7 +309,8 @@ class Training:
             self._save_results()
             if (finished := self._codistiller.global_model) is not None:
                 describe_global_model(folder_of(self._model_path), finished)
-                self._save_own_model(loss)
+                if self._private is None:  # whether it is saved would follow from private data
+                    self._save_own_model(loss)
 
     def _measure_held_out_loss(self) -> float:
         if self._rank != 0:
@@ -401,6 +405,10 @@ class Training:
 
         Returns that loss, a scalar, without smoothing and distillation.
         """
+        if self._private is not None:
+            loss = self._private.backward()
+            self._meter.add(loss, None)
+            return loss
         inputs, targets = self._task.next_batch()
         with torch.autocast(self._device.type, torch.bfloat16, enabled=self._dtype == torch.bfloat16):
             logits, state = self._task.forward(self._student, inputs, self._state)
@@ -417,7 +425,7 @@ class Training:
 
     def update(self) -> None:
         """Update the parameters, using their present gradient."""
-        if self._config.max_gradient_norm:
+        if self._config.max_gradient_norm and self._private is None:
             nn.utils.clip_grad_norm_(self._model.parameters(), self._config.max_gradient_norm)
         set_step(self._optimizer, self._config, self._step, num_workers=self._num_workers)
         self._optimizer.step()

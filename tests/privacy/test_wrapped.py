@@ -31,3 +31,11 @@ def test_a_wrapped_model_cannot_join(mode: str) -> None:
     for joined in (wrap(model, mode), model):
         with pytest.raises(ConfigError, match="its epsilon would not hold"):
             p2pcodistill.join(joined)
+
+
+def test_a_model_that_is_wrapped_after_it_has_joined_is_refused_at_its_first_step() -> None:
+    model = nn.Linear(2, 2)
+    codistiller = p2pcodistill.join(model)
+    wrap(model, "hooks")
+    with pytest.raises(ConfigError, match="its epsilon would not hold"):
+        codistiller.step()

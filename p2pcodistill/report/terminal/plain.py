@@ -47,6 +47,7 @@ from p2pcodistill.telemetry.training_events import (
     EvaluatingStarted,
     FinalMeanAwaited,
     FinalMeanTried,
+    PrivacySpent,
     StepMeasured,
     TaskDescribed,
     TeacherExpired,
@@ -197,6 +198,8 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"its workers failed while stopping (status {event.exit_status}): see group.log in the run folder"
         case GroupExited(restart_in_s=float(delay_s)):
             return f"its workers {event.how} and start again in {delay_s:.3g} s{event.last_words}"
+        case PrivacySpent() if event.num_charged in (0, event.num_steps):
+            return f"privacy: {event.in_words}"
         case TaskDescribed():
             return "; ".join(event.facts)
         case EvaluatingStarted():

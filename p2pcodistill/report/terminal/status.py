@@ -172,6 +172,8 @@ class SiteStatus:
             yield "weights", wait_in_words(state.mean_awaited)
         if state.final_mean is not None:
             yield "weights", final_mean_in_words(state.final_mean)
+        if state.privacy is not None:
+            yield "privacy", printable(state.privacy.in_words)
         if state.global_model is not None:
             for told in state_in_words(state.global_model, state.site):
                 yield "global model", printable(told)

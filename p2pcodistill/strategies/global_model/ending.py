@@ -65,7 +65,7 @@ class Ending:
             return True
         if echo is not None and echo.note == member.own.note:
             member.own = replace(member.own, amounts_N=echo.amounts_N.float())
-        elif now_s - self._begun_s < ECHO_WAIT_S:
+        elif member.roster.others and now_s - self._begun_s < ECHO_WAIT_S:  # a lone site gets none
             if now_s - self._repeated_s >= REPEAT_S:
                 self._repeated_s = now_s
                 member.repeat()

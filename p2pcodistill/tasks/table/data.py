@@ -45,11 +45,12 @@ class Rows:
 
 @dataclass(frozen=True, slots=True)
 class SiteRows:
-    """`train` has the indices of those `rows` that the site trains on."""
+    """`train` has the indices of those `rows` that the site trains on, and `groups` their keys in any `group_column`."""
 
     rows: Rows
     train: NDArray[np.uint32]
     held_out: Rows
+    groups: NDArray[np.uint64] | None = None
 
 
 def load_site_rows(config: TableConfig, features: Features) -> SiteRows:
@@ -80,7 +81,7 @@ def load_site_rows(config: TableConfig, features: Features) -> SiteRows:
     train = np.arange(len(rows), dtype=np.uint32)[is_trained_N]
     if config.num_shards > 1 or config.max_examples:
         train = train[_choose_shards(rows.labels_N[train], keys_N[train], config)]
-    return SiteRows(rows, train, held_out)
+    return SiteRows(rows, train, held_out, keys_N[train] if config.group_column else None)
 
 
 def _read(paths: Sequence[Path], config: TableConfig, features: Features) -> tuple[Rows, NDArray[np.uint64]]:

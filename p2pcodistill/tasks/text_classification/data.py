@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from itertools import chain
 from typing import Any
 
@@ -32,6 +33,7 @@ class ClassificationData:
     def __init__(self, config: TextClassificationConfig, tokenizer: Any, *, max_tokens: int) -> None:
         """Read and split the texts, and cut them after `max_tokens`. Raises DataError."""
         train, held_out, self.shared = split_texts(config)
+        self.train_groups = train.groups
         self.train = TokenizedTexts(train.texts, tokenizer, max_tokens=max_tokens)
         self.held_out = TokenizedTexts(held_out.texts, tokenizer, max_tokens=max_tokens)
         self.train_labels_N, self.held_out_labels_N = (
@@ -66,7 +68,7 @@ def split_texts(config: TextClassificationConfig) -> tuple[LabelledTexts, Labell
     names the file, the row and the fix.
     """
     keys = RowKeys()
-    known = read_labelled_texts(config.data, config, keys=keys)
+    known = replace(read_labelled_texts(config.data, config, keys=keys), groups=keys.groups)
     try:
         split = _split(known, keys, config)
     except DataError as error:

@@ -65,7 +65,7 @@ class TextClassificationTask:
         max_tokens = max_tokens_of(spec.task.pretrained, spec.task.revision, self._tokenizer)
         max_tokens = min(spec.task.max_tokens, max_tokens)
         self._data = ClassificationData(spec.task, self._tokenizer, max_tokens=max_tokens)
-        self.num_examples = len(self._data.train)
+        self.num_examples, self.groups = len(self._data.train), self._data.train_groups
         self.outputs = "multi-label" if spec.task.multi_label else "classes"
         if not spec.task.multi_label:
             self.class_counts = self._data.train_labels_N.bincount(minlength=len(spec.task.classes)).tolist()
@@ -125,7 +125,10 @@ class TextClassificationTask:
 
     def next_batch(self) -> tuple[tuple[Tensor, Tensor], Tensor]:
         """Return ((tokens_BT, mask_BT), labels_B) on the task's device."""
-        indices_B = self._order.next_indices()
+        return self.read_batch(self._order.next_indices())
+
+    def read_batch(self, indices_B: Tensor) -> tuple[tuple[Tensor, Tensor], Tensor]:
+        """Like `next_batch`, for these of the `num_examples` training texts."""
         return _read(self._data.train, indices_B, self._device), to_device(
             self._data.train_labels_N[indices_B], self._device
         )

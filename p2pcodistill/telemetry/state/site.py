@@ -50,6 +50,7 @@ from p2pcodistill.telemetry.training_events import (
     FinalMeanAwaited,
     FinalMeanTried,
     GlobalModelJoined,
+    PrivacySpent,
     SnapshotSkipped,
     StartAwaited,
     StepMeasured,
@@ -145,6 +146,7 @@ class SiteState:
     final_mean: FinalMeanTried | None = None
     """Whether the site ended with the mean of its own and its teachers' weights."""
     global_model: GlobalModelState | None = None
+    privacy: PrivacySpent | None = None
     """None unless the site trains one."""
     num_published: int = 0
     """Checkpoints that this site has published."""
@@ -302,6 +304,8 @@ class SiteState:
                 self.mean_awaited = event
             case FinalMeanTried():
                 self.final_mean, self.mean_awaited = event, None
+            case PrivacySpent():
+                self.privacy = event
             case GlobalModelJoined():
                 self.global_model = GlobalModelState(event)
             case _ if self.global_model is not None and isinstance(event, GLOBAL_MODEL_EVENTS):

@@ -1,0 +1,86 @@
+"""The command `privacy`: creates the ledger of a run, and prints the statement for a data protection officer."""
+
+from __future__ import annotations
+
+import argparse
+import datetime
+import textwrap
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pcodistill.errors import ConfigError, escaped
+
+if TYPE_CHECKING:
+    from p2pcodistill.cli.tools import Commands
+    from p2pcodistill.config.privacy import PrivacySpec
+    from p2pcodistill.privacy.ledger import Balance
+
+_WIDTH = 100
+
+
+def add_privacy(commands: Commands) -> None:
+    """Add the command to the parser."""
+    parser = commands.add_parser(
+        "privacy",
+        help="create a site's privacy ledger, and state what is guaranteed",
+        description="For a site with the table [privacy]: create the ledger without which it does not train, and print what "
+        "leaves the site, what is guaranteed, what is spent, and what is not covered. It reads no data. Run it again at "
+        "any time for an up-to-date statement.",
+    )
+    parser.add_argument("file", metavar="FILE", type=Path, help="the site's file (TOML)")
+    parser.add_argument(
+        "--set",
+        metavar="KEY=VALUE",
+        action="append",
+        default=[],
+        help="override a key of the file, as for node",
+    )
+    parser.set_defaults(call=_privacy)
+
+
+def _privacy(options: argparse.Namespace) -> int:
+    from p2pcodistill.config.privacy import privacy_spec_of
+    from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
+    from p2pcodistill.config.strict import load_toml, override, parse_model
+    from p2pcodistill.consortium.standing import among_members, with_run_file
+    from p2pcodistill.privacy.ledger import all_ledgers
+    from p2pcodistill.privacy.statement import describe
+
+    base_folder, source = options.file.parent, str(options.file)
+    table = with_run_file(override(load_toml(options.file), options.set), base_folder, source=source)
+    config = among_members(parse_model(NodeConfig, table, source=source), base_folder)
+    spec = privacy_spec_of(config, identity_file_of(config, base_folder))
+    if spec is None:
+        raise ConfigError(
+            f"{source} has no table [privacy], so nothing is guaranteed of what {config.name} sends: see "
+            "docs/how-to/differential-privacy.md"
+        )
+    balance = _open_ledger(spec, run_folder_of(config, base_folder))
+    sections = [*describe(config, balance, all_ledgers(spec.ledger))]
+    print(f"Privacy statement of {config.name} for the run {config.run}, {datetime.date.today().isoformat()}")
+    for heading, paragraphs in sections:
+        print(f"\n{heading}")
+        for paragraph in paragraphs:
+            indent = " " * (4 if paragraph.startswith("- ") else 2)
+            print(textwrap.fill(escaped(paragraph), _WIDTH, initial_indent="  ", subsequent_indent=indent))
+    print(escaped(f"\nLedger: {spec.ledger}"))
+    return 0
+
+
+def _open_ledger(spec: PrivacySpec, run_folder: Path) -> Balance:
+    """The run's ledger. It is made if the run has not begun, and follows the site's file until then."""
+    from p2pcodistill.privacy.accounting import noise_multiplier_for
+    from p2pcodistill.privacy.ledger import read_ledger, require_plan, write_ledger
+    from p2pcodistill.runfolder import CONFIG_FILE
+
+    if spec.ledger.exists():
+        balance = read_ledger(spec.ledger)
+        if balance.num_charged or balance.header.plan == spec.plan:
+            require_plan(balance, spec)
+            return balance
+    elif (run_folder / CONFIG_FILE).exists():
+        raise ConfigError(
+            f"this run has begun in {run_folder}, but there is no ledger {spec.ledger}, and a new one would hide what has "
+            "been sent: move the ledger back if it was moved, or begin a run with another name"
+        )
+    return write_ledger(spec, noise_multiplier_for(spec.plan))

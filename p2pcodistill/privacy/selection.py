@@ -1,0 +1,46 @@
+"""Matches a site's table `[privacy]` with what its script passes to `join`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import nn
+
+from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.config.privacy import PrivacySpec
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.privacy.training import PrivateTraining
+from p2pcodistill.strategies.base import Strategy
+from p2pcodistill.strategies.global_model.member import Roster
+
+
+def private_strategies(
+    private: PrivateTraining | None,
+    spec: PrivacySpec | None,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer | None,
+    added: Sequence[Strategy],
+    config: GlobalModelConfig | None,
+    site: str,
+    schedule: Sequence[Mapping[str, float]],
+) -> list[Strategy]:
+    """All strategies of a private site; none for another. Raises ConfigError unless the site's file and its script both ask
+    for privacy, or neither does."""
+    if spec is None and private is None:
+        return []
+    if spec is None or config is None:
+        raise ConfigError(
+            "private= needs a node whose file has the tables [privacy] and [global_model], and this script has none: add "
+            "them and let the node launch it as group.script, or train without private="
+        )
+    if not isinstance(private, PrivateTraining):
+        raise ConfigError(
+            "the site's file has [privacy], but this script would train without it: pass private=PrivateTraining(...) to "
+            "p2pcodistill.join in a loop of your own; Trainer and Lightning are not covered"
+        )
+    if added:
+        raise ConfigError(
+            "with [privacy], strategies= is not covered, since they see private batches: remove it"
+        )
+    return [private.prepare(model, optimizer, spec, config, Roster(site, [*schedule[0]]))]

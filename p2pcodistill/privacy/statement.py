@@ -1,0 +1,108 @@
+"""What a site with `[privacy]` sends, and what is guaranteed of it, in words that a data protection officer can file."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+from p2pcodistill.config.privacy import PrivacyPlan
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.privacy.ledger import Balance
+
+_FALSE_ALARMS = 0.01
+
+
+def max_found_share(plan: PrivacyPlan) -> float:
+    """The most members that any test for membership finds if it wrongly flags 1% of others (Kairouz et al. 2015)."""
+    growth = math.exp(plan.epsilon)
+    return min(growth * _FALSE_ALARMS + plan.delta, 1 - (1 - _FALSE_ALARMS - plan.delta) / growth)
+
+
+def describe(config: NodeConfig, own: Balance, runs: Sequence[Balance]) -> Iterator[tuple[str, list[str]]]:
+    """The statement's headings, each with its paragraphs. `runs` are the ledgers of all runs of the site."""
+    plan = own.header.plan
+    yield "What leaves this site", [*_what_leaves(config, plan)]
+    yield "The guarantee", [*_guarantee(own)]
+    yield "What is spent", [*_spent(own, runs)]
+    yield "What is not covered", [*_not_covered(config, plan)]
+
+
+def _unit(plan: PrivacyPlan) -> str:
+    return "one row" if plan.unit_column is None else f"all rows with one value of {plan.unit_column!r}"
+
+
+def _what_leaves(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
+    names = ", ".join(peer.name for peer in config.peers) or "none so far"
+    later = ", and to any whom the lead admits later" if config.consortium is not None else ""
+    yield (
+        f"In the run {config.run}, {config.name} sends changes to the weights of a model to the other members "
+        f"({names}){later}. It sends no records, and no statistics or results that were measured on them."
+    )
+    yield (
+        f"It also sends what counts as public: its name and address, counts of steps, its rough size "
+        f"(num_units = {plan.num_units}), samples of the initial weights, and settings of the model, such as the names "
+        "and given scales of columns."
+    )
+
+
+def _guarantee(balance: Balance) -> Iterator[str]:
+    plan = balance.header.plan
+    yield (
+        f"The contents of all that it sends in this run, and the model that it saves, are differentially private with "
+        f"epsilon = {plan.epsilon:g} and delta = {plan.delta:g}: adding or removing {_unit(plan)} makes no outcome more "
+        f"than {math.exp(plan.epsilon):,.1f} times as likely, plus delta. This holds even if all recipients cooperate and "
+        "know all other records, and however often training is restarted."
+    )
+    if (found := math.ceil(100 * max_found_share(plan))) < 100:
+        yield (
+            "A test for whether somebody's records were used that wrongly flags 1 in 100 people finds at most "
+            f"{found} in 100 of those whose records were used."
+        )
+    else:
+        yield (
+            "An epsilon this large does not by itself rule out a reliable test for whether somebody's records were used. "
+            "With epsilon = 3, a test that wrongly flags 1 in 100 people would find at most 21 in 100."
+        )
+    yield (
+        f"Method: DP-SGD with Poisson sampling at a rate of {plan.sampling_rate:.4g}, gradients clipped to "
+        f"{plan.clip_norm:g}, and Gaussian noise of {balance.header.noise_multiplier:.4g} times that, from the operating "
+        "system's generator. Epsilon is an upper bound from the PRV accountant of Opacus."
+    )
+
+
+def _spent(own: Balance, runs: Sequence[Balance]) -> Iterator[str]:
+    for each in runs:
+        plan = each.header.plan
+        yield (
+            f"Run {each.run}: {each.num_charged} of {plan.num_steps} steps, with epsilon = {plan.epsilon:g} and "
+            f"delta = {plan.delta:g} for {_unit(plan)}."
+        )
+    plans = [each.header.plan for each in runs if each.num_charged or each.run == own.run]
+    if len({plan.unit_column for plan in plans}) > 1:
+        yield "These runs protect different units, so their sum holds for no more than what all of them protect."
+    yield (
+        f"This run and all others that have begun add up to epsilon = {sum(plan.epsilon for plan in plans):g} and "
+        f"delta = {sum(plan.delta for plan in plans):g}."
+    )
+
+
+def _not_covered(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
+    yield "- What holds for people in general, which the model is meant to learn."
+    whom = (
+        "with several rows" if plan.unit_column is None else f"under several values of {plan.unit_column!r}"
+    )
+    yield f"- A person {whom}, or with records at other sites too: the guarantee is weaker for them."
+    yield (
+        "- When messages are sent, and whether training crashes or refuses its data. Steps take longer for more and longer "
+        "records, and other members can see that."
+    )
+    yield "- This site's disks, logs, reports and metrics port, which hold losses, counts and predictions without noise."
+    yield "- Settings and initial weights that were chosen or trained on these records, and runs without [privacy]."
+    yield "- Runs whose ledger was deleted, copied or restored from a backup."
+    yield "- Rounding: the proof is for real numbers, and computers calculate with floating-point numbers."
+    if not config.uses_task:
+        yield (
+            f"- What the script {config.group.script} does besides. It must prepare each row without statistics of the "
+            "others, and must not let losses or validation data decide its learning rate or when it stops."
+        )
+    yield "This does not by itself make the data anonymous in law."

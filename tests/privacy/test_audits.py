@@ -1,0 +1,254 @@
+"""Four audits of the guarantee. Each is also run with a mistake that it is there to find.
+
+Real noise cannot be seeded, so where a test depends on it, its margin leaves a chance of failure below one in a million.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import random
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from privacy.clinics import PLAN, TABLE, Alone, Run, make_ledger, site_table
+from scipy import optimize, stats
+from tiny_models import save_encoder
+from torch import Tensor, nn
+from torch.nn import functional
+
+from p2pcodistill.privacy import chance, gradients, training
+from p2pcodistill.privacy.accounting import noise_multiplier_for
+from p2pcodistill.privacy.chance import Units
+from p2pcodistill.privacy.gradients import RowGradients
+from p2pcodistill.privacy.guard import GuardedGlobalModel
+from p2pcodistill.privacy.training import PrivateTraining
+from p2pcodistill.simulation.virtual.transport import VirtualTransport
+from p2pcodistill.tasks.table import task as table_task
+
+# --- 1. sensitivity ------------------------------------------------------------------------------------------------------
+
+
+def largest_move(prepare: Callable[[Tensor], Tensor] = lambda inputs_BF: inputs_BF) -> float:
+    """How far one more row, however absurd, moves the clipped sum, in clip norms."""
+    torch.manual_seed(0)
+    frozen = nn.BatchNorm1d(8).requires_grad_(False)
+    model = nn.Sequential(
+        nn.Linear(4, 8), frozen, nn.Dropout(0.5), nn.ReLU(), nn.LayerNorm(8), nn.Linear(8, 3)
+    )
+    scales_N = torch.tensor([1.0] * 40 + [1, 30, 3e3, 1e20, 3e38, math.inf, math.nan])
+    inputs_NF, labels_N = torch.randn(47, 4) * scales_N[:, None], torch.randint(3, (47,))
+
+    def losses(rows_B: Tensor) -> Tensor:
+        return functional.cross_entropy(model(prepare(inputs_NF[rows_B])), labels_N[rows_B], reduction="none")
+
+    rows = RowGradients(model, [each for each in model.parameters() if each.requires_grad], losses)
+    batches = [[*range(40)], *([extra, *range(40)] for extra in range(40, 47))]
+    base_N, *others = (rows.clipped_sum(torch.tensor(batch), 0.5, 16)[0] for batch in batches)
+    return float(torch.stack([(other_N - base_N).norm() for other_N in others]).max()) / 0.5
+
+
+def test_one_more_row_moves_the_sum_by_one_clip_norm_at_most() -> None:
+    assert 0.99 < largest_move() <= 1.0001
+
+
+def test_the_audit_of_sensitivity_finds_statistics_of_the_batch() -> None:
+    assert largest_move(lambda inputs_BF: inputs_BF - inputs_BF.mean(0)) > 2
+
+
+def test_a_step_takes_each_patient_at_the_rate_and_with_one_row() -> None:
+    patients_N = torch.tensor([0] * 50 + [*range(1, 50)])[torch.randperm(99)]
+    units = Units(patients_N)
+    batches = [units.draw(0.2) for _ in range(4000)]
+    counts_SU = torch.stack([patients_N[rows_B].bincount(minlength=50) for rows_B in batches]).float()
+    assert counts_SU.max() == 1
+    assert (counts_SU.mean(0) - 0.2).abs().max() < 0.045
+    assert float(counts_SU.sum(1).var()) == pytest.approx(50 * 0.2 * 0.8, rel=0.2)  # no fixed size
+    assert len(torch.cat(batches).unique()) > 95
+
+
+# --- 2. the noise --------------------------------------------------------------------------------------------------------
+
+
+def noise_of(folder: Path) -> Tensor:
+    """How far a launch moves weights on which no row has any influence, in the planned standard deviations."""
+    folder.mkdir()
+    model = nn.Linear(1, 20_000, bias=False)
+    nn.init.zeros_(model.weight)
+    Alone(make_ledger(folder), model, lambda rows_B: model(torch.zeros(len(rows_B), 1))[:, 0]).train()
+    planned = noise_multiplier_for(PLAN) * PLAN.clip_norm * math.sqrt(PLAN.num_steps) / PLAN.batch_size
+    return model.weight.detach().flatten() / planned
+
+
+def is_sound(first_N: Tensor, second_N: Tensor) -> bool:
+    is_normal = stats.kstest(first_N.numpy(), "norm").pvalue > 1e-8
+    return is_normal and abs(first_N.std() - 1) < 0.03 and abs((first_N * second_N).mean()) < 0.05
+
+
+def seed_the_noise(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(training, "gaussian", lambda count: torch.randn(count, dtype=torch.float64))
+
+
+def scale_the_noise(patch: pytest.MonkeyPatch, factor: float) -> None:
+    patch.setattr(training, "gaussian", lambda count: factor * chance.gaussian(count))
+
+
+def test_the_noise_is_as_planned_and_differs_between_sites_that_are_seeded_alike(tmp_path: Path) -> None:
+    assert is_sound(noise_of(tmp_path / "north"), noise_of(tmp_path / "south"))
+
+
+@pytest.mark.parametrize("mistake", [seed_the_noise, lambda patch: scale_the_noise(patch, 0.9)])
+def test_the_audit_of_noise_finds_too_little_and_a_common_seed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mistake: Callable[[pytest.MonkeyPatch], None]
+) -> None:
+    mistake(monkeypatch)
+    assert not is_sound(noise_of(tmp_path / "north"), noise_of(tmp_path / "south"))
+
+
+def test_the_accountant_agrees_with_the_exact_formula_if_every_step_takes_every_row() -> None:
+    """Balle and Wang 2018, theorem 8."""
+    plan = PLAN.model_copy(update={"batch_size": PLAN.num_units})
+    shift = math.sqrt(plan.num_steps) / noise_multiplier_for(plan)
+    above, below = (stats.norm.cdf(sign * shift / 2 - plan.epsilon / shift) for sign in (1, -1))
+    assert 0.8 * plan.delta < above - math.exp(plan.epsilon) * below <= plan.delta
+
+
+# --- 3. no other path ----------------------------------------------------------------------------------------------------
+
+
+def what_leaves(folder: Path, patch: pytest.MonkeyPatch, task: dict[str, Any]) -> list[list[Any]]:
+    """For two runs with the same noisy sums, in which north has other rows: all that is sent, and the model that it saves.
+
+    North is killed in between, and south has no `[privacy]`.
+    """
+    sums: list[Tensor] = []
+    results: list[list[Any]] = []
+    noisy_sum, send = PrivateTraining._noisy_sum, VirtualTransport.send
+
+    def replayed(private: PrivateTraining) -> Tensor:
+        own_N = noisy_sum(private)  # with whatever else it does
+        if len(results) == 1:
+            sums.append(own_N)
+            return own_N
+        return sums.pop(0)
+
+    def recorded(transport: VirtualTransport, peer: str, lane: Any, payload: Any) -> bool:
+        results[-1].append((peer, lane, [bytes(part) for part in payload]))
+        return send(transport, peer, lane, payload)
+
+    patch.setattr(PrivateTraining, "_noisy_sum", replayed)
+    patch.setattr(VirtualTransport, "send", recorded)
+    faults = [
+        {"kind": "kill", "sites": ("north",), "at_step": 13},
+        {"kind": "restart", "sites": ("north",), "at_s": 9.0},
+    ]
+    for seed, num_patients in ((1, 100), (4, 70)):
+        results.append([])
+        here = folder / str(seed)
+        north = site_table(here, "north", seed=seed, num_patients=num_patients, task=task)
+        Run(here, [north, site_table(here, "south", seed=2, task=task, privacy=None)], faults)
+        assert len(results[-1]) > 20
+        results[-1] += [
+            (path.name, path.read_bytes()) for path in sorted((here / "north" / "model").iterdir())
+        ]
+    assert not sums
+    return results
+
+
+@pytest.mark.parametrize("name", ["table", "text-classification"])
+def test_nothing_that_leaves_depends_on_the_data_but_through_the_noisy_sums(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    task = TABLE
+    if name != "table":
+        task = {"name": name, "classes": ["well", "ill"], "pretrained": str(save_encoder(tmp_path / "bert"))}
+    first, second = what_leaves(tmp_path, monkeypatch, task)
+    assert first == second
+
+
+def tell_the_size(patch: pytest.MonkeyPatch) -> None:
+    prepare = PrivateTraining.prepare
+
+    def counted(private: PrivateTraining, *arguments: Any) -> GuardedGlobalModel:
+        guard = prepare(private, *arguments)
+        guard._weight = float(len(private._units))
+        return guard
+
+    patch.setattr(PrivateTraining, "prepare", counted)
+
+
+def measure_the_columns(patch: pytest.MonkeyPatch) -> None:
+    measure = table_task.measure
+    patch.setattr(
+        table_task,
+        "measure",
+        lambda site, features, config, gaps: measure(
+            site, features, config.model_copy(update={"scales": {}}), gaps
+        ),
+    )
+
+
+@pytest.mark.parametrize("mistake", [tell_the_size, measure_the_columns])
+def test_the_audit_of_paths_finds_a_size_and_a_statistic(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mistake: Callable[[pytest.MonkeyPatch], None]
+) -> None:
+    mistake(monkeypatch)
+    first, second = what_leaves(tmp_path, monkeypatch, TABLE)
+    assert first != second
+
+
+# --- 4. one run with canaries --------------------------------------------------------------------------------------------
+
+NUM_CANARIES, NUM_GUESSES = 1000, 200
+
+
+@dataclasses.dataclass
+class Canaries:
+    """Each has a huge gradient for a weight of its own, and half of them are trained on (Steinke et al. 2023)."""
+
+    folder: Path
+
+    def train(self, name: str, included_N: Tensor) -> Tensor:
+        (self.folder / name).mkdir()
+        model = nn.Linear(NUM_CANARIES, 1, bias=False)
+        nn.init.zeros_(model.weight)
+        inputs_NF = -100 * torch.eye(NUM_CANARIES)[included_N]
+        spec = make_ledger(self.folder / name, epsilon=1.0, num_units=500, batch_size=250)
+        Alone(
+            spec, model, lambda rows_B: model(inputs_NF[rows_B])[:, 0], rows={"num_rows": len(inputs_NF)}
+        ).train()
+        return model.weight.detach().flatten()
+
+    def proven_epsilon(self, *, subtracts_own_noise: bool = False) -> float:
+        """A lower bound with 99% confidence, for a claimed epsilon of 1. It neglects delta, which only raises it."""
+        is_in_N = torch.from_numpy(np.random.default_rng(0).random(NUM_CANARIES) < 0.5)
+        scores_N = self.train("north", is_in_N)
+        if subtracts_own_noise:
+            scores_N = scores_N - self.train("south", torch.tensor([0]))
+        guessed_N = is_in_N[scores_N.argsort()]
+        num_right = int((~guessed_N[: NUM_GUESSES // 2]).sum() + guessed_N[-NUM_GUESSES // 2 :].sum())
+
+        def excess(epsilon: float) -> float:
+            return float(stats.binom.sf(num_right - 1, NUM_GUESSES, 1 / (1 + math.exp(-epsilon)))) - 0.01
+
+        return 0.0 if excess(0.0) >= 0 else float(optimize.brentq(excess, 0.0, 20.0))
+
+
+def test_canaries_prove_no_more_than_the_claimed_epsilon(tmp_path: Path) -> None:
+    assert Canaries(tmp_path).proven_epsilon() < 1.0
+
+
+@pytest.mark.parametrize("mistake", ["no clipping", "a tenth of the noise", "a common seed"])
+def test_canaries_find_gross_mistakes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mistake: str) -> None:
+    monkeypatch.setattr(chance, "os", type("Seeded", (), {"urandom": random.Random(0).randbytes}))
+    if mistake == "no clipping":
+        monkeypatch.setattr(gradients, "_clipped", lambda gradients_BN, _: gradients_BN)
+    elif mistake == "a common seed":
+        seed_the_noise(monkeypatch)
+    else:
+        scale_the_noise(monkeypatch, 0.1)
+    assert Canaries(tmp_path).proven_epsilon(subtracts_own_noise=mistake == "a common seed") > 2.0
