@@ -9,12 +9,13 @@ force, and nothing of the library is copied.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import logging
 import math
 import os
 import weakref
-from collections.abc import Mapping, Sized
+from collections.abc import Iterator, Mapping, Sized
 from pathlib import Path
 from typing import Any
 
@@ -89,27 +90,28 @@ def codistil(trainer: Trainer, *, published: Published = "trained", **options: A
 
 
 def _join(trainer: Trainer, options: Mapping[str, Any]) -> Codistiller:
-    """Teachers are copied without a `forward` that a trainer has put on the model: TRL's computes no logits, and like that
-    of accelerate, it is bound to this very model."""
     model, tokenizer = trainer.model, getattr(trainer.processing_class, "tokenizer", trainer.processing_class)
     vocabulary = tokenizer.get_vocab() if hasattr(tokenizer, "get_vocab") else None
     labels = getattr(getattr(own_model(model), "config", None), "id2label", None) or {}
     is_named = any(name != f"LABEL_{index}" for index, name in labels.items())
     classes = [labels[index] for index in sorted(labels)] if is_named else None
+    # The real weight follows when training begins.
+    known: dict[str, Any] = {"forward": answer, "classes": classes, "vocabulary": vocabulary, "weight": 1.0}
+    with _fit_to_copy(model):
+        return join(model, **known | {name: value for name, value in options.items() if value is not None})
+
+
+@contextlib.contextmanager
+def _fit_to_copy(model: nn.Module) -> Iterator[None]:
+    """Teachers are copied without a `forward` that a trainer has put on the model: TRL's computes no logits, and like that
+    of accelerate, it is bound to this very model. The global model makes its teacher at any step."""
     replaced = {
         part: vars(part).pop("forward")
         for part in {unwrap(model), own_model(model)}
         if "forward" in vars(part)
     }
     try:
-        # The real weight follows when training begins.
-        known: dict[str, Any] = {
-            "forward": answer,
-            "classes": classes,
-            "vocabulary": vocabulary,
-            "weight": 1.0,
-        }
-        return join(model, **known | {name: value for name, value in options.items() if value is not None})
+        yield
     finally:
         for part, forward in replaced.items():
             part.forward = forward
@@ -161,13 +163,13 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self._checkpoint = Path(checkpoint) if isinstance(checkpoint, str) else None
         try:
             output = super().train(checkpoint, *args, **kwargs)
-            self._finish()
+            self._finish_updates()
         finally:
             if self._codistiller is not None:
                 self._codistiller.close()
         return output
 
-    def _finish(self) -> None:
+    def _finish_updates(self) -> None:
         """End with the global model or, if sites average, with the mean of their last weights if that is better."""
 
         def evaluate() -> float:
@@ -179,7 +181,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         # Outside of training, some evaluations leave the model in half precision.
         self.is_in_train = self.is_trying_weights = True
         try:
-            self.updates.finish(evaluate if can_evaluate else None)
+            self.codistilled_updates.finish(evaluate if can_evaluate else None)
             self.is_trying_weights = False
             if can_evaluate and codistiller.has_global_model and not codistiller.stop_requested:
                 self.evaluate()
@@ -265,10 +267,11 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         """Join, if that had to wait, resume, and wait for the other members of a global model."""
         if self._codistiller is None:
             self._codistiller = _join(self, self._join_options)
-        if self.codistiller.has_global_model and not hasattr(self, "updates"):
+        if self.codistiller.has_global_model and not hasattr(self, "codistilled_updates"):
             self._describe_site()
         self._restore_codistiller()
-        self.updates = Updates(self.codistiller, self.state.global_step, self.state.max_steps)
+        with _fit_to_copy(self.model):
+            self.codistilled_updates = Updates(self.codistiller, self.state.global_step, self.state.max_steps)
 
     def _describe_site(self) -> None:
         """Tell the global model what the trainer only knows by now, unless the script has said it."""
@@ -389,9 +392,9 @@ class _Steps(TrainerCallback):  # type: ignore[misc]
         self._trainer.begin_updates()
 
     def on_step_end(self, args: Any, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        self._trainer.updates.step(
-            is_last=state.global_step >= state.max_steps and not args.load_best_model_at_end
-        )
+        is_last = state.global_step >= state.max_steps and not args.load_best_model_at_end
+        with _fit_to_copy(self._trainer.model):
+            self._trainer.codistilled_updates.step(is_last=is_last)
         if self._codistiller.stop_requested:
             control.should_save = control.should_training_stop = True
             control.should_evaluate = False  # there is little time

@@ -28,7 +28,7 @@ from p2pcodistill.strategies.global_model.contribution import NOTE, Note
 from p2pcodistill.transformers import trainer as integration
 from tests.test_lightning import Classifier
 from tests.test_lightning import pytestmark as pytestmark
-from tests.transformers.test_trainer import arguments, bert, texts, varied
+from tests.transformers.test_trainer import DEFAULTS, arguments, bert, llama, second_half, texts, varied
 from tests.transformers.test_trainer import quick_collection as quick_collection
 
 INPUTS = torch.eye(3).repeat(8, 1)
@@ -117,6 +117,31 @@ def test_trainers_end_with_one_model_and_the_same_script_takes_a_late_member_in(
     }
     note = members.note_of("tokyo")
     assert note.has_importance and note.num_steps == 10
+
+
+def test_a_late_site_with_trl_and_autocast_learns_from_the_model_as_it_found_it(
+    members: Members, tmp_path: Path
+) -> None:
+    from datasets import Dataset
+    from transformers import AutoTokenizer
+    from trl import SFTConfig, SFTTrainer
+
+    members.start("berlin")
+    early = Trainer(varied(llama, 1), arguments(tmp_path, max_steps=10), train_dataset=texts(second_half))
+    tokenizer = AutoTokenizer.from_pretrained("EleutherAI/pythia-14m")
+    integration.codistil(early, vocabulary=tokenizer.get_vocab())
+    early.train()
+    members.start("tokyo")
+    late = SFTTrainer(
+        varied(llama, 1),
+        SFTConfig(str(tmp_path), bf16=True, **DEFAULTS | {"max_steps": 10, "learning_rate": 0.1}),
+        train_dataset=Dataset.from_list(texts(second_half)),
+        processing_class=tokenizer,
+    )
+    integration.codistil(late)
+    late.train()
+    first, second = (record["distillation_loss"] for record in late.state.log_history[:2])
+    assert second > first + 0.3, "the cross-entropy is lowest while the student is what its teacher still is"
 
 
 def test_steps_that_were_contributed_before_a_crash_do_not_count_twice(
@@ -211,6 +236,7 @@ def fit(folder: Path, num_rows: int) -> lightning.LightningModule:
         "logger": False,
         "accelerator": "cpu",
     }
+    quiet["log_every_n_steps"] = 1
     saving = lightning.pytorch.callbacks.ModelCheckpoint(folder, save_last=True)
     trainer = lightning.Trainer(
         max_epochs=2, callbacks=[lightning_integration.Codistillation(), saving], **quiet
@@ -218,6 +244,7 @@ def fit(folder: Path, num_rows: int) -> lightning.LightningModule:
     torch.manual_seed(0)
     model, rows = Adaptive(), DataLoader(INPUTS, batch_size=4, sampler=SubsetRandomSampler(range(num_rows)))
     trainer.fit(model, rows, DataLoader(INPUTS, batch_size=24), ckpt_path="last")
+    assert ("distillation_loss" in trainer.callback_metrics) == (folder.name == "tokyo"), "the late one"
     return model
 
 
@@ -225,7 +252,7 @@ def test_lightning_ends_with_the_global_model_in_the_module_and_its_last_checkpo
     members: Members, tmp_path: Path
 ) -> None:
     models = []
-    for site, num_rows in (("berlin", 8), ("tokyo", 20), ("berlin", 8)):
+    for site, num_rows in (("berlin", 20), ("tokyo", 8), ("berlin", 20)):
         members.start(site)
         models.append(fit(tmp_path / site, num_rows).state_dict())
     early, late, again = models
@@ -234,6 +261,6 @@ def test_lightning_ends_with_the_global_model_in_the_module_and_its_last_checkpo
         assert are_equal(torch.load(tmp_path / site / "last.ckpt")["state_dict"], again)
     notes = [members.note_of(site) for site in ("berlin", "tokyo")]
     assert [(note.weight, note.step, note.num_steps, note.has_importance) for note in notes] == [
-        (8, 4, 4, True),
         (20, 10, 10, True),
+        (8, 4, 4, True),
     ]
