@@ -12,7 +12,7 @@ DEMO_READY := $(VENV)/.ready-for-demo
 READY := $(VENV)/.ready
 INSTALL = $(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt $(PIP_ARGS)
 COMPILE := PYTHONDONTWRITEBYTECODE= $(BIN)/python -c
-# For the benchmark against hivemind, which needs an older numpy.
+# For the benchmarks against hivemind, which needs an older numpy, and Flower.
 PEERS := .venv-peers
 PEERS_READY := $(PEERS)/.ready
 ARGS ?=
@@ -52,7 +52,8 @@ docs: $(READY) ## write the tables of keys in docs/ from the docstrings
 bench: $(READY) ## the benchmarks; prints one JSON object per line
 	$(BIN)/python -m benchmarks $(ARGS)
 
-bench-peers: $(READY) $(PEERS_READY) ## the benchmark against hivemind, which gets its own venv
+bench-peers: $(READY) $(PEERS_READY) ## against Flower (with BANKING77=FOLDER, which has train.csv and test.csv) and hivemind
+	$(BIN)/python -m benchmarks.versus_flower $(BANKING77)
 	$(BIN)/python -m benchmarks exchange_vs_hivemind
 
 gpu-check: $(READY) ## does it work on this machine's GPU, and how fast? At most 8 minutes (ARGS="step_times" for one check)
@@ -91,4 +92,5 @@ $(READY) $(DEMO_READY): pyproject.toml constraints.txt
 $(PEERS_READY): constraints.txt
 	$(PYTHON) -m venv $(PEERS)
 	$(PEERS)/bin/pip install --quiet $(PIP_ARGS) 'hivemind==1.1.12' 'numpy<2.3' "$$(grep '^torch==' constraints.txt)"
+	$(PEERS)/bin/pip install --quiet --target $(PEERS)/flower 'flwr==1.42.0'
 	@touch $@

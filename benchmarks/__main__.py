@@ -14,6 +14,7 @@ BENCHMARKS = (
     "job_step",
     "fine_tuned_pair",
     "teachers",
+    "global_model_cost",
     "skewed_labels",
     "virtual_1000",
     "virtual_steps",
@@ -22,6 +23,7 @@ BENCHMARKS = (
     "codec_speed",
     "exchange_100m",
     "exchange_vs_hivemind",
+    "versus_flower",
     "codec_quality",
 )
 
