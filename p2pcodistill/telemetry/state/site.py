@@ -49,6 +49,7 @@ from p2pcodistill.telemetry.training_events import (
     EvaluatingStarted,
     FinalMeanAwaited,
     FinalMeanTried,
+    GlobalModelFinished,
     GlobalModelJoined,
     PrivacySpent,
     SnapshotSkipped,
@@ -310,6 +311,8 @@ class SiteState:
                 self.global_model = GlobalModelState(event)
             case _ if self.global_model is not None and isinstance(event, GLOBAL_MODEL_EVENTS):
                 self.global_model.update(event)
+                if isinstance(event, GlobalModelFinished):  # frames that only confirm it are no steps
+                    self.step = event.step
             case FaultInjected():
                 self.num_faults += 1
                 factor = "" if event.factor is None else f" by {event.factor:g}"
