@@ -51,10 +51,10 @@ class Units:
         return len(self._sizes_U)
 
     def draw(self, rate: float) -> Tensor:
-        """The rows of a batch: each unit is taken with probability `rate` (Poisson sampling), with one of its rows."""
+        """The rows of a batch, ascending: each unit is taken with probability `rate` (Poisson sampling), with one row."""
         taken = np.flatnonzero(_uniform(len(self)) < rate)
         places = (_words(len(taken)) % self._sizes_U[taken].astype(np.uint64)).astype(np.int64)
-        return torch.from_numpy(self._rows_N[self._starts_U[taken] + places])
+        return torch.from_numpy(np.sort(self._rows_N[self._starts_U[taken] + places]))
 
 
 def _codes_of(units: Sequence[Hashable] | Tensor | NDArray[np.generic]) -> NDArray[np.int64]:

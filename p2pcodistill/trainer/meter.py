@@ -34,7 +34,7 @@ class Meter:
             float(torch.stack(self._losses).mean()),
             float(torch.stack(self._distillation_losses).mean()) if self._distillation_losses else None,
             rate,
-            len(self._losses) / duration_s,
+            len(self._losses) / duration_s if duration_s else 0.0,  # in virtual time, right after a restart
             exchange_s - self._since_exchange_s,
             duration_s,
         )

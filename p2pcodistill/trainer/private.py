@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -16,9 +17,11 @@ def make_private(task: Any, model: nn.Module, spec: PrivacySpec) -> PrivateTrain
 
     LoRA's first matrices stay as they are: noise in both factors would multiply (Sun et al. 2024, arXiv 2403.12313).
     """
+    # Rows are numbered by their length, if they have one, so that the parts of a batch need little padding.
+    order_N = getattr(task, "lengths_N", torch.zeros(task.num_examples, device="cpu")).argsort(stable=True)
 
     def losses(rows_B: Tensor) -> Tensor:
-        inputs, targets = task.read_batch(rows_B)
+        inputs, targets = task.read_batch(order_N[rows_B])
         logits_BK = task.forward(model, inputs, None)[0].float()
         if task.outputs == "classes":
             return functional.cross_entropy(logits_BK, targets, reduction="none")
@@ -30,4 +33,5 @@ def make_private(task: Any, model: nn.Module, spec: PrivacySpec) -> PrivateTrain
     untrained = [parameter for name, parameter in model.named_parameters() if ".lora_A." in name]
     if spec.plan.unit_column is None:
         return PrivateTraining(losses, num_rows=task.num_examples, untrained=untrained)
-    return PrivateTraining(losses, units=task.groups, untrained=untrained)
+    units = [task.groups[row] for row in order_N.tolist()]
+    return PrivateTraining(losses, units=units, untrained=untrained)
