@@ -45,6 +45,11 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """On Python 3.14, Hypothesis takes its own generator for garbage, as the collector overlooks frozen objects."""
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Order the files for xdist, which hands each to one worker, so that its fixtures are made once.
 

@@ -143,7 +143,7 @@ def test_cells_are_whole(tmp_path: Path, name: str, content: str, texts: list[st
         ("a.json", '[\n{"text":"a"},\n{"text":"b" "x":1}\n]', "line 3, column 13, is not valid JSON"),
         ("a.json", '[{"text":"a"},\n{"text":"b"}', "line 2, column 13.*ends too early"),
         ("a.json", '{"train":[{"text":"a"}],"test":[{"text":"b"}]}', r"json_key.*'train', 'test'"),
-        ("a.jsonl", '{"text":"a","x":' + "[" * 5000 + "]" * 5000 + "}", "nested too deeply"),
+        ("a.jsonl", '{"text":"a","x":' + "[" * 500_000 + "]" * 500_000 + "}", "nested too deeply"),
         ("a.zip", zipped({"a.csv": CSV, "b.csv": CSV}), "holds 2 files"),
         ("a.zip", b"PK", "corrupted ZIP archive"),
     ],
