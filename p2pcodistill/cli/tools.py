@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from p2pcodistill.cli.compare import add_compare
 from p2pcodistill.cli.evaluate import add_evaluate
+from p2pcodistill.cli.job import add_job
 from p2pcodistill.cli.predict import add_predict
 from p2pcodistill.cli.privacy import add_privacy
 from p2pcodistill.topology.density import CODEC_BITS, NUM_EXCHANGES, adaptive_bits
@@ -89,6 +90,7 @@ def add_tools(commands: Commands) -> None:
     add_predict(commands)
     add_privacy(commands)
     add_compare(commands)
+    add_job(commands)
     _add_status(commands)
     _add_report(commands)
     _add_topology(commands)

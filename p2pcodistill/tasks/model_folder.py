@@ -92,7 +92,10 @@ def _model_in(path: Path) -> Path:
 
 
 def _is_run_folder(path: Path) -> bool:
-    return (path / CONFIG_FILE).is_file() and {"task", "members"} <= read_json(path / CONFIG_FILE).keys()
+    described = read_json(path / CONFIG_FILE) if (path / CONFIG_FILE).is_file() else {}
+    return (
+        isinstance(described.get("task"), dict) and "model_type" not in described
+    )  # as transformers writes it
 
 
 def _is_model_folder(path: Path) -> bool:

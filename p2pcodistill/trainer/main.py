@@ -8,7 +8,8 @@ import os
 import signal
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import NoReturn
 
 import torch
 import torch.distributed as dist
@@ -113,9 +114,10 @@ def _local_rank() -> int:
     return int(os.environ.get("LOCAL_RANK", "0"))
 
 
-if __name__ == "__main__":
+def run_and_exit(run: Callable[[], int]) -> NoReturn:
+    """End this rank with the status that `run` returns."""
     try:
-        status = main()
+        status = run()
     except BaseException:
         traceback.print_exc()
         status = 1
@@ -124,3 +126,7 @@ if __name__ == "__main__":
     # Everything has been written. Threads of gloo and DDP that need the interpreter while it shuts down would abort the
     # process, which the node would take for a crash, and NCCL could wait for other ranks.
     os._exit(status)
+
+
+if __name__ == "__main__":
+    run_and_exit(main)

@@ -1,0 +1,72 @@
+"""The command `job`: one rank of a site that trains its built-in task on several machines."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pcodistill.errors import UserError
+
+if TYPE_CHECKING:
+    from p2pcodistill.cli.tools import Commands
+
+_EPILOG = """\
+example, on each machine, with its own --node-rank:
+  export P2PCODISTILL_NODE=tcp://head:5610 P2PCODISTILL_JOB_KEY=berlin.job
+  torchrun --nnodes 2 --node-rank 0 --master-addr gpu1 --nproc-per-node 8 \\
+      -m p2pcodistill job berlin.toml
+"""
+
+
+def add_job(commands: Commands) -> None:
+    """Add the command to those of the command line."""
+    parser = commands.add_parser(
+        "job",
+        help="train a site's task on several machines, under torchrun",
+        description="Be one rank of a job that trains the [task] of a site with [job] in its file. Every machine needs\n"
+        "that file, the data, and the same folder.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("file", metavar="FILE", type=Path, help="the site's file (TOML)")
+    parser.add_argument(
+        "--folder",
+        metavar="FOLDER",
+        type=Path,
+        help="for training checkpoints and the model (default: P2PCODISTILL_RUN_FOLDER, or else the name of the run folder "
+        "with -job after it)",
+    )
+    parser.set_defaults(call=_job)
+
+
+def _job(options: argparse.Namespace) -> int:
+    from p2pcodistill.config.site import RUN_FOLDER_VARIABLE, NodeConfig, run_folder_of
+    from p2pcodistill.config.strict import load_toml, parse_model
+    from p2pcodistill.consortium.standing import among_members, with_run_file
+    from p2pcodistill.trainer.job import prepare_job
+    from p2pcodistill.trainer.main import run_and_exit, train
+
+    base_folder, source = options.file.parent, str(options.file)
+    table = with_run_file(load_toml(options.file), base_folder, source=source)
+    config = among_members(parse_model(NodeConfig, table, source=source), base_folder)
+    folder = (
+        options.folder or os.environ.get(RUN_FOLDER_VARIABLE) or f"{run_folder_of(config, base_folder)}-job"
+    )
+    spec = prepare_job(config, base_folder, Path(folder))
+    logging.basicConfig(format="%(asctime)s %(levelname)s: %(message)s")
+
+    def run() -> int:
+        try:
+            train(spec)
+        except UserError as error:
+            print(f"p2pcodistill: {error}", file=sys.stderr)
+            return error.exit_status
+        if os.environ.get("RANK", "0") == "0":
+            print(f"training checkpoints and, once it has finished, the model: {folder}")
+        return 0
+
+    run_and_exit(run)
