@@ -242,6 +242,8 @@ def _choices_of(annotation: Any) -> Iterator[Any]:
 
 
 def _show(value: Any) -> str:
+    if isinstance(value, StrictModel):
+        return "{}"
     if isinstance(value, bool) or value is None:
         return {True: "true", False: "false", None: "none"}[value]
     if isinstance(value, float):

@@ -39,7 +39,7 @@ PREDICTIONS = "shared_predictions_"
 _DIGESTS = {
     PREDICTIONS: "exchange predictions on the same shared examples, in the same order and with the same classes",
     "classes_": "use the same classes, in the same order",
-    "columns_": "have the same columns, each with the same type and the same listed categories",
+    "columns_": "have the same columns, and the same task.categories and task.scales",
     FROZEN: "freeze the same weights of the same pretrained model, in the same revision and quantisation, "
     "and publish the same part of it",
     "tokenizer_": "use the same tokenizer",

@@ -48,6 +48,7 @@ getting started:
   p2pcodistill admit berlin.toml LINE           admit that site, at the lead
   p2pcodistill node berlin.toml                 run the site
   p2pcodistill status runs/trial-berlin         see how it is doing
+  p2pcodistill evaluate RUN test.csv            measure the model that it has trained
   p2pcodistill topology ring:8                  see what a graph of sites costs
   p2pcodistill report RUN RUN                   compare two runs
 
@@ -158,7 +159,7 @@ def _parser() -> argparse.ArgumentParser:
     node.add_argument(
         "--task",
         metavar="TASK",
-        help="what to train: language-model (the default), text-classification, images or clicks",
+        help="what to train, such as table, text-classification or images (default: language-model)",
     )
     node.add_argument(
         "--data", metavar="PATH", nargs="+", action="extend", help="files or folders to train on"

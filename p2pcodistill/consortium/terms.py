@@ -72,6 +72,7 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
     yield "the weights that it trains, which can reveal something of its data"
     if config.uses_task and getattr(config.task, "measured_columns", ()) != ():
         yield "the mean and standard deviation of its columns of numbers, unless task.scales has them"
+        yield "hashes of the frequent categories in its other columns, unless task.categories lists them"
     if (global_model := config.global_model) is not None:
         yield "its number of training rows, rounded" if global_model.weight is None else "global_model.weight"
         if global_model.uses_importance:

@@ -22,7 +22,7 @@ from p2pcodistill.strategies.global_model.memory import Memory
 from p2pcodistill.strategies.global_model.shares import class_rarities, label_shift
 from p2pcodistill.strategies.global_model.weights import Weights
 from p2pcodistill.strategies.inference import Inference
-from p2pcodistill.telemetry.training_events import GlobalModelJoined
+from p2pcodistill.telemetry.training_events import GlobalModelJoined, WorkerWarned
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,10 +242,21 @@ class GlobalModel(Exchanging):
             ):
                 orders.remembers = True
                 vectors.append(global_N)
+        if known != member.total.counted.keys():
+            self._pool_buffers(member)
         if self._class_counts is not None and known != member.total.counted.keys():
             orders.shifts_labels = True
             vectors.append(label_shift(self._class_counts, [member.own.note, *member.others.values()]))
         return orders, vectors
+
+    def _pool_buffers(self, member: Member) -> None:
+        """Let a model that scales its inputs by statistics of its data take those of all members, as that of `table` does.
+        DistributedDataParallel passes its buffers on to the other ranks."""
+        if (pool := getattr(self._part.module, "pool_buffers", None)) is not None:
+            for warning in pool(
+                {name: (each.note.weight, each.buffers) for name, each in member.total.counted.items()}
+            ):
+                self._context.report(WorkerWarned(warning))
 
     def _teaching_share(self, member: Member) -> float:
         """The share of all weight that belongs to members far ahead; 0 if nothing is to be distilled."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping
-from itertools import pairwise
+from itertools import islice, pairwise
 
 import torch
 from torch import Tensor, nn
@@ -24,7 +24,7 @@ from p2pcodistill.tasks.table.statistics import Statistics, differences, mean_an
 _MAX_DEVIATIONS = 10.0
 """A value that is farther from the mean counts as this far, so that a typing error does not decide a prediction alone."""
 _MAX_MARKED_COLUMNS = 200
-_MAX_WARNINGS = 10
+_MAX_WARNINGS = 5
 
 
 class TableNetwork(nn.Module):
@@ -41,11 +41,11 @@ class TableNetwork(nn.Module):
     def __init__(self, features: Features, config: TableConfig, statistics: Statistics) -> None:
         super().__init__()
         self._features, self._is_regression = features, not config.classes
+        self._compared: set[str] = set()
         widths = [*config.hidden_sizes, len(config.classes) or 1]
         num_numbers = len(features.numbers)
-        # The last input is always 1: a table of categories alone has no other.
-        self.numbers = nn.Linear(2 * num_numbers + 1, widths[0], bias=False)
-        nn.init.zeros_(self.numbers.weight[:, num_numbers:-1])
+        self.numbers = nn.Linear(2 * num_numbers or 1, widths[0])  # without any numbers, its input is a 0
+        nn.init.zeros_(self.numbers.weight[:, num_numbers:])
         self.categories = None
         if features.categories:
             self.categories = nn.Embedding(num_embeddings(features, config.num_buckets), widths[0])
@@ -67,7 +67,7 @@ class TableNetwork(nn.Module):
             inputs = torch.cat(
                 [scaled_BD.clamp(-_MAX_DEVIATIONS, _MAX_DEVIATIONS), numbers_BD.isnan().float()], dim=1
             )
-            outputs: Tensor = self.numbers(functional.pad(inputs, (0, 1), value=1.0))
+            outputs: Tensor = self.numbers(inputs if num_numbers else functional.pad(inputs, (0, 1)))
             if self.categories is not None:
                 outputs = outputs + self.categories(embedding_rows(codes_BC).flatten(1)).sum(dim=1) / 2
             for layer in self.layers:
@@ -77,7 +77,7 @@ class TableNetwork(nn.Module):
     @torch.no_grad()
     def pool_buffers(self, members: Mapping[str, tuple[float, Mapping[str, Tensor]]]) -> list[str]:
         """From now on, scale as on the pooled data of all `members` of a global model, given the weight and the buffers of
-        each. Returns warnings about columns that seem to mean something else at one of them."""
+        each. Returns warnings about columns that seem to mean something else at a new member."""
         own = Statistics(self.own_moments.cpu(), self.own_frequent.cpu())
         told = {
             name: (weight, Statistics(buffers["own_moments"], buffers["own_frequent"]))
@@ -85,14 +85,17 @@ class TableNetwork(nn.Module):
             if bool(buffers["own_moments"].isfinite().all())
         }
         if told:
-            total = sum(weight for weight, _ in told.values())
-            self.moments.copy_(
-                torch.stack([weight / total * each.moments_3M for weight, each in told.values()]).sum(dim=0)
-            )
-        warnings = [
-            line for name, (_, each) in told.items() for line in differences(own, each, self._features, name)
+            total, (_, first) = sum(weight for weight, _ in told.values()), next(iter(told.values()))
+            # As differences, so that scales that all sites were given stay the same to the bit.
+            parts = [weight / total * (each.moments_3M - first.moments_3M) for weight, each in told.values()]
+            self.moments.copy_(first.moments_3M + torch.stack(parts).sum(dim=0))
+        new = [name for name in told if name not in self._compared]
+        self._compared.update(new)
+        return [
+            line
+            for name in new
+            for line in islice(differences(own, told[name][1], self._features, name), _MAX_WARNINGS)
         ]
-        return warnings[:_MAX_WARNINGS]
 
     def needed_state(self) -> dict[str, Tensor]:
         """What predictions depend on."""
@@ -106,8 +109,16 @@ def embedding_rows(codes_BC: Tensor) -> Tensor:
 
 def _marks(features: Features, config: TableConfig) -> list[str]:
     """Names of empty buffers. They are part of the model's schema, so a site that differs is refused, and told in what."""
-    classes = hashlib.sha256(json.dumps([*map(simplified, config.classes)]).encode()).hexdigest()
-    marks = [f"classes_{classes[:16]}", f"columns_{features.digest[:16]}"]
+    scales = sorted((simplified(name), scale) for name, scale in config.scales.items())
+    label = simplified(config.label_column)  # which sites may call differently
+    meanings = {
+        "classes": [*map(simplified, config.classes)],
+        "columns": [features.digest, [each for each in scales if each[0] != label], dict(scales).get(label)],
+    }
+    marks = [
+        f"{kind}_{hashlib.sha256(json.dumps(what).encode()).hexdigest()[:16]}"
+        for kind, what in meanings.items()
+    ]
     if len(features.names) <= _MAX_MARKED_COLUMNS:
         marks += [
             column_mark(name, "categories" if name in features.categories else "numbers")

@@ -227,3 +227,20 @@ def test_with_all_columns_described_nothing_of_the_data_is_in_a_new_model(tmp_pa
     torch.testing.assert_close(*states, rtol=0, atol=0)
     assert spec_of({"name": "table"} | keys).task.measured_columns == ()
     assert spec_of({"name": "table"} | keys | {"scales": {}}).task.measured_columns == ("ph",)
+
+
+def test_a_stored_model_predicts_what_it_did() -> None:
+    rows = {
+        "ph": [7.38, 7.38, 7.45],
+        "platelets": [200000.0, 200000.0, None],
+        "ward": ["Süd", "north", "east"],
+        "smokes": [True, False, False],
+    }
+    model = load_table_model(Path(__file__).with_name("stored-model"))
+    assert model.predict_proba(rows)[:, 1] == pytest.approx([0.8599, 0.173, 0.094], abs=1e-4)
+
+
+def test_a_table_of_categories_alone_is_learnt(tmp_path: Path) -> None:
+    frame = patients()[["ward"]].assign(label=lambda frame: np.where(frame["ward"] == "east", "ill", "well"))
+    train_alone(saved(frame, tmp_path / "a.csv") | CLASSES, tmp_path, num_steps=60)
+    assert (load_table_model(tmp_path / "model").predict(frame) == frame["label"]).all()

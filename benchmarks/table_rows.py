@@ -1,0 +1,98 @@
+"""How time and memory of the task `table` grow with its rows: `python -m benchmarks.table_rows [ROWS]`.
+
+A table of ROWS is compared with one of a tenth, for reading it to train on; and a million rows, if there are so many, with a
+hundred thousand, for `predict`. Each measurement has a process of its own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import multiprocessing
+import random
+import resource
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import torch
+
+from p2pcodistill.cli import main as command
+from p2pcodistill.config.site import GroupSpec, NodeConfig
+from p2pcodistill.config.strict import parse_model
+from p2pcodistill.tasks.base import load_task
+from p2pcodistill.trainer.model_file import save_model
+
+_BLOCK_ROWS = 10_000
+_MAX_PREDICTED_ROWS = 1_000_000
+
+
+def write_table(path: Path, num_rows: int) -> Path:
+    """Rows of about 60 bytes: eight numbers with some gaps, two categories, and a class."""
+    draw = random.Random(0)
+
+    def rest_of_row() -> str:
+        numbers = ("" if draw.random() < 0.05 else f"{draw.gauss(50, 10):.2f}" for _ in range(7))
+        return f"{','.join(numbers)},{draw.choice('FM')},ward {draw.randrange(30)},{draw.randrange(2)}\n"
+
+    block = [rest_of_row() for _ in range(_BLOCK_ROWS)]
+    with path.open("w", encoding="utf-8") as file:
+        file.write("a,b,c,d,e,f,g,h,sex,ward,label\n")
+        for index in range(num_rows // _BLOCK_ROWS):
+            first = f"{index / 10:.1f},"
+            file.write(first + first.join(block))
+    return path
+
+
+def read(path: Path) -> None:
+    """Load the task as a rank does, and save its model beside the table."""
+    task = {"name": "table", "data": [path], "classes": [0, 1]}
+    config = parse_model(NodeConfig, {"name": "site", "task": task}, source="the benchmark")
+    spec = GroupSpec.model_construct(task=config.task, training=config.training)
+    loaded = load_task(spec, rank=0, num_ranks=1, device=torch.device("cpu"))
+    save_model(loaded.make_model(), path.with_name("model.safetensors"), loaded.fine_tuning)
+
+
+def predict(path: Path) -> None:
+    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+        assert (
+            command(
+                ["predict", str(path.with_name("model")), str(path), "--out", str(path.with_name("out.csv"))]
+            )
+            == 0
+        )
+
+
+def _measure(work: Callable[[Path], None], path: Path) -> tuple[float, int]:
+    """Processor seconds, and by how many bytes the peak of memory rises, once the libraries have been used."""
+    work(path.with_name("few.csv"))
+    peak_bytes, start_s = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10, time.process_time()
+    work(path)
+    return time.process_time() - start_s, (
+        resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
+    ) - peak_bytes
+
+
+def main(num_rows: int) -> None:
+    torch.set_num_threads(1)
+    with tempfile.TemporaryDirectory() as folder:
+        write_table(Path(folder, "few.csv"), _BLOCK_ROWS)
+        for work, most_rows in ((read, num_rows), (predict, min(num_rows, _MAX_PREDICTED_ROWS))):
+            times_s = []
+            for rows in (most_rows // 10, most_rows):
+                path = write_table(Path(folder, "table.csv"), rows)
+                with multiprocessing.get_context("fork").Pool(1) as pool:
+                    time_s, num_bytes = pool.apply(_measure, (work, path))
+                times_s.append(time_s)
+                print(
+                    f"{work.__name__} {rows:,} rows: {time_s:.1f} s, {num_bytes / 1e6:.0f} MB more memory, which is "
+                    f"{num_bytes / path.stat().st_size:.2f} times the file",
+                    flush=True,
+                )
+            print(f"{work.__name__}: ten times the rows take {times_s[1] / times_s[0]:.1f} times as long")
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]) if len(sys.argv) > 1 else 1_000_000)
