@@ -9,6 +9,7 @@ from gpu.sites import INTERVAL_STEPS, NAMES
 
 from p2pcodistill.config.tasks import TASKS
 from p2pcodistill.group.device import choose_device
+from p2pcodistill.privacy.ledger import write_ledger
 from p2pcodistill.trainer.loop import Training
 
 NUM_STEPS = INTERVAL_STEPS
@@ -167,3 +168,20 @@ def train(sites, folder, case, **tables):
     assert sites.num_plain_steps >= NUM_STEPS
     assert not [wait for wait in sites.waits_in_plain_steps if not any(place in wait for place in NOT_OURS)]
     return [{type(event).__name__: event for event in sites.wires[site].events} for site in NAMES]
+
+
+def test_a_site_trains_with_differential_privacy(sites, tmp_path):
+    """Its noise is drawn on the host, so each step waits."""
+    known = {"features": ["age"], "scales": {"age": [3.0, 2.0]}}
+    task = {"name": "table", **TABLES["table"](tmp_path), **known}
+    lengths = {"batch_size": 8, "num_steps": 3}
+    plan = {"epsilon": 8.0, "delta": 1e-5, "num_units": 50, "unit_column": None, "clip_norm": 1.0, **lengths}
+    privacy = {"plan": plan, "ledger": str(tmp_path / "ledger.json"), "max_rows_at_once": 4}
+    spec = sites.launch("berlin", task=task, training=lengths, privacy=privacy, global_model={"wait_s": 0.0})
+    write_ledger(spec.privacy, noise_multiplier=1.0)
+    training = Training(spec, choose_device(spec.group, num_local_ranks=1, local_rank=0), None)
+    before = [weights.detach().cpu() for weights in training.model.parameters()]
+    training.run()
+    for weights, start in zip(training.model.parameters(), before, strict=True):
+        assert weights.is_cuda and weights.isfinite().all()
+        assert not weights.numel() or not weights.cpu().equal(start)
