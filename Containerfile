@@ -27,9 +27,9 @@ COPY . /source
 RUN pip wheel --no-deps --wheel-dir /wheel /source
 
 FROM python AS relay
-RUN --mount=type=bind,from=wheel,source=/wheel,target=/wheel \
-    --mount=type=bind,source=nodes/services,target=/services \
-    pip install -c /opt/p2pcodistill/constraints.txt -r /services/relay-requirements.txt \
+COPY nodes/services/relay-requirements.txt /opt/p2pcodistill/
+COPY --from=wheel /wheel /wheel
+RUN pip install -c /opt/p2pcodistill/constraints.txt -r /opt/p2pcodistill/relay-requirements.txt \
     && pip install --no-deps /wheel/*.whl
 USER 10001:10001
 
@@ -42,8 +42,8 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/* \
     && pip install -c /opt/p2pcodistill/constraints.txt --no-deps --index-url "$TORCH_INDEX" torch \
     && pip install -c /opt/p2pcodistill/constraints.txt --extra-index-url "$TORCH_INDEX" torch
-RUN --mount=type=bind,from=wheel,source=/wheel,target=/wheel \
-    pip install -c /opt/p2pcodistill/constraints.txt "$(echo /wheel/*.whl)${EXTRAS:+[$EXTRAS]}"
+COPY --from=wheel /wheel /wheel
+RUN pip install -c /opt/p2pcodistill/constraints.txt "$(echo /wheel/*.whl)${EXTRAS:+[$EXTRAS]}"
 ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility
 USER 10001:10001
 
@@ -51,6 +51,6 @@ FROM python AS cpu
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 ARG EXTRAS=fine-tuning,transformers
 RUN pip install -c /opt/p2pcodistill/constraints.txt --no-deps --index-url "$TORCH_INDEX" torch
-RUN --mount=type=bind,from=wheel,source=/wheel,target=/wheel \
-    pip install -c /opt/p2pcodistill/constraints.txt "$(echo /wheel/*.whl)${EXTRAS:+[$EXTRAS]}"
+COPY --from=wheel /wheel /wheel
+RUN pip install -c /opt/p2pcodistill/constraints.txt "$(echo /wheel/*.whl)${EXTRAS:+[$EXTRAS]}"
 USER 10001:10001
