@@ -24,7 +24,7 @@ from torch.nn import functional
 from benchmarks.figure import print_figure
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig
-from p2pcodistill.config.tasks.models import TextClassificationConfig
+from p2pcodistill.config.tasks import TextClassificationConfig
 from p2pcodistill.data.docstrings import read_docstrings
 from p2pcodistill.data.labelled_texts import LabelledTexts, read_labelled_texts
 from p2pcodistill.simulation.board import MemoryBoard

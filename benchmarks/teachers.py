@@ -20,7 +20,7 @@ from torch.nn import functional
 from benchmarks.figure import print_figure
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.strategies.shared_examples import Shared, SharedPredictions
 from p2pcodistill.tasks.language_model.task import make_language_model

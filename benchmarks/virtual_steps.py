@@ -35,7 +35,7 @@ from p2pcodistill.config.site import (
     GroupSpec,
     TrainingConfig,
 )
-from p2pcodistill.config.tasks.models import ClicksConfig
+from p2pcodistill.config.tasks import ClicksConfig
 from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.scenario.tables import VirtualConfig

@@ -27,7 +27,7 @@ from p2pcodistill.checkpoint.codec.scan import scan_tensor
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.config.site import FramesConfig, GroupConfig, TrainingConfig
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.group.device import choose_device, choose_precision
 from p2pcodistill.simulation.arms.learner import Learner

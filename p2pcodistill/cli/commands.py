@@ -402,7 +402,7 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
     """All settings of a site, the folder from which their paths start, and what to call them in messages."""
     from p2pcodistill.config.site import parse_peer
     from p2pcodistill.config.strict import load_toml, override
-    from p2pcodistill.config.tasks.models import entry_in
+    from p2pcodistill.config.tasks import entry_in
     from p2pcodistill.consortium.standing import with_run_file
     from p2pcodistill.topology.build import map_files
 

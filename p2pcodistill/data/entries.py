@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TypeAlias
 
-from p2pcodistill.config.tasks.models import is_hub_source
+from p2pcodistill.config.tasks import is_hub_source
 from p2pcodistill.data.folders import linked_folders
 from p2pcodistill.data.hub import HubSource
 

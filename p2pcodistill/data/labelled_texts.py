@@ -9,7 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.config.tasks.models import TextClassificationConfig
+from p2pcodistill.config.tasks import TextClassificationConfig
 from p2pcodistill.data.docstrings import read_docstrings
 from p2pcodistill.data.labels import ClassFinder
 from p2pcodistill.data.left_out import LeftOutRows

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from p2pcodistill.config.table_format import TableFormat
-from p2pcodistill.config.tasks.models import is_hub_source
+from p2pcodistill.config.tasks import is_hub_source
 from p2pcodistill.data.columns import Columns
 from p2pcodistill.data.folders import files_in
 from p2pcodistill.data.formats.base import Table

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
-from p2pcodistill.config.tasks.models import CustomTaskConfig, LanguageModelConfig, TaskConfig
+from p2pcodistill.config.tasks import CustomTaskConfig, LanguageModelConfig, TaskConfig
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.runfolder import flatten
 

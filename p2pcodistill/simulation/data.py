@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pcodistill.config.tasks.models import LanguageModelConfig, TaskConfig
+from p2pcodistill.config.tasks import LanguageModelConfig, TaskConfig
 from p2pcodistill.data.entries import distinct_entries
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.config.tasks.models import ImagesConfig
+from p2pcodistill.config.tasks import ImagesConfig
 from p2pcodistill.data.entries import distinct_entries, have_overlap
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.preflight import require_data

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import datasets
 import pytest
 
-from p2pcodistill.config.tasks.models import ImagesConfig, is_hub_source
+from p2pcodistill.config.tasks import ImagesConfig, is_hub_source
 from p2pcodistill.data.hub import HubSource, load_hub_dataset, rows_of
 from p2pcodistill.errors import DataError, MachineError
 

@@ -24,7 +24,7 @@ from p2pcodistill.config.site import (
     GroupSpec,
     TrainingConfig,
 )
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.group import joining
 from p2pcodistill.group.link import NodeLink

@@ -9,7 +9,7 @@ import pytest
 
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.plan import SitePlan

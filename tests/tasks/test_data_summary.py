@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
-from p2pcodistill.config.tasks.models import ClicksConfig, ImagesConfig, LanguageModelConfig
+from p2pcodistill.config.tasks import ClicksConfig, ImagesConfig, LanguageModelConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.data_summary import summarise_data
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.group.device import has_bfloat16_layers
 from p2pcodistill.tasks.language_model.recurrent import LSTMModel
 from p2pcodistill.teachers.copying import in_training_mode

@@ -12,7 +12,7 @@ import torch
 
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.strict import parse_model
-from p2pcodistill.config.tasks.models import CustomTaskConfig
+from p2pcodistill.config.tasks import CustomTaskConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.tasks.base import load_task
 from p2pcodistill.telemetry.training_events import Evaluated, TrainingEnded

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Mapping, Sequence
 
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.data.entries import have_overlap
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.scenario.links import LinkConfig

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.config.strict import override, parse_model
-from p2pcodistill.config.tasks.models import entry_in
+from p2pcodistill.config.tasks import entry_in
 from p2pcodistill.errors import ConfigError, DataError, TopologyError
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.checks import check_edges, refuse_overlaps, refuse_waiting

@@ -15,7 +15,7 @@ from pydantic import Field, model_validator
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupConfig, TrainingConfig
 from p2pcodistill.config.strict import NonNegativeInt, StrictModel, parse_model
-from p2pcodistill.config.tasks.models import LanguageModelConfig, TaskConfig, take_suggestions
+from p2pcodistill.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.arms.kinds import KINDS, OF_GROUPS, POOLED_SITE
 from p2pcodistill.simulation.report.claim_config import ClaimConfig, check_claims

@@ -23,7 +23,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pcodistill.config.tasks.models import ClicksConfig, MalformedRows
+from p2pcodistill.config.tasks import ClicksConfig, MalformedRows
 from p2pcodistill.data.folders import files_in, portable_name
 from p2pcodistill.data.unpacking import opened
 from p2pcodistill.errors import DataError

@@ -17,7 +17,7 @@ import torch
 from PIL import Image
 from torch import Tensor
 
-from p2pcodistill.config.tasks.models import ImagesConfig, is_hub_source
+from p2pcodistill.config.tasks import ImagesConfig, is_hub_source
 from p2pcodistill.data.entries import distinct_entries
 from p2pcodistill.data.examples import ExampleOrder, ExampleSplit, split_examples, spread_evenly
 from p2pcodistill.data.folders import portable_name

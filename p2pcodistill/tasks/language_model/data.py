@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from p2pcodistill.config.site import TrainingConfig
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.tasks.language_model.hub_text import (
     ShuffledDocuments,
     count_documents,

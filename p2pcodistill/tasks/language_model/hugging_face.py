@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.data.hub import first_line
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.files.encoding import decode

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import nn
 
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.tasks.base import FineTuning
 from p2pcodistill.tasks.language_model.hugging_face import HuggingFaceModel

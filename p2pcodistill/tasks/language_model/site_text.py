@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pcodistill.config.table_format import TableFormat
-from p2pcodistill.config.tasks.models import LanguageModelConfig, is_hub_source
+from p2pcodistill.config.tasks import LanguageModelConfig, is_hub_source
 from p2pcodistill.data.folders import files_in
 from p2pcodistill.data.left_out import warn_of_left_out
 from p2pcodistill.data.plain_text import holds_rows, text_size, why_not_text

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from p2pcodistill.config.tasks.models import TextClassificationConfig
+from p2pcodistill.config.tasks import TextClassificationConfig
 from p2pcodistill.data.examples import ExampleSplit, split_examples
 from p2pcodistill.data.labelled_texts import LabelledTexts, RowKeys, read_labelled_texts, read_texts
 from p2pcodistill.data.validation import sample_of_classes, split_validation

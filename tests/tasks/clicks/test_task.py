@@ -19,7 +19,7 @@ from p2pcodistill.config.site import (
     GroupSpec,
     TrainingConfig,
 )
-from p2pcodistill.config.tasks.models import ClicksConfig
+from p2pcodistill.config.tasks import ClicksConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, load_task
 from p2pcodistill.tasks.clicks import task as clicks_module

@@ -15,7 +15,7 @@ import pytest
 import torch
 from PIL import Image
 
-from p2pcodistill.config.tasks.models import ImagesConfig
+from p2pcodistill.config.tasks import ImagesConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.images import data as image_data
 from p2pcodistill.tasks.images.data import ImagesInMemory, ImagesInPlace, LabelledImages, load_site_images

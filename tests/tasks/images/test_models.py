@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from p2pcodistill.config.tasks.models import ImagesConfig
+from p2pcodistill.config.tasks import ImagesConfig
 from p2pcodistill.tasks.images.models import ResNet, make_image_model
 
 MODELS = ("cnn", "resnet-18", "resnet-50")

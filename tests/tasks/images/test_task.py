@@ -21,7 +21,7 @@ from p2pcodistill.config.site import (
     GroupSpec,
     TrainingConfig,
 )
-from p2pcodistill.config.tasks.models import ImagesConfig
+from p2pcodistill.config.tasks import ImagesConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.tasks.base import load_task
 from p2pcodistill.tasks.images import data as image_data

@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from p2pcodistill.config.site import TrainingConfig
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.data.hub import HubSource, rows_of
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.language_model import hub_text as hub_text_module

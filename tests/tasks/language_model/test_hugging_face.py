@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.tasks.language_model.hugging_face import make_hugging_face_model
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.tasks.language_model.site_text import (
     comes_from_hub,

@@ -20,7 +20,7 @@ from p2pcodistill.config.site import (
     TrainingConfig,
 )
 from p2pcodistill.config.strict import parse_model
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError, SchemaMismatchError
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, load_task
 from p2pcodistill.tasks.language_model import task as language_model_module

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.config.tasks.models import LanguageModelConfig
+from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.tasks.language_model.transformer import TransformerModel
 
 CONFIG = LanguageModelConfig(model="transformer", hidden_size=16, num_layers=2, num_heads=2, window_tokens=6)
