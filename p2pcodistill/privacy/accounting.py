@@ -28,24 +28,28 @@ def import_opacus() -> Any:
     return opacus
 
 
-@functools.cache
 def noise_multiplier_for(plan: PrivacyPlan) -> float:
     """The standard deviation of the noise, in clip norms, with which all steps together stay within the plan's epsilon.
 
     Raises ConfigError.
     """
+    return _search(plan.epsilon, plan.delta, plan.sampling_rate, plan.num_steps)
+
+
+@functools.cache
+def _search(epsilon: float, delta: float, rate: float, num_steps: int) -> float:
     import_opacus()
     from opacus.accountants.utils import get_noise_multiplier
 
     with _accounting():
         return float(
             get_noise_multiplier(
-                target_epsilon=plan.epsilon,
-                target_delta=plan.delta,
-                sample_rate=plan.sampling_rate,
-                steps=plan.num_steps,
+                target_epsilon=epsilon,
+                target_delta=delta,
+                sample_rate=rate,
+                steps=num_steps,
                 accountant="prv",
-                epsilon_tolerance=max(0.01, plan.epsilon / 200),
+                epsilon_tolerance=max(0.01, epsilon / 200),
             )
         )
 

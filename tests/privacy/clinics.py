@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.privacy import PrivacyPlan, PrivacySpec, privacy_spec_of
 from p2pcodistill.config.site import CodistillationConfig, GroupSpec, NodeConfig
@@ -48,6 +49,20 @@ def make_ledger(folder: Path, **changes: Any) -> PrivacySpec:
     return spec
 
 
+def join_alone(
+    model: nn.Module, on_event: Callable[[Event], None] = lambda _: None, **options: Any
+) -> Codistiller:
+    return make_codistiller(
+        model,
+        CodistillationConfig(exchange_interval_steps=1000),
+        exchange=MemoryBoard().exchange("north", {}, on_event=on_event),
+        teachers=({},),
+        site="north",
+        global_model=GlobalModelConfig(),
+        **options,
+    )
+
+
 class Alone:
     """A launch of a private site without peers. By default, its `model` tells the signs of random rows apart."""
 
@@ -67,16 +82,8 @@ class Alone:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0)
         self.private = PrivateTraining(losses or self.losses, **(rows or {"num_rows": 100}))
         self.events: list[Event] = []
-        self.exchange = MemoryBoard().exchange("north", {}, on_event=self.events.append)
-        self.codistiller = make_codistiller(
-            self.model,
-            CodistillationConfig(exchange_interval_steps=1000),
-            exchange=self.exchange,
-            teachers=({},),
-            site="north",
-            global_model=GlobalModelConfig(),
-            **{"privacy": spec, "private": self.private, "optimizer": self.optimizer} | options,
-        )
+        options = {"privacy": spec, "private": self.private, "optimizer": self.optimizer} | options
+        self.codistiller = join_alone(self.model, self.events.append, **options)
 
     def losses(self, rows_B: Tensor) -> Tensor:
         return functional.cross_entropy(

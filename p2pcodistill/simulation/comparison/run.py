@@ -48,6 +48,11 @@ class Comparison:
 def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     """Run it in a new folder in `run_root`, report on `stream`, and return the exit status. Raises UserError."""
     file = override(load_toml(comparison.file), comparison.overrides)
+    if "privacy" in file:
+        raise ConfigError(
+            f"compare trains without differential privacy, so its figures would not be those of {comparison.file}: give it "
+            "a copy without the table [privacy]"
+        )
     tables = {name: file[name] for name in _TABLES if name in file}
     config = parse_model(NodeConfig, {"name": "site", **tables}, source=str(comparison.file))
     task = config.task.located_in(comparison.file.parent.absolute())

@@ -1,0 +1,216 @@
+"""A private site: what its loop may not do, and how it goes on after a crash."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from privacy.clinics import PLAN, TABLE, Alone, Run, join_alone, make_ledger, site_table
+from torch import Tensor, nn
+
+import p2pcodistill
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.privacy.chance import Units
+from p2pcodistill.privacy.ledger import read_ledger
+from p2pcodistill.strategies.base import Strategy
+from p2pcodistill.telemetry.training_events import (
+    Evaluated,
+    GlobalModelFinished,
+    GlobalModelJoined,
+    OwnModelCompared,
+    PrivacySpent,
+    WorkerWarned,
+)
+
+FAST = {"num_steps": 20, "learning_rate": 0.3}
+
+
+def test_a_loop_ends_with_its_budget_and_cannot_go_on(tmp_path: Path) -> None:
+    spec = make_ledger(tmp_path)
+    site = Alone(spec).train()
+    assert site.codistiller.num_steps == read_ledger(spec.ledger).num_charged == PLAN.num_steps
+    for launch in (site, Alone(spec)):
+        assert not launch.private.has_steps_left
+        with pytest.raises(ConfigError, match="all 20 steps of the privacy budget are spent"):
+            launch.private.backward()
+
+
+def test_an_empty_batch_is_a_step_with_noise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Units, "draw", lambda *_: torch.zeros(0, dtype=torch.int64))
+    site = Alone(make_ledger(tmp_path))
+    assert site.private.backward().isfinite()
+    assert all(parameter.grad.all() for parameter in site.model.parameters())
+
+
+def add_a_plain_gradient(site: Alone) -> None:
+    site.model.eval()
+    site.private.backward()
+    site.losses(torch.arange(5)).sum().backward()
+    site.optimizer.step()
+
+
+def step_twice(site: Alone) -> None:
+    site.step()
+    site.optimizer.step()
+
+
+def use_a_closure(site: Alone) -> None:
+    site.private.backward()
+    site.optimizer.step(lambda: site.losses(torch.arange(5)).sum().backward())
+
+
+def write_weights(site: Alone) -> None:
+    site.model[0].weight.data[0] = site.inputs_NF[0]
+    site.codistiller.finish()
+
+
+def use_another_optimizer(site: Alone) -> None:
+    site.losses(torch.arange(5)).sum().backward()
+    torch.optim.SGD(site.model.parameters(), lr=0.1).step()
+    site.step()
+
+
+def update_running_statistics(site: Alone) -> None:
+    site.model(site.inputs_NF)
+    site.codistiller.step()
+
+
+@pytest.mark.parametrize(
+    ("misuse", "why"),
+    [
+        (add_a_plain_gradient, "and no other"),
+        (step_twice, "and no other"),
+        (use_a_closure, "and no other"),
+        (write_weights, "'0.weight' has been changed"),
+        (use_another_optimizer, "has been changed"),
+        (update_running_statistics, "'1.running_mean' has been changed"),
+    ],
+)
+def test_nothing_but_a_charged_step_may_change_the_model(
+    tmp_path: Path, misuse: Callable[[Alone], None], why: str
+) -> None:
+    model = nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2).requires_grad_(False))
+    site = Alone(make_ledger(tmp_path), model)
+    site.step()
+    assert model.training and not model[1].running_mean.any()
+    with pytest.raises(ConfigError, match=why):
+        misuse(site)
+
+
+class Centred(nn.Module):
+    def forward(self, inputs_BF: Tensor) -> Tensor:
+        return inputs_BF - inputs_BF.mean(0)
+
+
+class Noisy(nn.Module):
+    def forward(self, inputs_BF: Tensor) -> Tensor:
+        return inputs_BF + torch.randn_like(inputs_BF)
+
+
+@pytest.mark.parametrize(
+    ("layers", "why"),
+    [
+        ([Centred(), nn.Linear(4, 2)], "must depend neither on other rows"),
+        ([Noisy(), nn.Linear(4, 2)], "nor on chance"),
+        (
+            [nn.BatchNorm1d(4, affine=False, track_running_stats=False), nn.Linear(4, 2)],
+            "neither on other rows",
+        ),
+        ([nn.BatchNorm1d(4), nn.Linear(4, 2)], "'0' cannot be trained row by row"),
+        ([nn.LSTM(4, 2)], "use DPLSTM"),
+        (
+            [
+                nn.Flatten(0),
+                nn.Unflatten(0, (-1, 2)),
+                nn.Linear(2, 1),
+                nn.Flatten(0),
+                nn.Unflatten(0, (-1, 2)),
+            ],
+            "first axis",
+        ),
+    ],
+)
+def test_a_model_whose_rows_are_not_independent_is_refused_before_any_step(
+    tmp_path: Path, layers: list[nn.Module], why: str
+) -> None:
+    spec = make_ledger(tmp_path)
+    with pytest.raises(ConfigError, match=why):
+        Alone(spec, nn.Sequential(*layers))
+    assert read_ledger(spec.ledger).num_charged == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "why"),
+    [
+        ({"private": None}, "this script would train without it"),
+        ({"privacy": None}, "private= needs a node"),
+        ({"optimizer": None}, "pass the optimizer"),
+        ({"strategies": [Strategy()]}, "strategies= is not covered"),
+        ({"rows": {"units": [*range(100)]}}, "protects each 'row'"),
+        ({"rows": {"units": [1.0, float("nan")]}}, "row 1 has none"),
+        ({"losses": lambda rows_B: torch.zeros(())}, "one loss for each row"),
+    ],
+)
+def test_a_script_that_does_not_fit_the_sites_file_is_refused(tmp_path: Path, options: Any, why: str) -> None:
+    with pytest.raises(ConfigError, match=why):
+        Alone(make_ledger(tmp_path), **options)
+
+
+def test_what_a_script_says_of_its_size_and_classes_stays_at_home(tmp_path: Path) -> None:
+    site = Alone(make_ledger(tmp_path), rows={"num_rows": 31}, weight=31, class_counts=[30, 1])
+    site.step()
+    assert GlobalModelJoined([], PLAN.num_units, False) in site.events
+    assert any(isinstance(event, WorkerWarned) and "there are 31" in event.why for event in site.events)
+
+
+def test_a_ledger_from_a_backup_or_with_less_noise_is_refused(tmp_path: Path) -> None:
+    spec = make_ledger(tmp_path)
+    backup = spec.ledger.read_text()
+    state = Alone(spec).train().codistiller.state_dict()
+    spec.ledger.write_text(backup)
+    with pytest.raises(ConfigError, match="has made 20 steps in this run, but its privacy ledger has only 0"):
+        Alone(spec).codistiller.load_state_dict(state)
+    spec.ledger.write_text(backup[: backup.index('"noise_multiplier"')] + '"noise_multiplier":1.0}\n')
+    with pytest.raises(ConfigError, match="too low for its epsilon"):
+        Alone(spec)
+
+
+@pytest.mark.parametrize(("fault", "at_step"), [("kill", 19), ("leave", 14), ("replace", 15)])
+def test_after_a_crash_a_site_spends_what_is_left_and_all_end_with_one_model(
+    tmp_path: Path, fault: str, at_step: int
+) -> None:
+    tables = [
+        site_table(tmp_path, "north", seed=1, training=FAST),
+        site_table(tmp_path, "south", seed=2, training=FAST),
+        site_table(tmp_path, "west", seed=3, training=FAST, privacy=None),
+    ]
+    faults = [{"kind": fault, "sites": ("north",), "at_step": at_step}]
+    faults += [] if fault == "replace" else [{"kind": "restart", "sites": ("north",), "at_s": 5.0}]
+    run = Run(tmp_path, tables, faults)
+    charged = [event.num_charged for event in run.of(PrivacySpent, "north")]
+    assert (
+        charged == sorted(charged) and charged[-1] == 20 and len(charged) == 20 + 2
+    )  # and one at each launch
+    assert len({run.of(GlobalModelFinished, name)[-1].digest for name in run.specs}) == 1
+    assert run.of(Evaluated, "north")[-1].metrics["auc"] > 0.8
+    assert run.of(OwnModelCompared, "west") and not run.of(OwnModelCompared, "north")
+
+
+def test_a_number_can_be_learnt_privately(tmp_path: Path) -> None:
+    task = TABLE | {"classes": [], "label_column": "fever", "features": ["label"]}
+    task |= {"categories": {"label": ["well", "ill"]}}
+    privacy = {"epsilon": 3.0, "num_units": 1000, "unit": "row"}
+    table = site_table(tmp_path, "north", seed=2, num_patients=500, task=task, training=FAST, privacy=privacy)
+    assert Run(tmp_path, [table]).of(Evaluated, "north")[-1].metrics["rmse"] < 0.8  # the mean alone: 1.1
+
+
+def test_the_script_of_the_manual_learns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = (Path(__file__).parents[2] / "docs/how-to/differential-privacy.md").read_text()
+    spec = make_ledger(tmp_path, num_units=1500, batch_size=300, unit_column="patient")
+    monkeypatch.setattr(p2pcodistill, "join", functools.partial(join_alone, privacy=spec), raising=False)
+    exec(page.partition("```python\n")[2].partition("```")[0], used := {})
+    assert (used["model"](used["inputs"]).argmax(1) == used["targets"]).float().mean() > 0.7
