@@ -16,6 +16,7 @@
   model/             the final model instead, if a pretrained one was fine-tuned: a folder for `from_pretrained`
   global-model.json  which contributions went into a global model; inside of model/ if there is that folder
   own-model          beside a global model, in the same form: the site's own, if it is better on its validation data
+  baseline/          with `trains_baseline`: the model that the site has trained alone, and its training checkpoints
   predictions.safetensors  its predictions on held-out examples
   vocabulary.json    its word pieces, if it is a language model that has any
 """
@@ -35,6 +36,7 @@ from typing import IO, Any
 from p2pcodistill.errors import DataError, DeviceError, FolderInUseError, MachineError, RunFolderError
 from p2pcodistill.files.atomic import write_durably
 
+BASELINE_FOLDER = "baseline"
 CONFIG_FILE = "config.json"
 EVENTS_FILE = "events.jsonl"
 OWN_MODEL_FILE = "own-model.safetensors"

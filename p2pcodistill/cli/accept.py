@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.config.cards import FIELDS, FIGURES
 from p2pcodistill.config.consortium import ConsortiumConfig
 from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import load_toml, override, parse_model
@@ -40,6 +41,8 @@ OWN_FLAGS = (
     "text_column",
     "script",
     "only_relays",
+    "cards",
+    "baseline",
     "set",
 )
 """Those that describe a new site, besides its name and address."""
@@ -63,7 +66,10 @@ def own_table(options: argparse.Namespace) -> dict[str, Any]:
     if options.only_relays and options.data:
         raise ConfigError("with --only-relays, nothing trains here: leave out --data")
     address = options.address and full_address(options.address)
-    tables = {
+    is_private = any(assignment.lstrip().startswith("privacy") for assignment in options.set)
+    fields = [name for name in FIELDS if options.cards and not (is_private and name in FIGURES)]
+    tables: dict[str, dict[str, Any]] = {
+        "cards": {"fields": fields},
         "consortium": {"address": address},
         "task": {key: getattr(options, key) for key in ("pretrained", "data", "label_column", "text_column")},
         "group": {"script": options.script},
@@ -73,6 +79,7 @@ def own_table(options: argparse.Namespace) -> dict[str, Any]:
         "listen": options.listen or listen_for(address),
         "proxy": options.proxy,
         "only_relays": options.only_relays,
+        "trains_baseline": options.baseline,
         **{name: {key: value for key, value in inner.items() if value} for name, inner in tables.items()},
     }
     return {key: value for key, value in table.items() if value}

@@ -165,6 +165,16 @@ def _add_own(parser: argparse._ActionsContainer, pretrained_help: str) -> None:
         "--only-relays", action="store_true", help="train nothing, and pass on what the others send"
     )
     parser.add_argument(
+        "--cards",
+        action="store_true",
+        help="tell all members this site's progress and links, and how good the model is on its validation data",
+    )
+    parser.add_argument(
+        "--baseline",
+        action="store_true",
+        help="after the run, also train alone, to see whether this site has gained",
+    )
+    parser.add_argument(
         "--set",
         metavar="KEY=VALUE",
         action="append",

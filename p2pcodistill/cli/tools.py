@@ -38,6 +38,7 @@ examples:
 _STATUS_EPILOG = """\
 examples:
   p2pcodistill status runs/run-berlin
+  p2pcodistill status runs/run-berlin --all
   p2pcodistill status runs/run-berlin --json
 """
 _TOPOLOGY_EPILOG = """\
@@ -112,6 +113,11 @@ def _add_status(commands: Commands) -> None:
         metavar="RUN",
         type=Path,
         help="the run folder of a node, or of a simulation: a line for each site",
+    )
+    status.add_argument(
+        "--all",
+        action="store_true",
+        help="show all members of the run, as far as their cards tell, and who gained",
     )
     status.add_argument("--json", action="store_true", help="print one JSON object instead of text")
     status.set_defaults(call=_status)
@@ -323,6 +329,10 @@ def _positive(text: str) -> int:
 def _status(options: argparse.Namespace) -> int:
     from p2pcodistill.report.terminal.status import show_status
 
+    if options.all:
+        from p2pcodistill.report.federation import show_federation
+
+        return show_federation(options.run, as_json=options.json, stream=sys.stdout)
     return show_status(options.run, as_json=options.json, stream=sys.stdout)
 
 

@@ -478,6 +478,10 @@ class Codistiller:
         has_changed, self._has_ending_changed = self._has_ending_changed, False
         return has_changed
 
+    def hears_stop(self) -> bool:
+        """Once training is over: whether the node has asked this rank to stop. This also counts as a sign of life."""
+        return self._exchange is not None and self._exchange.inbox().stop_requested
+
     def report(self, event: Event) -> None:
         """Add an event to the site's log. Does nothing on ranks other than 0 and without a node."""
         if self._exchange is not None:

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
+from p2pcodistill.config.cards import FIGURES, CardsConfig
 from p2pcodistill.config.consortium import ConsortiumConfig
 from p2pcodistill.config.global_model import MAX_MEMBERS, GlobalModelConfig
 from p2pcodistill.config.privacy import PrivacyConfig, PrivacySpec, fit_to_privacy
@@ -342,9 +343,13 @@ class NodeConfig(StrictModel):
     """How long a finished site keeps serving its last checkpoint to students that are still training, counted from the last
     chunk that any of them received."""
     metrics_port: Annotated[int, Field(ge=0, le=65535)] | None = None
-    """Port that answers HTTP requests for `/metrics` (Prometheus) and `/ready`; none: there is none."""
+    """Port that answers HTTP requests for a page of all members (`/`), `/metrics` (Prometheus) and `/ready`; none: there
+    is none."""
     metrics_host: str = "127.0.0.1"
     """Address for that port; use `0.0.0.0` to let other machines read them. They are neither encrypted nor protected."""
+    trains_baseline: bool = False
+    """After the run, train the same task alone, to see whether this site has gained. This doubles its training time."""
+    cards: CardsConfig | None = None
     consortium: ConsortiumConfig | None = None
     group: GroupConfig = GroupConfig()
     job: JobConfig = JobConfig()
@@ -379,6 +384,21 @@ class NodeConfig(StrictModel):
                     f"{key} is for sites that keep models of their own, but with [global_model], all have the same: remove "
                     "one of the two"
                 )
+        return self
+
+    @model_validator(mode="after")
+    def _check_figures(self) -> Self:
+        if self.trains_baseline and not self.uses_task:
+            raise ConfigError("trains_baseline needs a site at which the node trains [task]: remove it")
+        if self.privacy is None:
+            return self
+        if self.trains_baseline:
+            raise ConfigError("trains_baseline would save a model that [privacy] does not cover: remove it")
+        if figures := [name for name in (self.cards.fields if self.cards else ()) if name in FIGURES]:
+            raise ConfigError(
+                f"cards.fields lists {', '.join(figures)}, but [privacy] does not cover figures of this site's data: "
+                "list only progress, links and waiting"
+            )
         return self
 
     @property
@@ -520,6 +540,7 @@ class GroupSpec(ExchangeSpec):
     teacher_tasks: dict[str, TaskConfig] = Field(default_factory=dict)
     """The tasks of teachers whose model is another one, by their names."""
     privacy: PrivacySpec | None = None
+    trains_baseline: bool = False
 
     @property
     def machine_error_path(self) -> Path:

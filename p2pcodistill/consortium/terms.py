@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from p2pcodistill.config.cards import FIELDS, FIGURES
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.runfolder import flatten
@@ -21,6 +22,7 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
     yield from _under("settings", _settings(run_file.settings))
     if config.only_relays:
         yield "does", "trains nothing, and passes on what the members send each other, which it can read"
+        yield from _under("card", _on_its_card(config) if config.cards else ())
         return
     if config.uses_task:
         own = [*config.task.data, *config.task.held_out, *config.task.unlabelled_data]
@@ -39,6 +41,7 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
     else:
         yield "runs", "its own training code, and none of the lead's"
     yield from _under("sends", _what_leaves(config))
+    yield from _under("card", _on_its_card(config))
     yield "to", f"every member that {listed.lead.name} admits, also later, unless this site pins the members"
 
 
@@ -59,6 +62,15 @@ def _settings(settings: Mapping[str, Any]) -> list[str]:
     values = flatten({key: value for key, value in settings.items() if key != "run"})
     lines = [f"{key} = {json.dumps(value, default=str, ensure_ascii=False)}" for key, value in values.items()]
     return [*lines, *(f"[{key}]" for key, value in settings.items() if value == {})]
+
+
+def _on_its_card(config: NodeConfig) -> Iterator[str]:
+    if config.cards is None or not config.cards.fields:
+        yield "none: with --cards, the members could see its progress, and how good the model is here"
+        return
+    least = f", if it has at least {config.cards.min_rows} validation rows"
+    for name in dict.fromkeys(config.cards.fields):
+        yield FIELDS[name] + (least if name in FIGURES else "")
 
 
 def _what_leaves(config: NodeConfig) -> Iterator[str]:

@@ -1,15 +1,18 @@
-"""Answers HTTP requests about the node on a port of its own: `/metrics` for Prometheus, `/ready` for whatever starts it."""
+"""Answers HTTP requests about the node on a port of its own: `/` for people, `/metrics` for Prometheus, and `/ready` for
+whatever starts it."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
 import shutil
 import socket
 import time
 from collections.abc import Callable
 from http import HTTPStatus
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import p2pcodistill
 from p2pcodistill.config.site import NodeConfig
@@ -26,9 +29,16 @@ MAX_CONNECTIONS = 16
 
 _METRICS = "text/plain; version=0.0.4; charset=utf-8"
 _TEXT = "text/plain; charset=utf-8"
+_HTML = "text/html; charset=utf-8"
+_CONFINED = (
+    "Content-Security-Policy: default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'\r\n"
+    "X-Content-Type-Options: nosniff\r\nCache-Control: no-store\r\n"
+)
 
 
-def open_metrics(config: NodeConfig, state: SiteState, run_folder: Path) -> MetricsServer | None:
+def open_metrics(
+    config: NodeConfig, state: SiteState, run_folder: Path, page: Callable[[], str] | None = None
+) -> MetricsServer | None:
     """The server that `config` asks for, if any. It tells of `state` as it is at each request. Raises AddressError."""
     if config.metrics_port is None:
         return None
@@ -46,18 +56,26 @@ def open_metrics(config: NodeConfig, state: SiteState, run_folder: Path) -> Metr
     def readiness() -> tuple[bool, str]:
         return state.state not in ("stopping", *ENDED), state.state
 
-    return MetricsServer(config.metrics_host, config.metrics_port, metrics=metrics, readiness=readiness)
+    return MetricsServer(
+        config.metrics_host, config.metrics_port, metrics=metrics, readiness=readiness, page=page
+    )
 
 
 class MetricsServer:
-    """Listens on `host` and `port`. `metrics` and `readiness` are called for each request: the latter returns whether the
-    site is ready, and a word that says what it is doing."""
+    """Listens on `host` and `port`. `page`, `metrics` and `readiness` are called for each request: the last returns whether
+    the site is ready, and a word that says what it is doing."""
 
     def __init__(
-        self, host: str, port: int, *, metrics: Callable[[], str], readiness: Callable[[], tuple[bool, str]]
+        self,
+        host: str,
+        port: int,
+        *,
+        metrics: Callable[[], str],
+        readiness: Callable[[], tuple[bool, str]],
+        page: Callable[[], str] | None = None,
     ) -> None:
         """Listen at once, so that a port in use keeps the node from starting. Raises AddressError."""
-        self._metrics, self._readiness = metrics, readiness
+        self._metrics, self._readiness, self._page = metrics, readiness, page
         self._num_connections = 0
         family = socket.AF_INET6 if is_ip_literal(host) and ":" in host else socket.AF_INET
         try:
@@ -66,6 +84,7 @@ class MetricsServer:
             where = f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
             raise AddressError(f"metrics: {explain_bind_error(where, error)}") from None
         self.port: int = self._socket.getsockname()[1]
+        self._is_local = ipaddress.ip_address(self._socket.getsockname()[0]).is_loopback
 
     def close(self) -> None:
         """Stop listening."""
@@ -89,38 +108,50 @@ class MetricsServer:
                 # A client that is slow, talks too much or hangs up gets no answer.
                 with contextlib.suppress(TimeoutError, ValueError, OSError):
                     async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                        writer.write(self._answer(await _read_request(reader)))
+                        writer.write(self._answer(*await _read_request(reader)))
                         await writer.drain()
         finally:
             self._num_connections -= 1
             writer.close()
 
-    def _answer(self, request: str) -> bytes:
+    def _answer(self, request: str, host: str) -> bytes:
         method, _, rest = request.partition(" ")
         path = rest.partition(" ")[0].partition("?")[0]
         kind, allow = _TEXT, ""
         if method not in ("GET", "HEAD"):
             status, body = HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD are answered here\n"
             allow = "Allow: GET, HEAD\r\n"  # which RFC 9110 requires of a 405
+        elif path == "/" and self._page is not None:
+            # A web site could read the page through the user's browser, by letting its own name resolve to this machine.
+            if self._is_local and host not in ("", "localhost") and not is_ip_literal(host):
+                status, body = (
+                    HTTPStatus.FORBIDDEN,
+                    "open this page as localhost or 127.0.0.1, or set metrics_host\n",
+                )
+            else:
+                status, body, kind = HTTPStatus.OK, self._page(), _HTML
         elif path == "/metrics":
             status, body, kind = HTTPStatus.OK, self._metrics(), _METRICS
         elif path == "/ready":
             is_ready, word = self._readiness()
             status, body = HTTPStatus.OK if is_ready else HTTPStatus.SERVICE_UNAVAILABLE, f"{word}\n"
         else:
-            status, body = HTTPStatus.NOT_FOUND, "there are /metrics and /ready\n"
+            status, body = HTTPStatus.NOT_FOUND, "there are /, /metrics and /ready\n"
         content = body.encode()
         head = (
             f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: {kind}\r\nContent-Length: {len(content)}\r\n"
-            f"{allow}Connection: close\r\n\r\n"
+            f"{allow}{_CONFINED}Connection: close\r\n\r\n"
         )
         return head.encode() + (b"" if method == "HEAD" else content)
 
 
-async def _read_request(reader: asyncio.StreamReader) -> str:
-    """The first line of a request, once all its headers have been read. Raises ValueError if it is too long."""
-    first = await reader.readline()
+async def _read_request(reader: asyncio.StreamReader) -> tuple[str, str]:
+    """The first line of a request, and the host that its headers name. Raises ValueError if it is too long or malformed."""
+    first, host = await reader.readline(), ""
     for _ in range(MAX_HEADERS):
-        if not (await reader.readline()).strip():
-            return first.decode("latin-1")
+        name, _, value = (await reader.readline()).decode("latin-1").strip().partition(":")
+        if not name:
+            return first.decode("latin-1"), host
+        if name.lower() == "host":
+            host = urlsplit(f"//{value.strip()}").hostname or ""
     raise ValueError("too many headers")

@@ -61,9 +61,9 @@ class RunDescription(StrictModel):
     """Those that train, without their keys, which can be replaced."""
     topology: str
     """Digest of the topology."""
-    global_model: bool
+    global_model: bool = False
     """Whether the site's file has that table. Its keys may change."""
-    privacy: bool
+    privacy: bool = False
     """Likewise. The ledger holds what may not change."""
     task: TaskConfig
     training: TrainingConfig
@@ -266,4 +266,5 @@ class SitePlan:
             training=config.training.of_site(config.name, starts_alike=config.starts_alike),
             teacher_tasks=self.teacher_tasks,
             privacy=self.privacy,
+            trains_baseline=config.trains_baseline,
         )

@@ -27,6 +27,7 @@ from p2pcodistill.consortium.members import TOPIC as MEMBERS_TOPIC
 from p2pcodistill.consortium.standing import Standing
 from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.errors import MachineError, RunFolderError, UnansweredError, UserError
+from p2pcodistill.federation import card
 from p2pcodistill.files import limits as open_files
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.statements import Topic
@@ -39,6 +40,7 @@ from p2pcodistill.group.link_messages import (
     TrustChanged,
     Welcome,
 )
+from p2pcodistill.node.cards import CardKeeper
 from p2pcodistill.node.http_server import MetricsServer, open_metrics
 from p2pcodistill.node.linger import linger
 from p2pcodistill.node.members import MemberWatch
@@ -157,10 +159,11 @@ class Node:
         )
         report = self._events.write if self._members is None else self._members.report
         world = World(time.monotonic, on_thread, self._store, self._transport, self._workers, report)
-        topics: dict[str, Topic] = {}
+        topics: dict[str, Topic] = {card.TOPIC_NAME: card.TOPIC}
         if standing is not None:
             topics[MEMBERS_TOPIC] = standing.topic
         self._site = Site(role, world, topics=topics, kept=StatementStore(self._folder.store))
+        self._cards = CardKeeper(config, tuple(plan.keys), self.state, self._site)
         self._metrics: MetricsServer | None = None
         self._reload = reload
         self._reload_requested = asyncio.Event()
@@ -200,7 +203,7 @@ class Node:
         with self._stop.on_signals(self._reload_requested.set if self._reload else None):
             try:
                 await self._transport.open()
-                self._metrics = open_metrics(self._config, self.state, self._folder.path)
+                self._metrics = open_metrics(self._config, self.state, self._folder.path, self._cards.page)
                 self._events.write(
                     NodeStarted(
                         site=self._config.name,
@@ -244,6 +247,7 @@ class Node:
                     self._pump_ticks,
                     self._pump_reloads,
                     self._pump_members,
+                    self._cards.run,
                     self._site.signer.run,
                     self._pump_uploads,
                     self._tell_who_is_out_of_reach,
@@ -275,6 +279,7 @@ class Node:
         finished = await self._workers.run()
         site = self._site
         await _until(self._stop.at_once, site.signer.drained())
+        await self._cards.publish()  # before the others hear that this site has finished, and leave
         if finished:
             self._has_trained = True
             await site.feed(gossip.TrainingFinished())

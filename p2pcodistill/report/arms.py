@@ -30,6 +30,11 @@ class ArmResult:
     """The number of sites that learn from each other, if `sites` lacks some; None: it has all."""
 
     @property
+    def has_global_model(self) -> bool:
+        """Whether its sites train one model together. Its kind is `codistilled` all the same."""
+        return any(history.state.global_model is not None for history in self.sites.values())
+
+    @property
     def num_sites(self) -> int:
         """Including sites that `sites` lacks."""
         return self.num_members or len(self.sites)

@@ -10,6 +10,7 @@ from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.node.plan import RunDescription
 from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.federation import overview_lines, read_overview
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.notes import step_in_words
 from p2pcodistill.report.recorded import (
@@ -94,7 +95,9 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     from p2pcodistill.report.html.document import write_report  # late: drawing takes a second to import
 
     summary = summarise(run.name, run.results, run.num_steps, loss_unit=run.loss_unit, is_compared=False)
-    write_summary(summary, out)
+    (history,) = run.results[0].sites.values()
+    overview = read_overview(run.folder, history.state)
+    write_summary(summary | {"federation": overview.as_json()}, out)
     write_report(
         out / REPORT_FILE,
         title=run.name,
@@ -103,8 +106,11 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
         configuration_text=run.configuration_text,
         configuration_name="The site's configuration, in full",
         versions={},
+        overview=overview,
     )
     endings = [
         told for site, history in run.results[0].sites.items() for told in tell_endings(site, history.state)
     ]
+    if len(overview.members) > 1 or overview.own_gain:
+        print(*overview_lines(overview), sep="\n", end="\n\n", file=stream)
     tell([table(summary)], [*run.unfinished, *endings], out, stream)

@@ -87,6 +87,7 @@ def summarise(
 
     In detail:
 
+    - `has_global_model`: whether the compared arm of the kind `codistilled` trains one.
     - `compared_arms`: per kind, the name of the arm that these figures are of.
     - `by_seed`: the same figures for each seed. `over_seeds`: mean and half the range of each figure over the seeds; None
       with one seed.
@@ -102,6 +103,7 @@ def summarise(
         "loss_unit": loss_unit,
         "is_compared": is_compared,
         "has_gap": has_gap,
+        "has_global_model": any(arm.has_global_model for arm in first),
         "compared_arms": {kind: name for kind, name in chosen.items() if kind in KINDS},
     }
     summary |= _compare(first, has_gap=has_gap)
@@ -252,6 +254,7 @@ def _arm_summary(arm: ArmResult, compared: Sequence[ArmResult]) -> dict[str, Any
                 "num_gatings_by_teacher": dict(history.num_gatings),
                 "num_expiries_by_teacher": dict(history.num_expiries),
                 "num_faults": len(history.faults),
+                "num_held_out": history.state.scores.num_rows,
                 "is_evaluated": bool(history.evaluations),
                 "num_node_starts": history.num_node_starts,
                 "num_group_starts": history.num_group_starts,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rich.filesize import decimal
 
+from p2pcodistill.metrics.scores import few_rows_caveat
 from p2pcodistill.report.arms import KINDS, Kind
 from p2pcodistill.report.notes import of_seed, seeds_without_gap, step_in_words
 from p2pcodistill.report.summary import Summary
@@ -63,7 +64,7 @@ def headline(summary: Summary) -> str:
 def _who(kind: Kind, summary: Summary) -> str:
     """The sites of this kind that the headline is about; with their arm, if the run has several of the kind."""
     who = {
-        "codistilled": "codistilled sites",
+        "codistilled": "the global model" if summary.get("has_global_model") else "codistilled sites",
         "alone": "lone sites",
         "pooled": "one site with all data pooled",
     }[kind]
@@ -84,21 +85,25 @@ def _site_headline(summary: Summary) -> str:
     shown = "is not finite" if loss is None else f"is {loss:.3f} {summary['loss_unit']}"
     accuracy = values["metrics"].get("accuracy")
     if accuracy is not None and 0 <= accuracy <= 1:  # a script may log it in another unit
+        few = values.get("num_held_out") and few_rows_caveat(values["num_held_out"])
+        where += f", on {few}" if few else ""
         return f"The held-out accuracy of {site} is {percent(accuracy, 1)} {where}; its loss {shown}."
     return f"The held-out loss of {site} {shown} {where}."
 
 
 def _gap_sentence(summary: Summary) -> str:
+    is_global = summary.get("has_global_model")
+    method, sites = ("the global model", "members") if is_global else ("codistillation", "codistilled sites")
     if summary["gap_closed_ratio"] < 0:
-        return "Codistillation was worse than being alone: no part of the gap is closed."
+        return f"{method.capitalize()} was worse than being alone: no part of the gap is closed."
     gap = _with_spread(summary, "gap_closed_ratio", 100, 0)
     of_what = " in loss" if summary["final_accuracy"]["codistilled"] is not None else ""
     told = f"{gap}% of the gap{of_what} between alone and pooled is closed, without moving a byte of training data."
     if has_pooled_read_less(summary):
         passes = summary["data_passes"]
         told += (
-            f" That flatters codistillation: the pooled site has read the data only {passes['pooled']:.3g} times, "
-            f"the codistilled sites {passes['codistilled']:.3g} times."
+            f" That flatters {method}: the pooled site has read the data only {passes['pooled']:.3g} times, "
+            f"the {sites} {passes['codistilled']:.3g} times."
         )
     return told
 
@@ -171,7 +176,11 @@ def table(summary: Summary) -> FittedTable:
             f"held-out\n{summary['loss_unit']}", [number(values["final_val_loss"], 3) for values in sites]
         ),
         Column("lone\nloss at", [percent(of["steps_to_baseline_loss_ratio"]) for of in sites], leaves=8),
-        Column("swaps", [str(of["num_teacher_swaps"] or ABSENT) for of in sites], leaves=4),
+        Column(
+            "contri-\nbutions" if summary.get("has_global_model") else "swaps",
+            [str(of["num_teacher_swaps"] or ABSENT) for of in sites],
+            leaves=4,
+        ),
         Column("stale\nsteps", [number(of["mean_staleness_steps"], 1) for of in sites], leaves=6),
         Column(
             "stall",

@@ -53,7 +53,8 @@ class Task(Protocol):
     """One rank's data, and what to do with it.
 
     These attributes are optional: `published`, `shared`, `outputs` and `class_axis`, which are passed to
-    `group.joining.join`; `fine_tuning` (see `FineTuning`); and for the global model, `num_examples`, the site's training
+    `group.joining.join`; `fine_tuning` (see `FineTuning`); `num_held_out`, the site's validation examples, without which
+    its figures have no interval and stay off its card; and for the global model, `num_examples`, the site's training
     examples, and `class_counts`, how many of them each class has.
     """
 
@@ -102,15 +103,21 @@ class FineTuning:
     """Writes a trained model into an empty folder, in the format of the library that it comes from."""
 
 
+def pinned(spec: GroupSpec, *, may_write: bool = False) -> GroupSpec:
+    """`spec` with its pretrained model, if it has one, at the commit of the run's first start."""
+    if (pretrained := getattr(spec.task, "pretrained", None)) is None:
+        return spec
+    revision = getattr(spec.task, "revision", "main")
+    commit = kept_commit(pretrained, revision, spec.training_folder, may_write=may_write)
+    return spec.model_copy(update={"task": spec.task.model_copy(update={"revision": commit or revision})})
+
+
 def load_task(spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> Task:
     """Create the task that `spec` names, for one rank. A pretrained model stays at the commit of the run's first start.
 
     Raises DataError if its data is missing or too small, and ConfigError if a user's own task is not valid.
     """
-    if (pretrained := getattr(spec.task, "pretrained", None)) is not None:
-        revision = getattr(spec.task, "revision", "main")
-        commit = kept_commit(pretrained, revision, spec.training_folder, may_write=rank == 0)
-        spec = spec.model_copy(update={"task": spec.task.model_copy(update={"revision": commit or revision})})
+    spec = pinned(spec, may_write=rank == 0)
     make = offered(spec.task.name, "task", "make_task")
     task: Task = make(spec, rank=rank, num_ranks=num_ranks, device=device)
     if spec.task.is_built_in and (fine_tuning := getattr(task, "fine_tuning", None)) is not None:

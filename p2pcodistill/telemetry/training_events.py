@@ -87,6 +87,8 @@ class Evaluated(Event):
     val_loss: float
     duration_s: float
     metrics: dict[str, float] = field(default_factory=dict)
+    num_rows: int | None = None
+    """Of the held-out data; None if the task does not tell."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -308,6 +310,28 @@ class OwnModelCompared(Event):
     global_loss: float | None
     is_saved: bool
     metrics: dict[str, float] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class BaselineAdvanced(Event):
+    """After its run, the site has made `step` of the `num_steps` updates of a model that it trains alone."""
+
+    name: ClassVar[str] = "baseline-advanced"
+    step: int
+    num_steps: int
+
+
+@dataclass(frozen=True, slots=True)
+class BaselineCompared(Event):
+    """The validation `loss` and `metrics` of the model that the site has trained alone. Of `num_paired` rows, only the run's
+    final model classifies `num_won` correctly, and only this one `num_lost`; all are 0 unless each row has one class."""
+
+    name: ClassVar[str] = "baseline-compared"
+    loss: float | None
+    metrics: dict[str, float]
+    num_paired: int = 0
+    num_won: int = 0
+    num_lost: int = 0
 
 
 @dataclass(frozen=True, slots=True)

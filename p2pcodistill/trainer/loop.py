@@ -11,6 +11,7 @@ resume is just as complete, but cuDNN may compute different last bits.
 from __future__ import annotations
 
 import contextlib
+import math
 import numbers
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -29,6 +30,7 @@ from p2pcodistill.errors import GroupError
 from p2pcodistill.group.device import choose_precision, require_same_device
 from p2pcodistill.group.joining import Join as Join
 from p2pcodistill.group.joining import join
+from p2pcodistill.metrics.scores import FEW_ROWS
 from p2pcodistill.runfolder import CONFIG_FILE, OWN_MODEL_FILE, PREDICTIONS_FILE
 from p2pcodistill.strategies.global_model.description import describe_global_model
 from p2pcodistill.strategies.shared_examples import Shared
@@ -46,6 +48,7 @@ from p2pcodistill.telemetry.training_events import (
     TrainingEnded,
     TrainingStarted,
 )
+from p2pcodistill.trainer.baseline import train_baseline
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.meter import Meter
@@ -97,7 +100,7 @@ class Training:
         `may_diverge=False`, training ends with a GroupError before weights that are not finite could replace a sound
         checkpoint.
         """
-        self._clock = clock
+        self._clock, self._spec, self._control_group = clock, spec, control_group
         self._config = config = spec.training
         self._device = device
         self._rank = 0 if control_group is None else dist.get_rank(control_group)
@@ -195,8 +198,28 @@ class Training:
                 if self.seeks_start or self.seeks_mean or self.seeks_members:
                     time.sleep(SEEK_INTERVAL_S)
             self.end()
+            if self._spec.trains_baseline and not self._codistiller.stop_requested:
+                self._optimizer.state.clear()  # the checkpoint has it, and the baseline needs the memory
+                train_baseline(self, self._spec, self._another, is_lead=self._rank == 0)
         finally:
             self._codistiller.close()
+
+    def _another(self, spec: GroupSpec, join: Join) -> Training:
+        return Training(spec, self._device, self._control_group, join=join)
+
+    def is_told_to_stop(self) -> bool:
+        """After `end`, on every rank: whether the node wants the ranks to stop; they agree on this."""
+        return not self._checkpoints.all_agree(not self._codistiller.hears_stop())
+
+    @property
+    def predicts_classes(self) -> bool:
+        """Whether each example has one class."""
+        return bool(_meaning_of(self._task, is_custom=False)["outputs"] == "classes")
+
+    @property
+    def _num_held_out(self) -> int | None:
+        num_held_out = getattr(self._task, "num_held_out", None)
+        return int(num_held_out) if isinstance(num_held_out, numbers.Integral) else None
 
     @property
     def model(self) -> nn.Module:
@@ -315,6 +338,8 @@ class Training:
     def _measure_held_out_loss(self) -> float:
         if self._rank != 0:
             return 0.0
+        if self._codistiller.has_global_model and (self._num_held_out or FEW_ROWS) < FEW_ROWS:
+            return math.nan  # no member is named as harmful from a handful of rows
         # Otherwise, every member with other labels would seem to do harm.
         with self._own_model.with_class_frequencies(self._codistiller.logit_shift):
             return float(self.evaluate(self._model).loss)
@@ -455,7 +480,7 @@ class Training:
         duration_s = self._clock() - start_s
         # A user's task may return NumPy numbers.
         metrics = {name: float(value) for name, value in metrics.items()}
-        self.report(Evaluated(self._step, float(evaluation.loss), duration_s, metrics))
+        self.report(Evaluated(self._step, float(evaluation.loss), duration_s, metrics, self._num_held_out))
         return float(evaluation.loss)
 
     def evaluate(self, model: nn.Module) -> Evaluation:

@@ -12,6 +12,9 @@ from typing import Any
 from markupsafe import Markup
 from matplotlib.figure import Figure
 
+from p2pcodistill.federation.overview import Overview
+from p2pcodistill.federation.page import render_sections
+from p2pcodistill.metrics.scores import proportion
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.html import figures
 from p2pcodistill.report.html.ages import MAX_PANELS, staleness_and_lag
@@ -48,11 +51,13 @@ def write_report(
     edges: EdgeResults | None = None,
     topology: Topology | None = None,
     comparison: Mapping[str, Any] | None = None,
+    overview: Overview | None = None,
 ) -> None:
     """Write the report of `arms`, with their `summary` (from `summarise`), to `path`.
 
     `configuration_text` is shown verbatim under `configuration_name`; `versions` maps software to its version. `edges` and
     `topology` are those of the first codistilled arm under the first seed. `comparison` comes from `comparison_section`.
+    The report of a site's own run begins with its `overview` of all members.
     """
     codistilled = next((arm for arm in arms if arm.kind == "codistilled"), None)
     has_timeline = codistilled is not None and _timeline_adds_something(codistilled)
@@ -63,8 +68,10 @@ def write_report(
     page = render(
         Path(__file__).with_name("template.html"),
         title=title,
-        headline=headline(summary),
-        tiles=_tiles(summary),
+        headline=headline(summary) + ("" if overview is None else overview.own_gain),
+        tiles=_tiles(summary) if overview is None else [],
+        sections="" if overview is None else render_sections(overview),
+        has_global_model=summary["has_global_model"],
         notes=summary["notes"],
         comparison=comparison,
         loss_unit=summary["loss_unit"],
@@ -73,7 +80,7 @@ def write_report(
         has_baseline=summary["is_compared"] and summary["final_val_loss"]["alone"] is not None,
         is_compared=summary["is_compared"],
         training=_site_table(summary, lambda values: _training_figures(values, summary["loss_unit"])),
-        exchange=_site_table(summary, _exchange_figures),
+        exchange=_site_table(summary, lambda values: _exchange_figures(values, summary["has_global_model"])),
         models=_models(summary),
         pictures=_pictures(arms, summary)
         | {
@@ -167,6 +174,7 @@ def _training_figures(values: Mapping[str, Any], loss_unit: str) -> dict[str, st
     return {
         "accuracy": percent(values["metrics"].get("accuracy"), 1),
         "balanced accuracy": percent(values["metrics"].get("balanced_accuracy"), 1),
+        "validation rows, and the interval of the accuracy": _rows_and_interval(values),
         f"final held-out loss, {loss_unit}": number(values["final_val_loss"], 3),
         "calibration error": percent(values["metrics"].get("calibration_error"), 1),
         "steps": str(values["num_steps"]) + ("" if values["finished"] else " (not finished)"),
@@ -176,9 +184,19 @@ def _training_figures(values: Mapping[str, Any], loss_unit: str) -> dict[str, st
     }
 
 
-def _exchange_figures(values: Mapping[str, Any]) -> dict[str, str]:
+def _rows_and_interval(values: Mapping[str, Any]) -> str:
+    num_rows, accuracy = values["num_held_out"], values["metrics"].get("accuracy")
+    if num_rows is None or accuracy is None or not 0 <= accuracy <= 1:
+        return ABSENT
+    estimate = proportion(accuracy * num_rows, num_rows)
+    return f"{estimate.caveat or num_rows} ({percent(estimate.low)} to {percent(estimate.high)})"
+
+
+def _exchange_figures(values: Mapping[str, Any], has_global_model: bool) -> dict[str, str]:
     return {
-        "teacher swaps": str(values["num_teacher_swaps"] or ABSENT),
+        "contributions taken in" if has_global_model else "teacher swaps": str(
+            values["num_teacher_swaps"] or ABSENT
+        ),
         "mean staleness, steps": number(values["mean_staleness_steps"], 1),
         "mean lag, steps": number(values["mean_lag_steps"], 1),
         "exchange stall": percent(values["exchange_stall_ratio"], 2)

@@ -7,12 +7,14 @@ from typing import Any
 
 import jinja2
 
+from p2pcodistill import federation
+
 
 def render(template: Path, **values: Any) -> str:
     """The page that `template` makes of `values`. Every name in it must have a value. It may use the templates beside this
-    file."""
+    file, and the style sheet of the node's page."""
     environment = jinja2.Environment(
-        loader=jinja2.FileSystemLoader([template.parent, Path(__file__).parent]),
+        loader=jinja2.FileSystemLoader([template.parent, Path(__file__).parent, *federation.__path__]),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,

@@ -11,6 +11,8 @@ from datetime import datetime
 from types import TracebackType
 from typing import Self, TextIO
 
+from p2pcodistill.federation.card import full_card
+from p2pcodistill.federation.overview import Member
 from p2pcodistill.report.terminal.averaging import final_mean_in_words, wait_in_words
 from p2pcodistill.report.terminal.progress import (
     describe,
@@ -43,6 +45,8 @@ from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMea
 from p2pcodistill.telemetry.state.global_model import GLOBAL_MODEL_EVENTS, event_in_words
 from p2pcodistill.telemetry.state.site import SiteState, printable
 from p2pcodistill.telemetry.training_events import (
+    BaselineAdvanced,
+    BaselineCompared,
     Evaluated,
     EvaluatingStarted,
     FinalMeanAwaited,
@@ -116,7 +120,10 @@ class PlainView:
         silent_s = now_s - shown.line_s
         if (
             shown.progress.state != state_before
-            or (isinstance(event, Evaluated | SyntheticMeasured) and silent_s >= self._interval_s)
+            or (
+                isinstance(event, Evaluated | BaselineAdvanced | SyntheticMeasured)
+                and silent_s >= self._interval_s
+            )
             or (isinstance(event, StepMeasured) and silent_s >= 4 * self._interval_s)
         ):
             shown.line_s = now_s
@@ -200,6 +207,13 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"its workers {event.how} and start again in {delay_s:.3g} s{event.last_words}"
         case PrivacySpent() if event.num_charged in (0, event.num_steps):
             return f"privacy: {event.in_words}"
+        case BaselineCompared():
+            here = Member(progress.site, True, full_card(progress, 0), "", 0)
+            return (
+                f"against training alone: {here.verdict}: {here.evidence}"
+                if here.verdict
+                else "its baseline has diverged"
+            )
         case TaskDescribed():
             return "; ".join(event.facts)
         case EvaluatingStarted():

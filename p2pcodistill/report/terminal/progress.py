@@ -4,19 +4,47 @@ from __future__ import annotations
 
 from collections import Counter
 
+from p2pcodistill.federation.overview import metric_in_words
+from p2pcodistill.metrics.scores import few_rows_caveat, show
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
 from p2pcodistill.report.notes import reasons_in_words
 from p2pcodistill.report.table import ABSENT, against_fp16, byte_count
 from p2pcodistill.telemetry.node_events import ConfigReloaded, GroupStalled, Refused
 from p2pcodistill.telemetry.simulation_events import SyntheticMeasured
+from p2pcodistill.telemetry.state.scores import LOSS
 from p2pcodistill.telemetry.state.site import ENDED, SiteState, printable
 
 _MAX_NAMED_PEERS = 3
 
 
+def main_metric_in_words(progress: SiteState) -> str | None:
+    """The task's own metric at the last evaluation, with the caveat for few rows; None if it only has a loss."""
+    scores = progress.scores
+    if scores.metric is None or scores.metric == LOSS:
+        return None
+    caveat = scores.num_rows and few_rows_caveat(scores.num_rows)
+    return f"{metric_in_words(scores.metric)} {show(scores.figures[scores.metric])}{f' ({caveat})' if caveat else ''}"
+
+
+def _others_in_words(progress: SiteState) -> list[str]:
+    if progress.global_model is not None:
+        held = [
+            f"{name} to step {of.in_use[1]}" for name, of in progress.learning.teachers.items() if of.in_use
+        ]
+        told = " and ".join(held) if len(held) <= _MAX_NAMED_PEERS else f"{len(held)} members"
+        return [f"with the contributions of {told}"] if held else []
+    resting = progress.resting_teachers
+    return [
+        f"{teacher} {steps} steps stale{' and not teaching' if teacher in resting else ''}"
+        for teacher, steps in progress.staleness_steps.items()
+    ]
+
+
 def describe(progress: SiteState) -> str:
     """One line about a site, with everything that is known."""
     parts: list[str] = [progress.state]
+    if progress.state == "baseline" and (baseline := progress.baseline_progress):
+        return f"trains alone for its baseline, step {baseline.step}/{baseline.num_steps}"
     if progress.num_steps is not None:
         parts.append(f"step {progress.step}/{progress.num_steps}")
     elif progress.step:
@@ -25,12 +53,10 @@ def describe(progress: SiteState) -> str:
         parts.append(f"loss {progress.loss:.3f}")
     if progress.val_loss is not None:
         parts.append(f"held-out {progress.val_loss:.3f}")
+    if metric := main_metric_in_words(progress):
+        parts.append(metric)
     if progress.neighbours and progress.state not in ENDED:
-        resting = progress.resting_teachers
-        parts += [
-            f"{teacher} {steps} steps stale{' and not teaching' if teacher in resting else ''}"
-            for teacher, steps in progress.staleness_steps.items()
-        ]
+        parts += _others_in_words(progress)
         absent = {
             "without": [peer for peer in progress.missing_neighbours if peer not in progress.relays],
             "relayed:": [peer for peer in progress.missing_neighbours if peer in progress.relays],

@@ -8,6 +8,8 @@ from typing import TypeAlias
 
 from rich.text import Text
 
+from p2pcodistill.federation.overview import metric_in_words
+from p2pcodistill.metrics.scores import FEW_ROWS, show
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
 from p2pcodistill.report.table import ABSENT, byte_count, number, times
 from p2pcodistill.report.terminal.averaging import wait_in_words
@@ -22,6 +24,7 @@ from p2pcodistill.report.terminal.progress import (
 )
 from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.telemetry.state.global_model import state_in_words
+from p2pcodistill.telemetry.state.scores import LOSS, ScoreState
 from p2pcodistill.telemetry.state.site import ENDED, SiteState, State, printable
 
 Groups: TypeAlias = dict[str, dict[str, SiteState]]
@@ -31,6 +34,7 @@ _STATE_STYLES: dict[State, str] = {
     "training": "green",
     "evaluating": "green",
     "averaging": "green",
+    "baseline": "green",
     "serving": "green",
     "relaying": "green",
     "simulating": "green",
@@ -133,6 +137,7 @@ _HEADINGS = {
     "step": ("", "step"),
     "loss": ("", "loss"),
     "val_loss": ("held-", "out"),
+    "metric": ("", ""),
     "stale": ("stale", "steps"),
     "peers": ("", "peers"),
     "sent": ("", "sent"),
@@ -142,7 +147,7 @@ _HEADINGS = {
     "time_left": ("time", "left"),
 }
 _LEFT_ALIGNED = frozenset({"site", "state"})
-_DISPENSABLE = ("peers", "loss", "received", "frame_ratio", "speed")
+_DISPENSABLE = ("peers", "loss", "received", "frame_ratio", "speed", "metric")
 """Columns that a narrow screen drops, the most dispensable first."""
 _HEADINGS_WITHOUT_TRAINING = {
     name: _HEADINGS[name] for name in ("site", "state", "step", "stale", "sent")
@@ -154,7 +159,15 @@ def _lay_out(sites: Sequence[tuple[str, SiteState]], num_columns: int) -> tuple[
     """The two lines of headings and a line per site, in columns as wide as their contents."""
     rows = [_cells(site, progress) for site, progress in sites]
     is_trained = not sites or any(progress.synthetic is None for _, progress in sites)
-    words = _HEADINGS if is_trained else _HEADINGS_WITHOUT_TRAINING
+    words = dict(_HEADINGS if is_trained else _HEADINGS_WITHOUT_TRAINING)
+    metrics = {progress.scores.metric or LOSS for _, progress in sites} - {LOSS}
+    if is_trained and metrics:
+        first, _, last = (metric_in_words(*metrics) if len(metrics) == 1 else "main metric").rpartition(" ")
+        words["metric"] = first, last
+    else:
+        words.pop("metric", None)
+    if any(progress.global_model for _, progress in sites):
+        words["stale"] = "steps", "to fetch"
     widths = {
         name: max([len(word) for word in heading] + [len(row[name]) for row in rows])
         for name, heading in words.items()
@@ -199,12 +212,14 @@ def _cells(site: str, progress: SiteState) -> dict[str, Text]:
     name.truncate(MAX_SITE_CHARACTERS, overflow="ellipsis")
     peers = connected_in_words(progress) if progress.neighbours else ABSENT
     is_training = progress.state == "training"
+    shown = (progress.state == "baseline" and progress.baseline_progress) or progress
     return {
         "site": name,
         "state": Text(progress.state, style=_STATE_STYLES.get(progress.state, "")),
-        "step": Text(_of(progress.step, progress.num_steps)),
+        "step": Text(_of(shown.step, shown.num_steps)),
         "loss": Text(number(progress.loss, 3)),
         "val_loss": Text(number(progress.val_loss, 3), style="bold"),
+        "metric": Text(_metric(progress.scores), style="bold"),
         "stale": Text(_stale(progress), style="yellow" if is_cut_off else ""),
         "peers": Text(peers, style="bold yellow" if is_cut_off else ""),
         "sent": Text(byte_count(progress.num_bytes_sent)),
@@ -213,6 +228,13 @@ def _cells(site: str, progress: SiteState) -> dict[str, Text]:
         "speed": Text(number(progress.steps_per_s, 1) if is_training else ABSENT),
         "time_left": Text(ABSENT if progress.time_left_s is None else duration(progress.time_left_s)),
     }
+
+
+def _metric(scores: ScoreState) -> str:
+    if scores.metric is None or scores.metric == LOSS:
+        return ABSENT
+    is_few = scores.num_rows is not None and scores.num_rows < FEW_ROWS
+    return show(scores.figures[scores.metric]) + (f" ({scores.num_rows} rows)" if is_few else "")
 
 
 def _of(step: int, num_steps: int | None) -> str:

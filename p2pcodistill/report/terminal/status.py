@@ -20,6 +20,7 @@ from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mea
 from p2pcodistill.report.terminal.progress import (
     describe,
     duration,
+    main_metric_in_words,
     refusals_in_words,
     reload_in_words,
     stall_in_words,
@@ -164,8 +165,13 @@ class SiteStatus:
         left = "" if state.time_left_s is None else f", {duration(state.time_left_s)} left"
         yield "step", f"{state.step}{of}{speed}{left}"
         yield "loss", f"{number(state.loss, 3)}, held-out {number(state.val_loss, 3)}"
+        if metric := main_metric_in_words(state):
+            yield "metric", metric
         for name, teacher in self.teachers.items():
-            yield "teacher", f"{name}: {self._teacher_in_words(name, teacher)}"
+            yield (
+                "member" if state.global_model else "teacher",
+                f"{name}: {self._teacher_in_words(name, teacher)}",
+            )
             if told := averaging_in_words(name, teacher):
                 yield "weights", told
         if state.mean_awaited is not None and state.state == "averaging":
@@ -176,7 +182,7 @@ class SiteStatus:
             yield "privacy", printable(state.privacy.in_words)
         if state.global_model is not None:
             for told in state_in_words(state.global_model, state.site):
-                yield "global model", printable(told)
+                yield "model", printable(told)
         if state.students or state.num_published:
             age_s = self.age_s(state.published_s)
             last = "" if age_s is None else f", the last {duration(age_s)} ago"
@@ -218,7 +224,8 @@ class SiteStatus:
         stale = self.state.staleness_steps.get(name, 0)
         why = _why_not_teaching(teacher)
         resting = f"; does not teach for now: {why}" if why else ""
-        return f"step {teacher.in_use[1]}, {duration(age_s)} old, {stale} steps behind its newest{resting}"
+        held = "its contribution to step" if self.state.global_model else "step"
+        return f"{held} {teacher.in_use[1]}, {duration(age_s)} old, {stale} steps behind its newest{resting}"
 
     def _link_in_words(self, peer: str) -> str:
         state = self.state

@@ -155,7 +155,7 @@ class ClicksTask:
         self._buckets_NK = torch.from_numpy(clicks.train.buckets_NK)
         self._labels_N = torch.from_numpy(clicks.train.labels_N)
         self._held_out = clicks.held_out
-        self.num_examples = len(clicks.train)
+        self.num_examples, self.num_held_out = len(clicks.train), len(clicks.held_out)
         self.class_counts = self._labels_N.bincount(minlength=2).tolist()
         self.shared: Shared | None = None
         if spec.task.shared is not None and spec.task.exchanges_predictions:

@@ -50,7 +50,7 @@ class SequenceTask:
         self._order = ExampleOrder(
             len(train), batch_size=training.batch_size, seed=training.seed, rank=rank, num_ranks=num_ranks
         )
-        self.num_examples = len(train)
+        self.num_examples, self.num_held_out = len(train), len(held_out)
         num_passes = training.num_steps * training.batch_size * num_ranks / len(train)
         passes = f"{training.num_steps} steps read each {num_passes:.1f} times"
         base = describe_base(spec.task.pretrained, spec.task.revision)

@@ -75,6 +75,7 @@ class ImagesTask:
         else:
             self._images = load_site_images(spec.task)
         self.num_examples = len(self._images.train.labels_N)
+        self.num_held_out = len(self._images.held_out.labels_N)
         self.outputs = "multi-label" if spec.task.multi_label else "classes"
         if not spec.task.multi_label:
             self.class_counts = self._images.train.labels_N.bincount(

@@ -91,6 +91,7 @@ class LanguageModelTask:
         self._data = LanguageData(config, spec.training, self._vocabulary, rank=rank, num_ranks=num_ranks)
         if self._data.num_windows is not None:
             self.num_examples = self._data.num_windows
+        self.num_held_out = len(self._data.held_out) // config.window_tokens
         self.published, self.fine_tuning = "all", None
         if isinstance(self._vocabulary, PretrainedVocabulary):
             self.published = "trained"

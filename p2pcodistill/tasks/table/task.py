@@ -53,6 +53,7 @@ class TableTask:
         self._site = site = load_site_rows(config, self._features)
         self._statistics = measure(site, self._features, config, Encoder(self._features, config).gap_codes)
         self.num_examples, self.groups = len(site.train), site.groups
+        self.num_held_out = len(site.held_out)
         self.outputs = "classes" if config.classes else "numbers"
         self._centre, self._unit = 0.0, 1.0
         if config.classes:

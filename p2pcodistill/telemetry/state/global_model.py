@@ -49,11 +49,16 @@ class GlobalModelState:
                 self.own_model = event
 
 
+def wait_in_words(members: Sequence[str], reason: str) -> str:
+    """For whom a site waits and why, given the fields of `MembersAwaited`."""
+    return f"waits for {_listed(members)} {_WAITS.get(reason, '')}".rstrip()
+
+
 def event_in_words(event: Event, site: str) -> str | None:
     """What `site` tells its user when one of `GLOBAL_MODEL_EVENTS` happens; None if there is nothing to say."""
     match event:
         case MembersAwaited() if event.members:
-            return f"waits for {_listed(event.members)} {_WAITS.get(event.reason, '')}, for at most {event.wait_s:g} s"
+            return f"{wait_in_words(event.members, event.reason)}, for at most {event.wait_s:g} s"
         case MembersGivenUp():
             return f"has waited {event.wait_s:g} s for {_listed(event.members)} {_WAITS.get(event.reason, '')}, and goes on"
         case ContributionLeftOut() if event.member == site:

@@ -42,9 +42,12 @@ from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMea
 from p2pcodistill.telemetry.state.fetched import Fetched, fp16_ratio, note_fetched
 from p2pcodistill.telemetry.state.global_model import GLOBAL_MODEL_EVENTS, GlobalModelState
 from p2pcodistill.telemetry.state.refusals import Refusals
+from p2pcodistill.telemetry.state.scores import ScoreState
 from p2pcodistill.telemetry.state.teachers import TeacherTracker
 from p2pcodistill.telemetry.state.totals import TrafficTotals
 from p2pcodistill.telemetry.training_events import (
+    BaselineAdvanced,
+    BaselineCompared,
     Evaluated,
     EvaluatingStarted,
     FinalMeanAwaited,
@@ -72,6 +75,7 @@ State: TypeAlias = Literal[
     "training",
     "evaluating",
     "averaging",
+    "baseline",
     "restarting",
     "stopping",
     "serving",
@@ -114,6 +118,9 @@ class SiteState:
     num_steps: int | None = None
     loss: float | None = None
     val_loss: float | None = None
+    scores: ScoreState = field(default_factory=ScoreState)
+    baseline_progress: BaselineAdvanced | None = None
+    """How far the model is that the site trains alone, if the state is `baseline`."""
     steps_per_s: float | None = None
     neighbours: tuple[str, ...] = ()
     teachers: tuple[str, ...] = ()
@@ -217,6 +224,13 @@ class SiteState:
                 self.num_fp16_bytes = event.num_fp16_bytes
             case Evaluated():
                 self.val_loss = event.val_loss
+                self.scores.update(event)
+            case BaselineAdvanced() if self.state != "stopping":
+                self.state, self.baseline_progress = "baseline", event
+            case BaselineCompared():
+                self.scores.baseline = event
+                if self.state == "baseline":
+                    self.state = "serving" if self.neighbours else "finished"
             case NodeStarted():
                 if event.only_relays and self.state == "finished":  # it is started for sites that go on
                     self.finished_peers.clear()

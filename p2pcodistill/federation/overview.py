@@ -1,0 +1,233 @@
+"""All members as one of them sees them, in words: what `status --all`, the node's page and the report show."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from p2pcodistill.federation.card import Card, Gain, Scores, full_card
+from p2pcodistill.metrics.scores import Estimate, few_rows_caveat, proportion, show
+from p2pcodistill.telemetry.state.ending import ending_of
+from p2pcodistill.telemetry.state.global_model import wait_in_words
+from p2pcodistill.telemetry.state.scores import MAIN_METRICS
+from p2pcodistill.telemetry.state.site import SiteState, printable
+
+OLD_CARD_S = 180.0
+"""A site that runs renews its card more often than this, so that its age is only shown from then on."""
+GAINED, LOST, UNCLEAR = "gained", "lost", "no clear difference"
+_AT_REST = ("finished", "stopped", "failed", "killed")
+
+
+def metric_in_words(metric: str) -> str:
+    """The name of a metric for people."""
+    return printable({"auc": "AUC", "f1": "F1", "rmse": "RMSE"}.get(metric, metric.replace("_", " ")))
+
+
+def estimate_in_words(metric: str, value: float, num_rows: int | None) -> str:
+    """A figure with the caveat for few rows, and with its interval if it is a share of rows."""
+    if num_rows is None:
+        return show(value)
+    if metric == "accuracy" and 0 <= value <= 1:
+        return str(proportion(value * num_rows, num_rows))
+    return str(Estimate(value, None, None, num_rows))
+
+
+def verdict_of(gain: Gain) -> str:
+    """Whether the site has gained. Without an interval, chance cannot be ruled out, and the words say less."""
+    sign = 1 if MAIN_METRICS.get(gain.metric, True) else -1
+    if gain.interval is None:
+        return (
+            UNCLEAR
+            if not gain.difference
+            else "seems to have " + (GAINED if sign * gain.difference > 0 else LOST)
+        )
+    low, high = sorted(sign * end for end in gain.interval)
+    return GAINED if low > 0 else LOST if high < 0 else UNCLEAR
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """One member. Without a `card`, or without progress on it, there is only what this site has `seen` of it."""
+
+    name: str
+    is_here: bool
+    card: Card | None
+    seen: str
+    age_s: float
+    """Of the card, by the clocks of two machines."""
+
+    @property
+    def state(self) -> str:
+        """What it is doing."""
+        if self.card is None or self.card.progress is None:
+            return self.seen
+        state = printable(self.card.progress.state)
+        is_old = self.age_s >= OLD_CARD_S and state not in _AT_REST
+        return f"{state}, {self.age_s / 60:,.0f} min ago" if is_old else state
+
+    @property
+    def share_done(self) -> float | None:
+        """Of its steps, from 0 to 1."""
+        progress = self.card and self.card.progress
+        return min(1.0, progress.step / progress.num_steps) if progress and progress.num_steps else None
+
+    @property
+    def step(self) -> str:
+        """As in `120/500`; empty if it is not told."""
+        if not (progress := self.card and self.card.progress):
+            return ""
+        return f"{progress.step}/{progress.num_steps}" if progress.num_steps else str(progress.step or "")
+
+    @property
+    def waiting(self) -> str:
+        """For whom it waits and why; empty if it does not, or does not tell."""
+        waiting = self.card and self.card.waiting
+        return (
+            printable(wait_in_words(waiting.members, waiting.reason)) if waiting and waiting.members else ""
+        )
+
+    @property
+    def scores(self) -> Scores | None:
+        """Those on its card."""
+        return self.card.scores if self.card else None
+
+    @property
+    def score(self) -> str:
+        """How good the model is there; empty if it is not told."""
+        if (scores := self.scores) is None:
+            return ""
+        return f"{metric_in_words(scores.metric)} {estimate_in_words(scores.metric, scores.value, scores.num_rows)}"
+
+    @property
+    def verdict(self) -> str:
+        """See `verdict_of`; empty if it is not told."""
+        return verdict_of(self.card.gain) if self.card and self.card.gain else ""
+
+    @property
+    def evidence(self) -> str:
+        """What the verdict rests on."""
+        if not (gain := self.card and self.card.gain):
+            return ""
+        notes = [" to ".join(map(_signed, gain.interval)) if gain.interval else "no interval"]
+        notes += filter(None, [few_rows_caveat(gain.num_rows) if gain.num_rows else None])
+        against = f"against {show(gain.alone)} alone"
+        return f"{metric_in_words(gain.metric)} {_signed(gain.difference)} ({'; '.join(notes)}) {against}"
+
+
+def _signed(number: float) -> str:
+    return show(number) if number < 0 else f"+{show(abs(number))}"
+
+
+@dataclass(frozen=True, slots=True)
+class Contribution:
+    """What a member has put into the global model: its steps, and its share of the weight of all."""
+
+    name: str
+    num_steps: int
+    share: float
+
+
+@dataclass(frozen=True, slots=True)
+class Overview:
+    """The run as `site` sees it."""
+
+    run: str
+    site: str
+    members: tuple[Member, ...]
+    contributions: tuple[Contribution, ...]
+    """Empty until the site has ended with a global model."""
+    problems: tuple[str, ...]
+
+    @classmethod
+    def of(
+        cls, run: str, names: Iterable[str], state: SiteState, cards: Mapping[str, Card], now_unix_s: float
+    ) -> Overview:
+        """Of the members with these `names`, at the site that has this `state`, of which all is shown."""
+        cards = {**cards, state.site: full_card(state, now_unix_s)}
+        members = tuple(
+            Member(name, name == state.site, card, _seen(state, name), now_unix_s - (made_s or now_unix_s))
+            for name in dict.fromkeys([*names, state.site])
+            for card in (cards.get(name),)
+            for made_s in (card and card.made_unix_s,)
+            if name
+        )
+        end = state.global_model.finished if state.global_model else None
+        steps, weights = (end.steps, end.weights) if end else ({}, {})
+        total = sum(weights.values()) or 1.0
+        contributions = [Contribution(name, steps[name], weights.get(name, 0.0) / total) for name in steps]
+        return cls(run, state.site, members, tuple(contributions), tuple(_problems(state, members)))
+
+    @property
+    def links(self) -> list[tuple[str, str]]:
+        """The pairs of members of which at least one says that they are connected."""
+        names = {member.name for member in self.members}
+        told = [(of.name, peer) for of in self.members if of.card for peer in of.card.links or ()]
+        return sorted({(min(pair), max(pair)) for pair in told if pair[1] in names and pair[0] != pair[1]})
+
+    @property
+    def gains(self) -> str:
+        """Which sites have gained against training alone, in a sentence."""
+        by_verdict: dict[str, list[str]] = {}
+        for member in self.members:
+            by_verdict.setdefault(member.verdict or "not known", []).append(member.name)
+        if by_verdict.keys() == {"not known"}:
+            return "No site has told how the model compares with training alone, which `trains_baseline = true` measures."
+        parts = [f"{verdict}: {', '.join(names)}" for verdict, names in sorted(by_verdict.items())]
+        return f"Against training alone, {'; '.join(parts)}."
+
+    @property
+    def own_gain(self) -> str:
+        """Whether this site has gained, as a sentence that follows another; empty without a baseline."""
+        here = [member for member in self.members if member.is_here and member.verdict]
+        return "".join(f" Against training alone: {of.verdict}, with {of.evidence}." for of in here)
+
+    def as_json(self) -> dict[str, Any]:
+        """For programs. What is not told is null."""
+        return {
+            "run": self.run,
+            "site": self.site,
+            "members": {
+                member.name: {
+                    "state": member.state,
+                    "verdict": member.verdict or None,
+                    "card": member.card and member.card.model_dump(mode="json"),
+                }
+                for member in self.members
+            },
+            "links": [list(pair) for pair in self.links],
+            "contributions": {
+                of.name: {"num_steps": of.num_steps, "share": of.share} for of in self.contributions
+            },
+            "problems": list(self.problems),
+        }
+
+
+def _seen(state: SiteState, name: str) -> str:
+    if name in state.finished_peers:
+        return "finished"
+    if name in state.relays:
+        return f"through {state.relays[name]}"
+    return "connected" if name in state.connected_peers | state.last_peers else "not connected"
+
+
+def _problems(state: SiteState, members: Iterable[Member]) -> Iterable[str]:
+    site = state.site
+    yield from (f"{site} has finished, but {shortfall}" for shortfall in ending_of(state).shortfalls)
+    yield from (f"{site} warns: {warning}" for warning in state.warnings)
+    if state.last_crash is not None:
+        yield printable(f"the workers of {site} {state.last_crash.how}{state.last_crash.last_words}")
+    if state.unpublished is not None:
+        yield f"{site} could not publish {state.unpublished}"
+    if state.refusals.last_open:
+        yield f"the last refusal at {site}: {state.refusals.last_open}"
+    digests: dict[str, list[str]] = {}
+    for member in members:
+        if progress := member.card and member.card.progress:
+            if progress.state in ("failed", "killed", "stopping", "stopped"):
+                yield f"{member.name} has not finished: {progress.state} at step {progress.step}"
+            if progress.digest:
+                digests.setdefault(printable(progress.digest), []).append(member.name)
+    if len(digests) > 1:
+        models = "; ".join(f"{digest} at {', '.join(names)}" for digest, names in digests.items())
+        yield f"members have ended with different global models: {models}"

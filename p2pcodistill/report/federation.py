@@ -1,0 +1,65 @@
+"""The federation as a site's run folder knows it, and `p2pcodistill status RUN --all`. This imports no matplotlib."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TextIO
+
+from p2pcodistill.consortium.statement_store import StatementStore
+from p2pcodistill.errors import RunFolderError
+from p2pcodistill.federation.card import TOPIC_NAME, read_cards
+from p2pcodistill.federation.overview import Overview
+from p2pcodistill.report.terminal.status import SiteStatus
+from p2pcodistill.runfolder import CONFIG_FILE, EVENTS_FILE, RunPaths
+from p2pcodistill.telemetry.state.site import SiteState, printable
+
+
+def read_overview(folder: Path, state: SiteState) -> Overview:
+    """Of the site with this run folder and `state`. Its node has verified the cards there. Raises RunFolderError."""
+    try:
+        described = json.loads((folder / CONFIG_FILE).read_text(encoding="utf-8"))
+        run, names = printable(described["run"]), [printable(name) for name in described["members"]]
+        statements = StatementStore(RunPaths(folder).store).load()
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise RunFolderError(f"cannot read the members and cards in {folder}: {error!r}") from None
+    cards = read_cards({each.signer: each for each in statements if each.topic == TOPIC_NAME})
+    relays = sorted((state.connected_peers | state.last_peers).difference(names))
+    return Overview.of(run, [*names, *relays], state, cards, time.time())
+
+
+def overview_lines(overview: Overview) -> Iterator[str]:
+    """For people: a few lines for each member, then who gained and who contributed."""
+    for member in overview.members:
+        step = f", step {member.step}" if member.step else ""
+        yield f"{member.name}{' (here)' if member.is_here else ''}: {member.state}{step}{'' if member.card else ', no card'}"
+        linked = [
+            one if other == member.name else other
+            for one, other in overview.links
+            if member.name in (one, other)
+        ]
+        facts = {
+            "waiting": member.waiting,
+            "model": member.score,
+            "gain": member.verdict and f"{member.verdict}: {member.evidence}",
+            "links": ", ".join(linked),
+        }
+        yield from (f"  {heading:<9}{fact}" for heading, fact in facts.items() if fact)
+    yield overview.gains
+    if overview.contributions:
+        shares = (f"{of.name} {of.share:.0%} ({of.num_steps} steps)" for of in overview.contributions)
+        yield f"Shares of the weight in the global model: {', '.join(shares)}."
+
+
+def show_federation(folder: Path, *, as_json: bool, stream: TextIO) -> int:
+    """Print how all members are doing, as the site of this run folder knows; returns the exit status."""
+    if not (folder / EVENTS_FILE).is_file():
+        raise RunFolderError(
+            f"no node has run in {folder}: --all needs the run folder of a site, such as runs/run-berlin"
+        )
+    overview = read_overview(folder, SiteStatus.read(folder).state)
+    lines = [*overview_lines(overview), *(f"! {problem}" for problem in overview.problems)]
+    print(json.dumps(overview.as_json(), indent=2) if as_json else "\n".join(lines), file=stream)
+    return 0

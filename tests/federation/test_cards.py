@@ -1,0 +1,187 @@
+"""What is on a card, what is refused, and how cards read."""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from federation.states import state_of, training_events
+from node.worlds import IDENTITIES, KEYS
+
+from p2pcodistill.config.cards import FIELDS, FIGURES, CardsConfig
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import parse_model
+from p2pcodistill.errors import ConfigError, RefusedError
+from p2pcodistill.federation.card import (
+    MAX_CARD_BYTES,
+    TOPIC,
+    TOPIC_NAME,
+    Card,
+    Curve,
+    Gain,
+    allowed_card,
+    full_card,
+    read_card,
+    read_cards,
+)
+from p2pcodistill.federation.overview import Overview, verdict_of
+from p2pcodistill.federation.page import render_page
+from p2pcodistill.gossip.events import Report
+from p2pcodistill.gossip.messages import Statement
+from p2pcodistill.gossip.statements import Statements, sign_statement
+from p2pcodistill.metrics.scores import paired_difference
+from p2pcodistill.report.terminal.progress import describe
+from p2pcodistill.telemetry.state.scores import MAX_CURVE_POINTS
+from p2pcodistill.telemetry.training_events import Evaluated
+
+ALL = CardsConfig(fields=tuple(FIELDS))
+
+
+def card_of(num_rows: int | None = 731) -> Card:
+    return full_card(state_of("tokyo", training_events(num_rows)), 1000.0)
+
+
+def told(card: Card) -> set[str]:
+    return set(json.loads(card.encode())) - {"made_unix_s"}
+
+
+def signed(body: bytes, serial: int = 2, key: str = "tokyo") -> Statement:
+    return sign_statement(IDENTITIES[key].sign, "run", TOPIC_NAME, "tokyo", serial, body)
+
+
+@pytest.mark.parametrize("field", FIELDS)
+def test_only_the_listed_fields_leave(field: Any) -> None:
+    card = allowed_card(card_of(), CardsConfig(fields=(field,)), is_private=False)
+    assert told(card) == {field} and read_card(signed(card.encode())) == card
+
+
+@pytest.mark.parametrize(
+    ("num_rows", "is_private", "has_figures"),
+    [(50, False, True), (49, False, False), (None, False, False), (731, True, False)],
+)
+def test_figures_need_enough_rows_and_no_privacy(
+    num_rows: int | None, is_private: bool, has_figures: bool
+) -> None:
+    card = allowed_card(card_of(num_rows), ALL, is_private=is_private)
+    assert told(card) == set(FIELDS) - set(() if has_figures else FIGURES)
+
+
+@pytest.mark.parametrize(
+    ("table", "words"),
+    [
+        ({"cards": {"fields": ["links", "gain"]}}, "cards.fields lists gain"),
+        ({"trains_baseline": True}, "trains_baseline would save"),
+    ],
+)
+def test_a_private_site_is_told_what_it_cannot_have(table: dict[str, Any], words: str) -> None:
+    task = {"name": "text-classification", "pretrained": "some/model", "classes": ["a", "b"]}
+    task |= {"data": ["a.csv"], "held_out": ["b.csv"]}
+    private = {
+        "name": "a",
+        "task": task,
+        "global_model": {},
+        "privacy": {"epsilon": 3, "num_units": 1000, "unit": "row"},
+    }
+    with pytest.raises(ConfigError, match=words):
+        parse_model(NodeConfig, private | table, source="a.toml")
+
+
+@pytest.mark.parametrize(
+    ("statement", "reason"),
+    [
+        (signed(b"{}", key="lima"), "signature"),
+        (signed(b"{}", serial=1), "replayed"),
+        (signed(b" " * MAX_CARD_BYTES + b"{}"), "oversized"),
+        (signed(b"[" * 10_000), "malformed"),
+        (signed(b'{"scores": {"metric": "accuracy", "value": NaN}}'), "malformed"),
+        (signed(b'{"scores": {"metric": "accuracy", "value": 1, "num_rows": 0}}'), "malformed"),
+    ],
+    ids=range(6),
+)
+def test_a_bad_card_is_refused_by_name_and_changes_nothing(statement: Statement, reason: str) -> None:
+    held = signed(card_of().encode(), serial=1)
+    berlin = Statements("berlin", "run", KEYS, {TOPIC_NAME: TOPIC}, [held], sign=IDENTITIES["berlin"].sign)
+    berlin.open("tokyo", agrees=True)
+    try:
+        (action,) = berlin.receive("tokyo", statement, 0.0)
+        assert isinstance(action, Report)
+        found, why = action.event.reason, action.event.why
+    except RefusedError as error:
+        found, why = error.reason, str(error)
+    assert reason in found and why.startswith("tokyo sent card")
+    assert berlin.newest(TOPIC_NAME) == {"tokyo": held}
+
+
+def test_any_card_that_is_accepted_can_be_shown() -> None:
+    chance, num_shown = random.Random(0), 0
+    odd = [0, -1, 1, 2**53, 1e30, -1e30, 5e-324, "", "accuracy", "\x1b[2J", [], [[0, 1e30]], [[7, 0.0]], None]
+    for _ in range(300):
+        body = json.loads(card_of().encode())
+        for _ in range(2):
+            part = body[chance.choice(["progress", "waiting", "scores", "curve", "gain"])]
+            part[chance.choice(list(part))] = chance.choice(odd)
+        cards = read_cards({"tokyo": replace(signed(b""), body=json.dumps(body).encode())})
+        if cards:
+            num_shown += 1
+            assert "\x1b" not in render_page(
+                Overview.of("run", ["tokyo"], state_of("berlin", []), cards, 2000.0)
+            )
+    assert num_shown > 15
+
+
+@pytest.mark.parametrize(
+    ("metric", "difference", "interval", "verdict"),
+    [
+        ("accuracy", 0.1, (0.01, 0.2), "gained"),
+        ("accuracy", 0.1, (-0.01, 0.2), "no clear difference"),
+        ("accuracy", -0.1, (-0.2, -0.01), "lost"),
+        ("rmse", -3.0, None, "seems to have gained"),
+        ("auc", -0.1, None, "seems to have lost"),
+    ],
+)
+def test_a_verdict_needs_an_interval_that_leaves_out_zero(
+    metric: str, difference: float, interval: Any, verdict: str
+) -> None:
+    assert verdict_of(Gain(metric=metric, alone=0.5, difference=difference, interval=interval)) == verdict
+
+
+@pytest.mark.parametrize("num_rows", [7, 25, 100])
+def test_equally_good_models_rarely_get_a_verdict(num_rows: int) -> None:
+    """Exactly, for models that each have a tenth of the rows right that the other has not."""
+    chance = 0.0
+    for won in range(num_rows + 1):
+        for lost in range(num_rows + 1 - won):
+            estimate = paired_difference(won, lost, num_rows)
+            if not estimate.low <= 0 <= estimate.high:
+                ways = math.comb(num_rows, won) * math.comb(num_rows - won, lost)
+                chance += ways * 0.1 ** (won + lost) * 0.8 ** (num_rows - won - lost)
+    assert 0 < chance < 0.055
+
+
+def test_the_overview_says_who_gained_who_waits_and_whose_card_is_old() -> None:
+    overview = Overview.of("run", ["lima", "tokyo"], state_of("berlin", []), {"tokyo": card_of(12)}, 1600.0)
+    lima, tokyo, _ = overview.members
+    assert (lima.state, tokyo.state) == ("not connected", "training, 10 min ago")
+    assert tokyo.waiting == "waits for lima to finish"
+    assert tokyo.score.startswith("accuracy 0.864 (0.5") and tokyo.score.endswith("; only 12 rows)")
+    assert overview.gains == "Against training alone, gained: tokyo; not known: lima, berlin."
+
+
+def test_a_curve_stays_short_keeps_its_ends_and_forgets_steps_that_are_repeated() -> None:
+    events: list[Any] = [
+        Evaluated(step, 1 / step, 0.0, {"num_rows": 80.0}) for step in (*range(1, 1000), 900)
+    ]
+    card = full_card(state_of("tokyo", events), 0.0)
+    assert isinstance(card.curve, Curve) and card.scores and card.scores.num_rows == 80
+    steps = [step for step, _ in card.curve.points]
+    assert (
+        (steps[0], steps[-1]) == (1, 900) and 50 < len(steps) <= MAX_CURVE_POINTS and steps == sorted(steps)
+    )
+
+
+def test_a_live_line_has_the_metric_of_the_task() -> None:
+    assert "held-out 0.432, accuracy 0.864 (only 12 rows)" in describe(state_of("tokyo", training_events(12)))
