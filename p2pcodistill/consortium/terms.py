@@ -19,7 +19,9 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
     yield "lead", str(listed.lead)
     for member in listed.members[1:]:
         yield "member", str(member)
-    yield from _under("settings", _settings(run_file.settings))
+    yield from _under(
+        "settings", _settings({key: value for key, value in run_file.settings.items() if key != "run"})
+    )
     if config.only_relays:
         yield "does", "trains nothing, and passes on what the members send each other, which it can read"
         yield from _under("card", _on_its_card(config) if config.cards else ())
@@ -59,7 +61,7 @@ def changed_settings(before: Mapping[str, Any], after: Mapping[str, Any]) -> lis
 
 
 def _settings(settings: Mapping[str, Any]) -> list[str]:
-    values = flatten({key: value for key, value in settings.items() if key != "run"})
+    values = flatten(settings)
     lines = [f"{key} = {json.dumps(value, default=str, ensure_ascii=False)}" for key, value in values.items()]
     return [*lines, *(f"[{key}]" for key, value in settings.items() if value == {})]
 
@@ -83,7 +85,7 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
         return
     yield "the weights that it trains, which can reveal something of its data"
     if config.uses_task and getattr(config.task, "measured_columns", ()) != ():
-        yield "the mean and standard deviation of its columns of numbers, unless task.scales has them"
+        yield "the mean, standard deviation and share of gaps of its numeric columns, unless task.scales has them"
         yield "hashes of the frequent categories in its other columns, unless task.categories lists them"
     if (global_model := config.global_model) is not None:
         yield "its number of training rows, rounded" if global_model.weight is None else "global_model.weight"

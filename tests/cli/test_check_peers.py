@@ -263,6 +263,7 @@ async def test_a_running_node_tells_of_a_peer_with_which_it_can_never_connect(
     told: list[Any] = []
     node: Any = SimpleNamespace(
         _plan=SitePlan(muted, base_folder=tmp_path),
+        _awaited=None,
         _events=SimpleNamespace(write=told.append),
         state=SimpleNamespace(known_peers={"tokyo"} if has_connected else set()),
     )
