@@ -23,6 +23,7 @@ from p2pcodistill.cli import commands as cli
 from p2pcodistill.config import site as config
 from p2pcodistill.config import tasks as task_configs
 from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.config.privacy import PrivacyConfig
 from p2pcodistill.config.strict import StrictModel
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.simulation.report import claim_config
@@ -48,6 +49,7 @@ TABLES: dict[str, dict[str, type[StrictModel]]] = {
         "`[training]`": config.TrainingConfig,
         "`[codistillation]`": config.CodistillationConfig,
         "`[global_model]`": GlobalModelConfig,
+        "`[privacy]`": PrivacyConfig,
         "`[frames]`": config.FramesConfig,
     },
     "scenarios.md": {
@@ -69,7 +71,10 @@ TABLES: dict[str, dict[str, type[StrictModel]]] = {
 WITH_TABLES = (config.NodeConfig, scenario.ScenarioConfig, search_config.SearchConfig)
 """Models whose nested tables have headings of their own."""
 FUNCTIONS = {
-    **{name: p2pcodistill._HOMES[name] for name in ("join", "Codistiller", "Shared", "evaluate_teachers")},
+    **{
+        name: p2pcodistill._HOMES[name]
+        for name in ("join", "Codistiller", "Shared", "PrivateTraining", "evaluate_teachers")
+    },
     "transformers.codistil": "p2pcodistill.transformers.trainer",
     "lightning.Codistillation": "p2pcodistill.lightning",
 }
