@@ -19,7 +19,7 @@ from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.codistill.publishing import Publisher
-from p2pcodistill.codistill.sync import Rounds
+from p2pcodistill.codistill.sync import Sync
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.strategies.base import Strategy
 from p2pcodistill.teachers.bank import TeacherBank
@@ -75,7 +75,7 @@ class Exchanger:
                 tells_start=tells_start,
                 is_lead=is_lead,
             )
-        self.rounds = Rounds(exchange, agreement, bank, gate, ages, limits, strategies, is_lead=is_lead)
+        self.rounds = Sync(exchange, agreement, bank, gate, ages, limits, strategies, is_lead=is_lead)
 
     @property
     def newest(self) -> Mapping[str, Version]:

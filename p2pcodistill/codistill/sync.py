@@ -23,7 +23,7 @@ SLOW_STEP_S = 2.0
 """Steps that take longer are each followed by a round. Otherwise it could take too long to agree to stop."""
 
 
-class Rounds:
+class Sync:
     """Updates `bank`, `gate` and `limits` as the ranks agree. Rank 0, which `is_lead`, reads the inbox of `exchange`.
 
     It tells the `strategies` of each teacher that it loads, and of the end of each round.

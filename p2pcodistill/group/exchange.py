@@ -2,7 +2,7 @@
 
 The training thread only hands things over: one thread encodes (rank 0, `sending`), one decodes (every rank, `receiving`),
 and the link has its own. Frames are files, which are complete before they get their name. Ranks that their node has
-launched share its folder; for those of a job, `job_link` and `courier` carry the files. Ranks in virtual time run the same
+launched share its folder; for those of a job, `job.link` and `job.broadcast` carry the files. Ranks in virtual time run the same
 `RankExchange` on another `machine`.
 """
 
@@ -29,7 +29,7 @@ from p2pcodistill.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.codistill.exchange import NO_VERSION, Inbox
 from p2pcodistill.config.site import ExchangeSpec, GroupSpec
 from p2pcodistill.group.job.attach import Attachment
-from p2pcodistill.group.job.broadcast import Courier
+from p2pcodistill.group.job.broadcast import FrameBroadcast
 from p2pcodistill.group.job.link import JobLink
 from p2pcodistill.group.link import RankLink
 from p2pcodistill.group.link_messages import (
@@ -208,14 +208,16 @@ class GroupExchange(RankExchange):
         self._pid = os.getpid()
         self._told_s = -math.inf
         self._link: RankLink | JobLink | None = None
-        self._courier: Courier | None = None
+        self._frame_broadcast: FrameBroadcast | None = None
         if isinstance(node, GroupSpec):
             self._outbox = node.outbox_folder
             self._link = RankLink(node.link_address, node.link_token, self.obey) if is_lead else None
         else:
             self._outbox = Path(tempfile.mkdtemp(prefix="p2pcodistill-outbox-") if is_lead else os.devnull)
             self._link = node.link
-            self._courier = Courier(None if is_global else node.group, node.link, max_frame_bytes)
+            self._frame_broadcast = FrameBroadcast(
+                None if is_global else node.group, node.link, max_frame_bytes
+            )
         send = self._link.send if self._link else None
         receiver = FrameReceiver(
             self._outbox,
@@ -225,7 +227,7 @@ class GroupExchange(RankExchange):
             schemas,
             pin_memory=pin_memory and not is_global,
             shortens_chains=not is_global,
-            source=self._courier,
+            source=self._frame_broadcast,
         )
         sender = FrameSender(self._outbox, self.spec.frames, send, is_passed_on=is_global) if send else None
         super().__init__(sender, receiver, time.monotonic)
@@ -250,8 +252,8 @@ class GroupExchange(RankExchange):
 
     def prepare(self, offer: Offer) -> Future[Reference]:
         """Raises MachineError if the ranks of a job can no longer pass frames on."""
-        if self._courier is not None:
-            self._courier.require_working()
+        if self._frame_broadcast is not None:
+            self._frame_broadcast.require_working()
         return super().prepare(offer)
 
     def close(self) -> None:

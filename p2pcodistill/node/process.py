@@ -415,7 +415,7 @@ class Node:
 
 
 def on_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
-    """The `world.Aside` of a real node."""
+    """The `world.Executor` of a real node."""
     return asyncio.get_running_loop().run_in_executor(None, functools.partial(work, *args, **kwargs))
 
 

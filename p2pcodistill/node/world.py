@@ -59,13 +59,13 @@ class Work(Protocol[T_co]):
         """Whether it is over."""
 
 
-class Aside(Protocol):
+class Executor(Protocol):
     """Starts what waits for the disk or hashes whole frames, so that it holds up nothing else."""
 
     def __call__(self, work: Callable[P, T_co], /, *args: P.args, **kwargs: P.kwargs) -> Work[T_co]: ...
 
 
-class Outlet(Protocol):
+class Sender(Protocol):
     """The part of a `Transport` that a site uses. What arrives is passed to the site."""
 
     def send(self, peer: str, lane: Lane, payload: Sequence[bytes]) -> bool:
@@ -78,7 +78,7 @@ class Outlet(Protocol):
         """See `Transport`."""
 
 
-class Lead(Protocol):
+class RankZero(Protocol):
     """Rank 0 of the site's workers."""
 
     @property
@@ -94,10 +94,10 @@ class World:
     """What a site acts on. `clock` is monotonic, in seconds, and `report` adds an event to the site's log."""
 
     clock: Callable[[], float]
-    aside: Aside
+    aside: Executor
     store: AnyStore
-    transport: Outlet
-    lead: Lead
+    transport: Sender
+    lead: RankZero
     report: Callable[[Event], None]
 
     # Only simulations change the rest, to fit many sites into one process.

@@ -33,7 +33,7 @@ MAX_HEARD = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Move:
+class WeightDelta:
     """What a student adds to its weights to move towards a teacher's. Buffers, such as codebooks, could leave their range by
     a difference: they move by `share` of the way to `buffers`. All of it is on the host."""
 
@@ -124,12 +124,14 @@ class WeightAveraging:
         (self._unlike.discard if is_same else self._unlike.add)(name)
         return is_same
 
-    def find_move(self, name: str, version: Version, theirs: Mapping[str, Tensor], step: int) -> Move | None:
+    def find_move(
+        self, name: str, version: Version, theirs: Mapping[str, Tensor], step: int
+    ) -> WeightDelta | None:
         """What to add for this version, whose tensors are `theirs`, after `step` updates. None if it is too late."""
         own = self._find_own(name, version, step)
         if own is None:
             return None
-        move = Move({}, {}, self._shares[name])
+        move = WeightDelta({}, {}, self._shares[name])
         for tensor_name, ours in own.items():
             if tensor_name in self._statistics:
                 continue
@@ -142,7 +144,7 @@ class WeightAveraging:
         return move
 
     @torch.no_grad()
-    def carry_out(self, name: str, move: Move, step: int) -> dict[str, Tensor]:
+    def carry_out(self, name: str, move: WeightDelta, step: int) -> dict[str, Tensor]:
         """Move the student towards the teacher `name`. Returns by how much each tensor has moved."""
         with in_training_mode(self._student.module):
             state = floats_of(self._student)

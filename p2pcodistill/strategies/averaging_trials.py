@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from p2pcodistill.checkpoint.manifest import Version
-from p2pcodistill.strategies.averaging_moves import Move, WeightAveraging, floats_of
+from p2pcodistill.strategies.averaging_moves import WeightAveraging, WeightDelta, floats_of
 from p2pcodistill.teachers.bank import TeacherBank
 from p2pcodistill.teachers.gate import Gate
 from p2pcodistill.telemetry.event import Event
@@ -43,7 +43,7 @@ class TakenMean:
 class _Trial:
     teacher: str
     version: Version
-    move: Move
+    move: WeightDelta
     last_step: int
 
 
@@ -114,7 +114,7 @@ class MeanTrials:
         is_like = self._bank.is_like_student(name)
         return self.averaging.is_like(name, self._bank.teachers[name].start if is_like else None)
 
-    def _find_move(self, name: str, version: Version, step: int) -> Move | None:
+    def _find_move(self, name: str, version: Version, step: int) -> WeightDelta | None:
         """What the student would add, after putting it on trial. None if this version does not count."""
         if not self.is_like(name):
             self.averaging.settle(name, version)

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context, Teaching
-from p2pcodistill.strategies.dry_run import rehearse
+from p2pcodistill.strategies.dry_run import dry_run
 from p2pcodistill.strategies.inference import Inference
 from p2pcodistill.teachers.bank import map_tensors
 from p2pcodistill.teachers.batch_checks import keep_sound
@@ -95,7 +95,7 @@ class Distillation(Teaching):
     def setup(self, context: Context) -> None:
         self._student, self._config, self._schedule = context.model, context.config, context.schedule
         self._bank, self._gate, self._limits = context.teachers, context.gate, context.limits
-        self._is_rehearsed = not context.teachers.teachers
+        self._has_dry_run = not context.teachers.teachers
         self._inference = Inference(context, distils=context.config.weight > 0)
 
     def teacher_weights(self, step: int) -> dict[str, float]:
@@ -141,7 +141,7 @@ class Distillation(Teaching):
         """The weighted psi of this batch; see `Codistiller.loss`."""
         logits, inputs, targets, mask = batch
         outputs = self._gate.outputs
-        if not self._is_rehearsed:
+        if not self._has_dry_run:
             _require_axis(outputs, logits, self._config.teacher_batch_share)
         mask = None if mask is None else outputs.spread(mask, logits)
         if self._bank.teachers:
@@ -149,14 +149,14 @@ class Distillation(Teaching):
         weight = self._weight(step)
         is_due = bool(self._bank.teachers and (weight > 0 or self._gate.on_trial))
         psi = None
-        if is_due or not self._is_rehearsed:
+        if is_due or not self._has_dry_run:
             # What is not compared may be anything, such as the loss of the whole batch.
             share = 1.0 if self._gate.outputs.kind == "none" else self._config.teacher_batch_share
             rows = _Batch.of(logits, inputs, targets, mask, share)
-            if not self._is_rehearsed:
+            if not self._has_dry_run:
                 parts = (self._student, self._bank, self._gate, self._config)
-                rehearse(*parts, logits=rows.logits, inputs=rows.inputs, targets=rows.targets)
-                self._is_rehearsed = self._gate.has_batches = True
+                dry_run(*parts, logits=rows.logits, inputs=rows.inputs, targets=rows.targets)
+                self._has_dry_run = self._gate.has_batches = True
             if is_due:
                 psi = self._distil(rows, step)
         self.last_loss = None if psi is None else psi.detach()

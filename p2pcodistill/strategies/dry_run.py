@@ -31,7 +31,7 @@ _PASSING_TEXTS = (
 _REARRANGING = ("View", "Squeeze", "Select", "Slice", "Permute", "MaskedFill", "ToCopy")
 
 
-def rehearse(
+def dry_run(
     student: nn.Module,
     bank: TeacherBank,
     gate: Gate,
@@ -89,7 +89,7 @@ def _run_teacher(
     versions = [_version_of(tensor) for tensor in given]
     try:
         with torch.no_grad():
-            theirs = bank.rehearse(inputs, name)
+            theirs = bank.dry_run(inputs, name)
         if outputs.kind != "none":
             # With its gradient, because the memory for it must not be missing only after burn-in.
             psi = outputs.distillation_loss(logits.detach().requires_grad_(), [theirs], [1.0], config)
@@ -185,7 +185,7 @@ def _foreign_weights(bank: TeacherBank, name: str, inputs: Any) -> set[int]:
     """The ids of the parameters into which a gradient would flow from a teacher's logits. Its own need none."""
     try:
         with torch.enable_grad():
-            logits = bank.rehearse(inputs, name)
+            logits = bank.dry_run(inputs, name)
     except Exception:  # it did run without gradients, as teachers do
         return set()
     return _weights_behind(logits, _tensors_in(inputs))

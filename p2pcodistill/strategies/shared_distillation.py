@@ -39,7 +39,7 @@ class SharedDistillation(Distillation):
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
         """The term of some shared examples instead of `batch`. The student only runs on them if somebody teaches."""
-        if self._is_rehearsed and not self.running(step):
+        if self._has_dry_run and not self.running(step):
             self.last_loss = None
             return None
         rows = self._own.draw()

@@ -256,7 +256,7 @@ class TeacherBank:
             for tensor_name, target in self.student.state().items():
                 target.copy_(kept[tensor_name])
 
-    def rehearse(self, inputs: Any, name: str | None = None) -> Tensor:
+    def dry_run(self, inputs: Any, name: str | None = None) -> Tensor:
         """The logits of one slot, by default the first, whatever its weights are, starting without a state. Its own carried
         state stays."""
         teacher = self.teachers[name or next(iter(self.teachers))]

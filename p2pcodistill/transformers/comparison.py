@@ -28,9 +28,17 @@ from p2pcodistill.teachers.copying import in_eval_mode
 from p2pcodistill.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.teachers.outputs import CHOICES, OutputKind, Outputs
 from p2pcodistill.teachers.sharding import has_shards
-from p2pcodistill.transformers.logits import Call, Question, Student, depends_on, head_of, own_model, select
+from p2pcodistill.transformers.logits import (
+    Call,
+    LogitsRecorder,
+    TeacherInputs,
+    depends_on,
+    head_of,
+    own_model,
+    select,
+)
 
-_Observe: TypeAlias = Callable[[], tuple[Tensor, Question]]
+_Observe: TypeAlias = Callable[[], tuple[Tensor, TeacherInputs]]
 _PROBLEM_TYPES: dict[str | None, OutputKind] = {
     "single_label_classification": "classes",
     "multi_label_classification": "multi-label",
@@ -79,7 +87,7 @@ class _Borrower(nn.Module):
 
 
 def answer(model: nn.Module, asked: Any, state: State) -> tuple[Tensor, State]:
-    """The `Forward` of teachers, for an `OwnLoss`, a `logits.Question`, or the keywords of some shared examples."""
+    """The `Forward` of teachers, for an `OwnLoss`, a `logits.TeacherInputs`, or the keywords of some shared examples."""
     if isinstance(asked, OwnLoss):
         return asked.of(model), None
     if isinstance(asked, Mapping):
@@ -91,7 +99,7 @@ class Comparison:
     """Computes the distillation loss of a trainer's `model`. `options` are the script's keywords for `join`."""
 
     def __init__(self, model: nn.Module, options: Mapping[str, Any]) -> None:
-        self.student = Student(model)
+        self.student = LogitsRecorder(model)
         self._model, self._config = unwrap(model), getattr(own_model(model), "config", None)
         self._forward, self._criterion = options.get("forward"), options.get("criterion")
         self._has_strategies = bool(options.get("strategies"))

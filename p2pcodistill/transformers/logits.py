@@ -37,7 +37,7 @@ class Call(NamedTuple):
     output: Any
 
 
-class Question(NamedTuple):
+class TeacherInputs(NamedTuple):
     """What a teacher is asked: the arguments of the student's call, and the positions to compare, or None for all.
 
     Positions count along all axes but that of the classes: `row_length` for each of the batch's `num_rows`.
@@ -49,7 +49,7 @@ class Question(NamedTuple):
     num_rows: int
     row_length: int = 1
 
-    def at_labels(self, logits_C: Tensor, labels: Tensor) -> tuple[Tensor, Question, Tensor, int]:
+    def at_labels(self, logits_C: Tensor, labels: Tensor) -> tuple[Tensor, TeacherInputs, Tensor, int]:
         """The logits, the question and the labels at the positions that have a label, and how many these are.
 
         If there is none, they are those at the first position. Teachers run all the same: if they are sharded, the other
@@ -60,7 +60,7 @@ class Question(NamedTuple):
         question = self._replace(positions_P=positions_P, num_rows=len(labels), row_length=labels[0].numel())
         return select(logits_C, positions_P), question, labels.flatten()[positions_P], len(found_P)
 
-    def take_share(self, share: float) -> tuple[Question, int]:
+    def take_share(self, share: float) -> tuple[TeacherInputs, int]:
         """The first `share` of the rows, or more if these have nothing to compare; and how many logits belong to them."""
         num_rows = num_compared = max(1, round(self.num_rows * share))
         positions_P = self.positions_P
@@ -69,7 +69,7 @@ class Question(NamedTuple):
             positions_P = positions_P[positions_P < num_rows * self.row_length]
             num_compared = len(positions_P)
         arguments, keywords = first_rows((self.arguments, self.keywords), num_rows, of=self.num_rows)
-        return Question(arguments, keywords, positions_P, num_rows, self.row_length), num_compared
+        return TeacherInputs(arguments, keywords, positions_P, num_rows, self.row_length), num_compared
 
 
 def select(logits_C: Tensor, positions_P: Tensor | None) -> Tensor:
@@ -93,7 +93,7 @@ def observed(model: nn.Module) -> Iterator[list[Call]]:
         hook.remove()
 
 
-class Student:
+class LogitsRecorder:
     """A model in training whose predictions are compared.
 
     Some trainers replace the model's `forward` by one that computes the loss without logits (TRL, Liger). Then `keep_hidden`
@@ -126,13 +126,13 @@ class Student:
             isinstance(call.output, Mapping) and isinstance(call.output.get("logits"), Tensor)
         )
 
-    def observe(self, call: Call) -> tuple[Tensor, Question]:
+    def observe(self, call: Call) -> tuple[Tensor, TeacherInputs]:
         """The student's logits in `call`, and what to ask teachers for theirs. Raises ConfigError if there are none."""
         keywords = {name: value for name, value in call.keywords.items() if name not in _FOR_THE_LOSS}
         if self._needs_labels(keywords) and "labels" in call.keywords:
             keywords["labels"] = call.keywords["labels"]
         logits = self._logits(call, keywords)
-        return logits, Question(call.arguments, keywords, None, len(logits))
+        return logits, TeacherInputs(call.arguments, keywords, None, len(logits))
 
     def align(self, call: Call, logits_C: Tensor, labels: Tensor) -> Tensor | None:
         """The class of each position of the logits; None if `labels` are something else."""

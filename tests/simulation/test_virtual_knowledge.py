@@ -8,9 +8,7 @@ import pytest
 from p2pcodistill.checkpoint.manifest import MIN_CHUNK_BYTES, Manifest, Version, digest_chunks, sign_manifest
 from p2pcodistill.errors import SignatureError
 from p2pcodistill.simulation.scenario.synthetic import MAX_SITES
-from p2pcodistill.simulation.synthetic.site import SyntheticModel
-from p2pcodistill.simulation.virtual import run as virtual_run
-from p2pcodistill.simulation.virtual.knowledge import (
+from p2pcodistill.simulation.synthetic.knowledge import (
     MAX_HOPS,
     MAX_VERSION,
     decode_knowledge,
@@ -22,8 +20,10 @@ from p2pcodistill.simulation.virtual.knowledge import (
     pass_on,
     versions_of,
 )
+from p2pcodistill.simulation.synthetic.site import SyntheticModel
+from p2pcodistill.simulation.synthetic.spread import SpreadTracker
+from p2pcodistill.simulation.virtual import run as virtual_run
 from p2pcodistill.simulation.virtual.run import VerifyMemo, seeded_identity
-from p2pcodistill.simulation.virtual.spread import SpreadTracker
 
 
 def test_the_newest_version_wins_and_then_the_shortest_way() -> None:

@@ -28,7 +28,7 @@ _GLANCE = timedelta(seconds=0.2)
 _NOTHING = -1
 
 
-class Courier:
+class FrameBroadcast:
     """The `FrameSource` of one rank of a job. `group` is None for a single rank, `link` on all ranks but rank 0."""
 
     def __init__(self, group: dist.ProcessGroup | None, link: JobLink | None, max_frame_bytes: int) -> None:

@@ -20,8 +20,8 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE, SyntheticConfig
 from p2pcodistill.simulation.synthetic.run import SyntheticRun
 from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
+from p2pcodistill.simulation.synthetic.spread import SpreadTracker
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
-from p2pcodistill.simulation.virtual.spread import SpreadTracker
 from p2pcodistill.simulation.virtual.surroundings import TRAFFIC_INTERVAL_S, VirtualSettings
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.simulation_events import SyntheticMeasured

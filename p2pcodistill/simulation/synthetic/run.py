@@ -15,8 +15,8 @@ from p2pcodistill.simulation.faults import absentees
 from p2pcodistill.simulation.processes.links import shapes_in_file
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticRanks, SyntheticSchedule
+from p2pcodistill.simulation.synthetic.spread import SpreadTracker
 from p2pcodistill.simulation.virtual.run import Shapes, VirtualRun
-from p2pcodistill.simulation.virtual.spread import SpreadTracker
 from p2pcodistill.simulation.virtual.surroundings import OnEvent, VirtualSettings
 from p2pcodistill.telemetry import node_events, simulation_events, training_events
 from p2pcodistill.telemetry.event import Event as TelemetryEvent

@@ -20,8 +20,7 @@ from p2pcodistill.group.link_messages import (
     NodeOrder,
     ReferenceReady,
 )
-from p2pcodistill.simulation.virtual.clock import VirtualClock
-from p2pcodistill.simulation.virtual.knowledge import (
+from p2pcodistill.simulation.synthetic.knowledge import (
     BYTES_PER_MEMBER,
     Knowledge,
     decode_knowledge,
@@ -31,6 +30,7 @@ from p2pcodistill.simulation.virtual.knowledge import (
     nothing,
     take_over,
 )
+from p2pcodistill.simulation.virtual.clock import VirtualClock
 from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.telemetry import training_events
 from p2pcodistill.transport.rate_limit import publishing_allowance

@@ -49,7 +49,7 @@ class VirtualNode:
     """A machine of a site, which is an `Endpoint` of its links. It is down until `start`."""
 
     is_heard = True
-    """See `world.Lead`: ranks are there as long as their node is."""
+    """See `world.RankZero`: ranks are there as long as their node is."""
 
     def __init__(self, role: Role, surroundings: Surroundings) -> None:
         self.name, self.teachers, self.students = role.name, role.teachers, role.students
@@ -199,7 +199,7 @@ class VirtualNode:
     # --- for the site ------------------------------------------------------------------------------------------------
 
     async def send(self, message: NodeOrder) -> None:
-        """See `world.Lead`."""
+        """See `world.RankZero`."""
         if isinstance(message, KeyframeWanted):  # one keyframe for all who ask at this moment
             self._clock.call_later(0.0, self._order, message, self.num_starts)
         else:

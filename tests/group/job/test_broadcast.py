@@ -16,7 +16,7 @@ from patience import GENEROUS_S
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.errors import MachineError, MalformedError, OversizedError
 from p2pcodistill.group.job import broadcast as courier
-from p2pcodistill.group.job.broadcast import Courier
+from p2pcodistill.group.job.broadcast import FrameBroadcast
 from p2pcodistill.group.receiving import NotDeliveredError
 
 FRAMES = {"key": random.Random(0).randbytes(9 << 20), "first": b"delta", "second": b"another delta"}
@@ -45,9 +45,9 @@ class Ranks:
         self.threads, self.node = threads, Node()
         store, node = dist.HashStore(), self.node
 
-        def make(rank: int) -> Courier:
+        def make(rank: int) -> FrameBroadcast:
             group: Any = dist.ProcessGroupGloo(store, rank, num_ranks, timedelta(seconds=GENEROUS_S))
-            return Courier(group, node if rank == 0 else None, 10 << 20)
+            return FrameBroadcast(group, node if rank == 0 else None, 10 << 20)
 
         self.couriers = list(threads.map(make, range(num_ranks)))
 
@@ -135,6 +135,6 @@ def test_a_transfer_that_fails_is_not_the_frames_fault_and_ends_training(make_ra
 
 def test_the_size_of_a_frame_is_asked_for_once():
     node: Any = Node()
-    alone = Courier(None, node, 10 << 20)
+    alone = FrameBroadcast(None, node, 10 << 20)
     assert alone.sizes_bytes(OFFER) == alone.sizes_bytes(OFFER) == [*map(len, FRAMES.values())]
     assert node.asked == list(FRAMES)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
-from p2pcodistill.simulation.virtual.knowledge import Knowledge, hops_of
+from p2pcodistill.simulation.synthetic.knowledge import Knowledge, hops_of
 
 
 class SpreadTracker:
