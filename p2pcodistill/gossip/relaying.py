@@ -30,6 +30,7 @@ from p2pcodistill.gossip.messages import (
     Unfollow,
 )
 from p2pcodistill.gossip.publishing import MAX_ANSWERS, MAX_FOLLOWERS, announce_path
+from p2pcodistill.gossip.relay_search import RelaySearch
 from p2pcodistill.gossip.serving import Serving
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.telemetry import node_events
@@ -46,9 +47,6 @@ PATH_PATIENCE_S = 120.0
 """How long a follower waits for a path that the relay has requested of the origin: a keyframe may have to be made for it."""
 MAX_RELAYED_ORIGINS = 16
 """At a site that trains. A member that is only there to relay takes on all."""
-NEWS_FACTOR = 6
-"""A relay is replaced if it has brought nothing new for this many times as long as a student waits before it asks for one.
-Each further relay gets twice as long, until there is news: a teacher may simply publish rarely."""
 
 
 @dataclass(slots=True)
@@ -108,7 +106,7 @@ class Sharing:
         self._announcements, self._transfers = announcements, transfers
         self._serving, self._finishing = serving, finishing
         self._neighbours_of = neighbours_of
-        self._orphans = _Orphans(teachers, relay_after_s=relay_after_s)
+        self._relay_search = RelaySearch(teachers, relay_after_s=relay_after_s)
         self._chains = serving.chains
         self.relayed: dict[str, _Relayed] = {}
         """The origins whose frames are fetched only for others."""
@@ -131,7 +129,7 @@ class Sharing:
 
     def has_relay(self, teacher: str) -> bool:
         """Whether a ready peer was asked to relay `teacher`, which cannot be reached, and has not declined."""
-        return self._orphans.relays.get(teacher) in self._ready
+        return self._relay_search.relays.get(teacher) in self._ready
 
     # --- sessions, trust and time ------------------------------------------------------------------------------------
 
@@ -155,7 +153,7 @@ class Sharing:
 
     def close(self, peer: str, now_s: float) -> list[Action]:
         """The session with `peer` is over: its frames can no longer be relayed here, and it no longer follows anybody."""
-        self._orphans.close(peer, now_s, is_teacher=peer in self._teachers)
+        self._relay_search.close(peer, now_s, is_teacher=peer in self._teachers)
         for by_origin in (self._listeners, self._followers, self._waiting):
             for peers in by_origin.values():
                 peers.pop(peer, None)
@@ -187,7 +185,7 @@ class Sharing:
         if member not in self._teachers:
             return []
         self._announcements.add(member, self._members[member])
-        self._orphans.close(member, now_s, is_teacher=True)
+        self._relay_search.close(member, now_s, is_teacher=True)
         return [action for peer in self._ready for action in self._introduce(peer, [member])]
 
     def tick(self, now_s: float) -> list[Action]:
@@ -198,15 +196,15 @@ class Sharing:
             self._num_untold = {}
             for download in untold:
                 actions += self._tell_parts(download)
-        orphans = self._orphans
-        for relay, teacher in orphans.take_silent(self._ready, now_s):
+        search = self._relay_search
+        for relay, teacher in search.take_silent(self._ready, now_s):
             actions.append(send(relay, Unfollow(teacher)))
-        for peer, teacher in orphans.tick(self._ready, now_s):
+        for peer, teacher in search.tick(self._ready, now_s):
             held, known = self._transfers.plan(teacher).held, self._announcements.known_incarnation(teacher)
             actions.append(send(peer, Follow(teacher, held, known)))
-        for teacher, relay in list(orphans.proven.items()):
-            if orphans.relays.get(teacher) != relay:
-                del orphans.proven[teacher]
+        for teacher, relay in list(search.proven.items()):
+            if search.relays.get(teacher) != relay:
+                del search.proven[teacher]
                 if self._finishing.statement_of(teacher) is None:  # otherwise there is nothing more to come
                     actions.append(Report(node_events.TeacherRelayed(teacher, None)))
         for origin, relayed in list(self.relayed.items()):
@@ -230,7 +228,7 @@ class Sharing:
         return actions
 
     def _dismiss_relay(self, teacher: str) -> list[Action]:
-        relay = self._orphans.open(teacher)
+        relay = self._relay_search.open(teacher)
         return [send(relay, Unfollow(teacher))] if relay is not None and relay in self._ready else []
 
     def _drop(self, origin: str) -> None:
@@ -267,7 +265,7 @@ class Sharing:
 
     def unfollow(self, peer: str, origin: str, now_s: float) -> list[Action]:
         """`peer` no longer needs to be told of `origin`, except as its student, or does not relay it (any more)."""
-        if self._orphans.decline(peer, origin):
+        if self._relay_search.decline(peer, origin):
             return []
         actions = self._let_go(peer, origin)
         if origin in self.relayed:
@@ -340,8 +338,8 @@ class Sharing:
             return []
         origin = accepted.frames[-1].manifest.origin
         actions: list[Action] = []
-        if self._orphans.relays.get(origin) == peer != self._orphans.proven.get(origin):
-            self._orphans.proven[origin] = peer
+        if self._relay_search.relays.get(origin) == peer != self._relay_search.proven.get(origin):
+            self._relay_search.proven[origin] = peer
             actions.append(Report(node_events.TeacherRelayed(origin, peer)))
         if self._num_versions_to_rest.get(origin):
             self._num_versions_to_rest[origin] -= 1
@@ -371,8 +369,8 @@ class Sharing:
 
     def receive(self, download: Download) -> list[Action]:
         """A chunk of this download has arrived."""
-        if download.origin in self._orphans.relays:
-            self._orphans.delivered.add(download.origin)
+        if download.origin in self._relay_search.relays:
+            self._relay_search.delivered.add(download.origin)
         if download.num_chunks == 1 or not self._listeners.get(download.origin):
             return []
         num_untold = self._num_untold.get(download.frame_id, 0) + 1
@@ -464,7 +462,7 @@ class Sharing:
         if asked is not None:
             self._transfers.forgo(peer, origin, is_needed=peer != origin)
         if peer != origin:
-            return [send(peer, Unfollow(origin))] if self._orphans.decline(peer, origin) else []
+            return [send(peer, Unfollow(origin))] if self._relay_search.decline(peer, origin) else []
         if (
             asked is not None and origin in self.relayed
         ):  # it has nothing newer for those on whose behalf it was asked
@@ -552,88 +550,3 @@ class Sharing:
         told[signed.frame_id] = None
         while len(told) > 2 * MAX_CHAIN_FRAMES:
             del told[next(iter(told))]
-
-
-class _Orphans:
-    """The teachers that this site cannot reach, and the peers that it asks, one after the other, to relay them."""
-
-    def __init__(self, teachers: Collection[str], *, relay_after_s: float) -> None:
-        self._after_s = relay_after_s
-        self.relays: dict[str, str] = {}
-        """By teacher: the peer that was asked to relay it, and has not declined."""
-        self.proven: dict[str, str] = {}
-        """By teacher: the relay that has announced something."""
-        self.delivered: set[str] = set()
-        """Those of which a chunk has just arrived. Announcements alone are no news: a relay may never deliver."""
-        self._parted_s: dict[str, float | None] = dict.fromkeys(teachers)  # None: before the first tick
-        self._tried: dict[str, dict[str, None]] = {}
-        self._news_s: dict[str, float] = {}
-        self._news_factors: dict[str, int] = {}
-        self._next_s = float("-inf")
-
-    def open(self, peer: str) -> str | None:
-        """`peer` became ready. If it is a teacher that was relayed, returns its relay, which is no longer followed."""
-        self._parted_s.pop(peer, None)
-        self._tried.pop(peer, None)
-        self.proven.pop(peer, None)
-        self._news_factors.pop(peer, None)
-        self._next_s = float("-inf")
-        return self.relays.pop(peer, None)
-
-    def close(self, peer: str, now_s: float, *, is_teacher: bool) -> None:
-        """The session with `peer` is over."""
-        if is_teacher:
-            self._parted_s[peer] = now_s
-            self._next_s = float("-inf")
-        for teacher in [teacher for teacher, relay in self.relays.items() if relay == peer]:
-            self.decline(peer, teacher)
-
-    def decline(self, peer: str, teacher: str) -> bool:
-        """`peer` does not relay `teacher` (any more). Returns whether it had been asked to."""
-        if self.relays.get(teacher) != peer:
-            return False
-        del self.relays[teacher]
-        self._next_s = float("-inf")
-        return True
-
-    def take_silent(self, ready: Collection[str], now_s: float) -> list[tuple[str, str]]:
-        """The relays that are given up because they bring no news while others could be asked, as (relay, teacher)."""
-        silent: list[tuple[str, str]] = []
-        for teacher, relay in self.relays.items():
-            if teacher in self.delivered:
-                self.delivered.remove(teacher)
-                self._news_s[teacher] = now_s
-                self._news_factors.pop(teacher, None)
-            factor = self._news_factors.get(teacher, NEWS_FACTOR)
-            if now_s - self._news_s[teacher] >= factor * self._after_s and len(ready) > 1:
-                self._news_factors[teacher] = 2 * factor
-                silent.append((relay, teacher))
-        for relay, teacher in silent:
-            self.decline(relay, teacher)
-            self.proven.pop(teacher, None)  # not lost: another is asked, in case it knows more
-        return silent
-
-    def tick(self, ready: Collection[str], now_s: float) -> list[tuple[str, str]]:
-        """Time has passed. Returns whom to ask for which teacher, as (peer, teacher)."""
-        if now_s < self._next_s or not self._parted_s:
-            return []
-        asked: list[tuple[str, str]] = []
-        self._next_s = float("inf")
-        for teacher, parted_s in self._parted_s.items():
-            if teacher in self.relays:
-                continue
-            since_s = parted_s
-            if since_s is None:
-                since_s = self._parted_s[teacher] = now_s
-            if now_s - since_s >= self._after_s:
-                tried = self._tried.setdefault(teacher, {})
-                peer = next((peer for peer in ready if peer not in tried), None)
-                if peer is not None:
-                    tried[peer] = None
-                    self.relays[teacher], self._news_s[teacher] = peer, now_s
-                    asked.append((peer, teacher))
-                    continue
-                tried.clear()  # start again, after the same wait
-                since_s = self._parted_s[teacher] = now_s
-            self._next_s = min(self._next_s, since_s + self._after_s)
-        return asked

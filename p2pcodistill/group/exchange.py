@@ -2,8 +2,8 @@
 
 The training thread only hands things over: one thread encodes (rank 0, `sending`), one decodes (every rank, `receiving`),
 and the link has its own. Frames are files, which are complete before they get their name. Ranks that their node has
-launched share its folder; for those of a job, `job.link` and `job.broadcast` carry the files. Ranks in virtual time run the same
-`RankExchange` on another `machine`.
+launched share its folder; for those of a job, `job.link` and `job.broadcast` carry the files. Ranks in virtual time run
+the same `RankExchange` on another `machine`.
 """
 
 from __future__ import annotations

@@ -39,7 +39,8 @@ from p2pcodistill.gossip.messages import (
     Want,
 )
 from p2pcodistill.gossip.publishing import BELIEVE_AGAIN_AFTER_S
-from p2pcodistill.gossip.relaying import NEWS_FACTOR, PATH_PATIENCE_S, RELAY_GRACE_S
+from p2pcodistill.gossip.relay_search import NEWS_FACTOR
+from p2pcodistill.gossip.relaying import PATH_PATIENCE_S, RELAY_GRACE_S
 from p2pcodistill.gossip.serving import READER_IDLE_S
 from p2pcodistill.gossip.sessions import MAX_BURST_SESSIONS, MAX_REFUSALS
 from p2pcodistill.telemetry import node_events
