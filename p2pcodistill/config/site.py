@@ -28,7 +28,7 @@ from p2pcodistill.config.strict import (
     parse_model,
     read_by,
 )
-from p2pcodistill.config.tasks.models import LanguageModelConfig, TaskConfig, take_suggestions
+from p2pcodistill.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.errors import ConfigError, IdentityError
 from p2pcodistill.identity import PublicIdentity, check_site_name, tidy_address
 

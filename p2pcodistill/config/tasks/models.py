@@ -1,3 +1,0 @@
-"""The names of `config.tasks`, for modules that still import them from here."""
-
-from p2pcodistill.config.tasks import *  # noqa: F403
