@@ -22,7 +22,7 @@ GPU_PACKAGES := blake3 blosc2 cryptography msgpack networkx numpy pcodec psutil 
 GPU_BUNDLE := build/gpu-check
 GPU_PYTHON ?= 3.12
 
-.PHONY: demo reproduce test fuzz soak check docs bench bench-peers gpu-check gpu-bundle clean help
+.PHONY: demo reproduce test fuzz soak check docs site bench bench-peers gpu-check gpu-bundle clean help
 
 demo: $(DEMO_READY) ## two sites codistil on real text, with a live view; ends with a table and a report
 	$(BIN)/p2pcodistill simulate simulations/pair.toml $(ARGS)
@@ -40,14 +40,17 @@ soak: $(READY) ## all fault scenarios, 100 kill -9 in a ring of four, an hour of
 	$(BIN)/python -m pytest -m soak
 	$(BIN)/python tests/soak.py $(ARGS)
 
-check: $(READY) ## format, lint, types, layers
+check: $(READY) site ## format, lint, types, layers, and the manual's site
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
 docs: $(READY) ## write the tables of keys in docs/ from the docstrings
-	$(BIN)/python docs/tables.py
+	$(BIN)/python tools/tables.py
+
+site: $(READY) ## the manual as a web site with search, in build/site; a broken link fails it
+	$(BIN)/mkdocs build --strict
 
 bench: $(READY) ## the benchmarks; prints one JSON object per line
 	$(BIN)/python -m benchmarks $(ARGS)

@@ -2,8 +2,8 @@
 
 The runs are in virtual time, without training: each site publishes checkpoints of the size of a real model's, and passes on
 what it has learnt. A site's upload is shared evenly by its students, its download by its teachers.
-`python -m benchmarks.topologies docs/topologies.png` draws the figure for `docs/topologies.md` (takes a while, and
-10 GB of memory).
+`python -m benchmarks.topologies docs/images/topologies.png` draws the figure for `docs/explanations/topologies.md`
+(takes a while, and 10 GB of memory).
 """
 
 from __future__ import annotations

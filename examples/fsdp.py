@@ -1,7 +1,7 @@
 """A model sharded with FSDP2 that resumes after a crash: `torchrun --nproc-per-node 2 examples/fsdp.py` trains alone.
 
-Under a node, set `script = "examples/fsdp.py"` and `num_ranks = 2` in the table `[group]`, or attach it (docs/jobs.md). On
-several machines, all ranks need to see the same `folder`.
+Under a node, set `script = "examples/fsdp.py"` and `num_ranks = 2` in the table `[group]`, or attach it
+(docs/how-to/jobs.md). On several machines, all ranks need to see the same `folder`.
 """
 
 import os

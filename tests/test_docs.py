@@ -15,14 +15,14 @@ from typing import Any
 
 import pytest
 
-from docs import tables
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.config import site as config
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.simulation.scenario.loading import load_scenario
+from tools import tables
 
 ROOT = Path(__file__).parent.parent
-DOCS = sorted((ROOT / "docs").glob("*.md"))
+DOCS = sorted((ROOT / "docs").rglob("*.md"))
 PAGES = [ROOT / "README.md", *DOCS]
 LINKED_PAGES = [
     *PAGES,
@@ -35,9 +35,9 @@ LINKED_PAGES = [
 ]
 
 
-@pytest.mark.parametrize("page", tables.PAGES)
+@pytest.mark.parametrize("page", tables.pages())
 def test_tables_and_included_examples_are_those_of_the_code(page: str) -> None:
-    assert (ROOT / "docs" / page).read_text() == tables.with_tables(page), "run `make docs`"
+    assert (ROOT / page).read_text() == tables.with_tables(page), "run `make docs`"
 
 
 def blocks(page: Path, language: str) -> list[str]:
@@ -119,7 +119,7 @@ def test_toml_examples_are_valid(page: Path, text: str, tmp_path: Path) -> None:
 
 
 def test_the_defaults_of_fine_tuning_are_those_of_the_code() -> None:
-    (text,) = (block for block in blocks(ROOT / "docs/tasks.md", "toml") if "averaging_share" in block)
+    (text,) = (block for block in blocks(ROOT / "docs/how-to/tasks.md", "toml") if "averaging_share" in block)
     task = {"name": "text-classification", "pretrained": "some/model", "classes": ["a", "b"]}
     assert (
         tomllib.loads(text)
@@ -177,13 +177,13 @@ def test_the_readme_leads_to_every_page() -> None:
 def test_the_messages_that_troubleshooting_explains_are_those_of_the_code() -> None:
     source = "".join(path.read_text() for path in (ROOT / "p2pcodistill").rglob("*.py"))
     source = re.sub(r"[\"']\n\s*f?[\"']", "", source)  # messages that span lines
-    rows = re.findall(r"^\| (`.*?) \|", (ROOT / "docs" / "troubleshooting.md").read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| (`.*?) \|", (ROOT / "docs/how-to/troubleshooting.md").read_text(), re.MULTILINE)
     messages = [message for row in rows for message in re.findall(r"`([^`]+)`", row)]
     assert [message for message in messages if message not in source] == []
 
 
 def test_what_the_architecture_page_names_exists_and_every_package_is_there() -> None:
-    text = (ROOT / "docs" / "architecture.md").read_text()
+    text = (ROOT / "docs/explanations/architecture.md").read_text()
     package = ROOT / "p2pcodistill"
     named = re.findall(r"`([\w./-]+(?:/|\.(?:py|md|toml)))`", text)
     assert [name for name in named if not (package / name).exists()] == []

@@ -116,7 +116,7 @@ def test_every_example_is_tested() -> None:
         "restarts",
         "rings",
     }  # in test_docs.py and trainer/test_custom_task.py
-    pages = [EXAMPLES.parent / "README.md", *EXAMPLES.parent.glob("docs/*.md")]
+    pages = [EXAMPLES.parent / "README.md", *EXAMPLES.parent.glob("docs/**/*.md")]
     # test_docs.py runs what pages include.
     included = re.findall(
         r"<!-- examples/(\w+)\.py -->\n+```python", "".join(page.read_text() for page in pages)

@@ -1,7 +1,7 @@
 """Hooks for MkDocs that make the site complete without a code host.
 
-Pages link to files outside `docs/`, such as examples and the README, so that they can be read in a clone. Each of these files
-and folders gets a page under `repository/`, and the links are turned to it.
+Pages link to files outside `docs/`, such as examples and the README, so that they can be read in a clone. Each of these
+files and folders gets a page under `repository/`, and the links are turned to it.
 """
 
 from __future__ import annotations
@@ -66,7 +66,9 @@ def _markdown_of(path: Path) -> str:
     if path.is_dir():
         names = sorted(entry.name for entry in path.iterdir() if not entry.name.startswith((".", "__")))
         are_shown = path.name == "examples"
-        rows = (f"- [`{name}`]({name})" if are_shown and name.endswith(".py") else f"- `{name}`" for name in names)
+        rows = (
+            f"- [`{name}`]({name})" if are_shown and name.endswith(".py") else f"- `{name}`" for name in names
+        )
         return heading + "\n".join(rows) + "\n"
     language = {".py": "python", ".toml": "toml", ".yaml": "yaml"}.get(path.suffix, "text")
     return f"{heading}```{language}\n{path.read_text(encoding='utf-8').rstrip()}\n```\n"

@@ -12,7 +12,7 @@ x-site: &site
   command: [--run, digits, --topology, full, --task, images, --set, task.shard_by=label,
     --set, "global_model={}", --set, training.num_steps=300, --set, codistillation.exchange_interval_steps=10]
   stop_grace_period: 5m # time to write a checkpoint
-  mem_limit: 4g # a member could fill the node's memory, see docs/security.md
+  mem_limit: 4g # a member could fill the node's memory, see docs/explanations/security.md
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]

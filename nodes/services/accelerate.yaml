@@ -1,5 +1,5 @@
 # A site of two machines under `accelerate launch`, for a script with a Trainer (or an Accelerator of its own). Start the node
-# as in docs/jobs.md. Then, on the first machine, and with --machine_rank 1 on the second:
+# as in docs/how-to/jobs.md. Then, on the first machine, and with --machine_rank 1 on the second:
 #
 #   export P2PCODISTILL_NODE=tcp://head:5610 P2PCODISTILL_JOB_KEY=berlin.job P2PCODISTILL_RUN_FOLDER=/shared/trial
 #   accelerate launch --config_file nodes/services/accelerate.yaml --main_process_ip gpu1 --machine_rank 0 examples/trainer.py

@@ -72,7 +72,7 @@ spec:
               path: /ready
               port: metrics
           resources:
-            limits: # a member could fill the node's memory, see docs/security.md
+            limits: # a member could fill the node's memory, see docs/explanations/security.md
               nvidia.com/gpu: 8
               memory: 256Gi
           volumeMounts:

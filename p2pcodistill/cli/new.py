@@ -29,7 +29,7 @@ _HEAD = """\
 #   p2pcodistill keygen {name}                    once; send the public identity that it prints to the other sites
 #   p2pcodistill node {file} --check-peers   reads some of your data, tries the links, and lists what to mend
 #   p2pcodistill node {file}                 trains; Ctrl-C stops, the same command resumes
-# Every key and its default: docs/configuration.md
+# Every key and its default: docs/reference/configuration.md
 name = "{name}"
 run = "{run}"                   # the same at all sites
 listen = "tcp://0.0.0.0:5600"   # open this port for the peers; one side of each link is enough
@@ -67,7 +67,7 @@ data = ["letters/"]                 # stays at this site: text files, or tables 
 """,
     "script": """
 [group]
-script = "train.py"                 # yours, with p2pcodistill.join: docs/training-loop.md, examples/
+script = "train.py"                 # yours, with p2pcodistill.join: docs/how-to/training-loop.md, examples/
 num_ranks = 1                       # for GPUs: their number, and device = "cuda"
 """,
 }

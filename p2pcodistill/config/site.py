@@ -1,7 +1,7 @@
 """Configuration models: `NodeConfig` is a site's file (see `nodes/`), `GroupSpec` is what a node passes to its ranks.
 
 `simulation/scenario/model.py` embeds these models in scenario files. One file describes a run completely. The names of
-fields include their unit, and `docs/configuration.md` lists them with their docstrings.
+fields include their unit, and `docs/reference/configuration.md` lists them with their docstrings.
 """
 
 from __future__ import annotations

@@ -285,7 +285,9 @@ class JobAwaited(Event):
     @property
     def in_words(self) -> str:
         """What the site does, as the end of a sentence."""
-        return f"waits for a job to attach at {self.listen}: {self.why or 'launch yours (docs/jobs.md)'}"
+        return (
+            f"waits for a job to attach at {self.listen}: {self.why or 'launch yours (docs/how-to/jobs.md)'}"
+        )
 
 
 @dataclass(frozen=True, slots=True)

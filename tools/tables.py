@@ -35,9 +35,11 @@ from p2pcodistill.simulation.scenario import search as search_config
 from p2pcodistill.simulation.scenario import synthetic as synthetic_config
 from p2pcodistill.simulation.scenario import tables as scenario_tables
 
-FOLDER = Path(__file__).parent
+ROOT = Path(__file__).parent.parent
+CONFIGURATION = "docs/reference/configuration.md"
+COMMANDS = "docs/reference/commands.md"
 TABLES: dict[str, dict[str, type[StrictModel]]] = {
-    "configuration.md": {
+    CONFIGURATION: {
         "The site": config.NodeConfig,
         "`[[peers]]`": config.PeerConfig,
         "`[consortium]`": config.ConsortiumConfig,
@@ -52,7 +54,7 @@ TABLES: dict[str, dict[str, type[StrictModel]]] = {
         "`[privacy]`": PrivacyConfig,
         "`[frames]`": config.FramesConfig,
     },
-    "scenarios.md": {
+    "docs/reference/scenarios.md": {
         "Top level": scenario.ScenarioConfig,
         "`[[sites]]`": scenario_tables.SiteConfig,
         "`[data]`": scenario_tables.DataConfig,
@@ -73,13 +75,12 @@ WITH_TABLES = (config.NodeConfig, scenario.ScenarioConfig, search_config.SearchC
 FUNCTIONS = {
     **{
         name: p2pcodistill._HOMES[name]
-        for name in ("join", "Codistiller", "Shared", "PrivateTraining", "evaluate_teachers")
+        for name in ("join", "Codistiller", "Shared", "PrivateTraining", "evaluate_teachers", "Strategy")
     },
     "transformers.codistil": "p2pcodistill.transformers.trainer",
     "lightning.Codistillation": "p2pcodistill.lightning",
 }
 """What scripts call, with its module. These are parsed, not imported: that would take torch, transformers and Lightning."""
-PAGES = [*TABLES, "reference.md", "training-loop.md", "shared-examples.md", "../README.md"]
 _REFERENCE_MARK = "<!-- `make docs` writes what follows from the code. -->\n"
 _INCLUDED = re.compile(
     r"^(<!-- (examples/\S+)(?: (\w+))? -->\n```python\n).*?^```$", re.MULTILINE | re.DOTALL
@@ -91,16 +92,23 @@ _TASK_SECTIONS = re.compile(r"(?:^### `\[task\]` with `name = .*\n(?:(?!#).*\n)*
 _CHOICES = re.compile(r"(?:^|(?<=\. ))(`[\w-]+`(?:, `[\w-]+`)*): ")
 
 
+def pages() -> list[str]:
+    """The pages that have generated tables or included examples, as paths in the repository."""
+    written = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+    including = [page for page in written if _INCLUDED.search(page.read_text(encoding="utf-8"))]
+    return sorted({*TABLES, COMMANDS, *(str(page.relative_to(ROOT)) for page in including)})
+
+
 def with_tables(page: str) -> str:
     """The text of a page, with the tables and examples that the code has now."""
-    text = (FOLDER / page).read_text(encoding="utf-8")
+    text = (ROOT / page).read_text(encoding="utf-8")
     text = _INCLUDED.sub(lambda match: f"{match[1]}{_example(match[2], match[3])}\n```", text)
-    if page == "reference.md":
+    if page == COMMANDS:
         introduction = text[: text.index(_REFERENCE_MARK)] + _REFERENCE_MARK
         return "".join(
             [introduction, "\n## Commands\n", *_tables_of_flags(cli._parser()), *_table_of_functions()]
         )
-    if page == "configuration.md":
+    if page == CONFIGURATION:
         text = _TASK_SECTIONS.sub(lambda _: "".join(_sections_of_tasks()), text)
     for heading, model in TABLES.get(page, {}).items():
         before = rf"(^#+ {re.escape(heading)}\n(?:(?!#).*\n)*?)"
@@ -118,7 +126,7 @@ def _sections_of_tasks() -> Iterator[str]:
 
 
 def _example(path: str, function: str | None) -> str:
-    source = (FOLDER.parent / path).read_text(encoding="utf-8")
+    source = (ROOT / path).read_text(encoding="utf-8")
     module = ast.parse(source)
     if function is None:
         return "\n".join(source.splitlines()[module.body[0].end_lineno :]).strip()
@@ -257,6 +265,6 @@ def _show(value: Any) -> str:
 
 
 if __name__ == "__main__":
-    for name in PAGES:
-        (FOLDER / name).write_text(with_tables(name), encoding="utf-8")
-        print(f"wrote {(FOLDER / name).resolve()}", file=sys.stderr)
+    for name in pages():
+        (ROOT / name).write_text(with_tables(name), encoding="utf-8")
+        print(f"wrote {(ROOT / name).resolve()}", file=sys.stderr)
