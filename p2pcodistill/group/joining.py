@@ -156,7 +156,8 @@ def join(
     others = {name: part_of(other) for name, other in teacher_models.items()}
     exchange = connect(launch, part, others, is_lead=is_lead)
     spec = exchange.spec
-    privacy, run = launch and launch.privacy, (spec.global_model, spec.site, spec.teachers)
+    privacy = None if launch is None else launch.privacy
+    run = spec.global_model, spec.site, spec.teachers
     guarded = private_strategies(private, privacy, model, optimizer, strategies, *run)
     options["strategies"] = guarded or add_global_model(strategies, *run, local)
     codistiller = Codistiller(

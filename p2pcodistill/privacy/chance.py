@@ -25,7 +25,7 @@ def _words(count: int) -> NDArray[np.uint64]:
 
 def _uniform(count: int) -> NDArray[np.float64]:
     """Strictly between 0 and 1, and symmetric about a half."""
-    return ((_words(count) >> np.uint64(64 - _BITS)).astype(np.float64) + 0.5) / 2**_BITS
+    return ((_words(count) >> np.uint64(64 - _BITS)).astype(np.float64) + 0.5) / float(1 << _BITS)
 
 
 def gaussian(count: int) -> Tensor:

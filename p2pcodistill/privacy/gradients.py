@@ -68,7 +68,7 @@ class RowGradients:
             with self._hooked():
                 together_BN, _ = self._of_rows(rows_B)
             try:
-                alone_BN = torch.stack([self._plain_gradient(row) for row in rows_B.split(1)])
+                alone_BN = torch.stack([self._plain_gradient(row) for row in torch.split(rows_B, 1)])
             except ValueError as error:  # as from a batch norm
                 raise _coupled(f"a single row cannot be computed ({error})") from None
         limits_B = _TOLERANCE * alone_BN.norm(dim=1) + 1e-4 * clip_norm

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 
+from p2pcodistill.config.cards import FIELDS
 from p2pcodistill.config.privacy import PrivacyPlan
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.privacy.ledger import Balance
@@ -43,6 +44,8 @@ def _what_leaves(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
         f"(num_units = {plan.num_units}), samples of the initial weights, and settings of the model, such as the names "
         "and given scales of columns."
     )
+    if config.cards is not None and config.cards.fields:
+        yield f"Its card tells all members {'; '.join(FIELDS[name] for name in config.cards.fields)}."
 
 
 def _guarantee(balance: Balance) -> Iterator[str]:

@@ -26,7 +26,7 @@ from p2pcodistill.privacy.accounting import epsilon_of
 from p2pcodistill.privacy.chance import Units, gaussian
 from p2pcodistill.privacy.gradients import Losses, RowGradients
 from p2pcodistill.privacy.guard import GuardedGlobalModel
-from p2pcodistill.privacy.ledger import charge, require_ledger
+from p2pcodistill.privacy.ledger import Balance, charge, require_ledger
 from p2pcodistill.privacy.wrapped import refuse_opacus
 from p2pcodistill.strategies.global_model.member import Roster
 from p2pcodistill.telemetry.training_events import WorkerWarned
@@ -63,6 +63,8 @@ class PrivateTraining:
             raise ConfigError("PrivateTraining takes either units=, the patient of each row, or num_rows=")
         self._losses, self._has_units, self._untrained = losses, units is not None, {*untrained}
         self._codistiller: Codistiller | None = None
+        self._balance: Balance
+        self._trained: list[nn.Parameter]
         self._noisy: dict[Tensor, Tensor] = {}
         self._loss = torch.zeros((), device="cpu")
 
@@ -87,7 +89,7 @@ class PrivateTraining:
         self._balance = charge(self._spec.ledger, self._balance.header)
         plan = self._spec.plan
         gradient_N = self._noisy_sum() / plan.batch_size  # the size of the batch itself is private
-        parts = gradient_N.split([parameter.numel() for parameter in self._trained])
+        parts = torch.split(gradient_N, [parameter.numel() for parameter in self._trained])
         self._noisy = {
             parameter: part.view(parameter.shape).to(parameter)
             for parameter, part in zip(self._trained, parts, strict=True)

@@ -145,7 +145,7 @@ class Training:
         self._published: Published = (
             "trained" if getattr(self._task, "published", "all") == "trained" else "all"
         )
-        self._private = spec.privacy and make_private(self._task, self._model, spec.privacy)
+        self._private = None if spec.privacy is None else make_private(self._task, self._model, spec.privacy)
         self._codistiller = join(
             self._model,
             forward=self._task.forward,
