@@ -9,10 +9,12 @@ import numpy as np
 import pytest
 
 from p2pcodistill.cli import main
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.errors import UserError
 from p2pcodistill.simulation.comparison.dealing import Dealing, SiteRows, Unit, deal
 from p2pcodistill.simulation.comparison.units import Columns, read_units
+from p2pcodistill.simulation.scenario.arms import ArmConfig
 
 UNITS = [Unit([{"id": index, "label": index % 10}], label=str(index % 10)) for index in range(1000)]
 
@@ -93,3 +95,10 @@ def test_the_command_reports_each_arm_at_each_site(
     assert [*overall] == ["alone", "fedavg", "global-model", "pooled"]
     assert overall["global-model"] > max(0.9, overall["alone"])
     assert "too few rows" in capsys.readouterr().out
+
+
+def test_an_arm_with_a_global_model_takes_faults_and_keys_of_its_own() -> None:
+    fault = {"kind": "slow-down", "sites": ["a"], "factor": 3.0, "at_step": 1}
+    table = {"name": "slow", "kind": "global-model", "faults": [fault], "global_model": {"wait_s": 5.0}}
+    arm = parse_model(ArmConfig, table, source="test")
+    assert (arm.kind, arm.global_model, len(arm.faults or ())) == ("codistilled", {"wait_s": 5.0}, 1)

@@ -52,6 +52,7 @@ class ArmConfig(StrictModel):
     """The arm's name in tables, figures and claims."""
     kind: Literal[
         "codistilled",
+        "global-model",
         "alone",
         "pooled",
         "synchronous",
@@ -141,15 +142,11 @@ class ArmConfig(StrictModel):
         """The properties of the arm's kind."""
         return KINDS[self.kind]
 
-    @model_validator(mode="before")
-    @classmethod
-    def _spell_out(cls, table: Any) -> Any:
-        if isinstance(table, dict) and table.get("kind") == "global-model":
-            return {"global_model": {}} | table | {"kind": "codistilled"}
-        return table
-
     @model_validator(mode="after")
     def _check(self) -> ArmConfig:
+        if self.kind == "global-model":
+            self.__dict__.update(kind="codistilled", global_model=self.global_model or {})
+            self.model_fields_set.add("global_model")
         for key in SAME_FOR_ALL_ARMS:
             if any(key in task for task in (self.task, *self.site_tasks.values())):
                 raise ConfigError(
