@@ -377,6 +377,10 @@ class _LiveOptimizer:
     def state(self) -> Any:
         return self._trainer.optimizer.state
 
+    @property
+    def param_groups(self) -> Any:
+        return self._trainer.optimizer.param_groups
+
 
 class _Steps(TrainerCallback):  # type: ignore[misc]
     """Tells a trainer's codistiller about steps and evaluations, and the trainer when to stop."""
