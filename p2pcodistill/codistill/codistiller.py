@@ -387,8 +387,10 @@ class Codistiller:
             self.poll()
 
     def skip_published_steps(self) -> int:
-        """After a restart and `wait`, on every rank: count on from the last step that this site has contributed to the
+        """After a restart, on every rank: `wait`, and count on from the last step that this site has contributed to the
         global model, if that is later than its training checkpoint. Returns `num_steps`."""
+        if self.is_held:
+            self.wait()
         if self._exchanging is not None and self._exchanging.published_steps > self._num_steps:
             self._count_from(self._exchanging.published_steps)
         return self._num_steps

@@ -45,6 +45,8 @@ class Updates:
             self._codistiller.step(is_last=is_last)
         elif self._step >= self._repeats_until:
             self._drop_progress()
+        elif (exchanging := self._codistiller.exchanging) is not None:
+            exchanging.poll()  # shows the node that training goes on, and hears a request to stop
 
     def finish(self, evaluate: Callable[[], float] | None) -> None:
         """In place of `Codistiller.finish`. `evaluate` is None without validation data."""

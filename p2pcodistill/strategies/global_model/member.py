@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 FAR_AHEAD_INTERVALS = 2
 """Members that are farther ahead than this do not train along with this site, so it has to keep what they have taught."""
 IMPORTANCE_INTERVALS = 3
+SAVED_FIELDS = ("step", "num_exchanges", "largest_progress")
+"""What a training checkpoint keeps of the site's note."""
 _MAX_AMOUNT = torch.finfo(torch.float16).max
 
 
@@ -122,9 +124,13 @@ class Member:
                     key: getattr(note, key)
                     for key in ("num_steps", "interval_steps", "weight", "class_rarities")
                 }
+                amounts_N = arrived.amounts_N.float()
+                if note.step > earlier.step:  # the training checkpoint was written, and its frame was not
+                    told |= {key: getattr(note, key) for key in (*SAVED_FIELDS, "is_final")}
+                    amounts_N = self.own.amounts_N
                 has_importance = earlier.has_importance and self.config.uses_importance
                 note = replace(earlier, **told, has_importance=has_importance, digest="")
-                self.own = replace(arrived, note=note, amounts_N=arrived.amounts_N.float())
+                self.own = replace(arrived, note=note, amounts_N=amounts_N)
         elif isinstance(arrived, OtherStartError) and arrived.has_trained and not self.has_greeted:
             raise ConfigError(
                 "this site has contributed to the global model before, from other initial weights: build the model as in "

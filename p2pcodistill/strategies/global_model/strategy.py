@@ -17,7 +17,7 @@ from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, u
 from p2pcodistill.strategies.global_model.contribution import MAX_CLASSES, Contribution, Layout, Note
 from p2pcodistill.strategies.global_model.ending import Ending, Result
 from p2pcodistill.strategies.global_model.harm import find_harmful, suspects_of
-from p2pcodistill.strategies.global_model.member import Member, Origin, Roster
+from p2pcodistill.strategies.global_model.member import SAVED_FIELDS, Member, Origin, Roster
 from p2pcodistill.strategies.global_model.memory import Memory
 from p2pcodistill.strategies.global_model.shares import class_rarities, label_shift
 from p2pcodistill.strategies.global_model.weights import Weights
@@ -138,13 +138,18 @@ class GlobalModel(Exchanging):
             self._sync(replaces=True)
         elif context.ranks.place[1] == 1 or step % context.config.agreement_interval_steps == 0:
             self._sync()
-        if self.stop_requested and self._num_new_steps and self._has_begun:
-            self._exchange(is_final=False)  # so that a restart loses nothing
+        self._exchange_if_stopped()
 
     def poll(self) -> None:
         if self._is_lead and self._member is None:
             self._member = self._make_member()
         self._sync()
+        self._exchange_if_stopped()
+
+    def _exchange_if_stopped(self) -> None:
+        """So that a restart loses nothing. The request may also come while the site waits for others."""
+        if self.stop_requested and self._num_new_steps and self._has_begun:
+            self._exchange(is_final=False)
 
     def before_last_publish(self, step: int) -> None:
         if self._has_begun and not self._has_published_last and not self.stop_requested:
@@ -161,10 +166,8 @@ class GlobalModel(Exchanging):
             class_rarities=b"" if counts is None else class_rarities(counts),
         )
         own = Contribution(note, layout.zeros(), layout.zeros(torch.int8), self._buffers)
-        if (
-            self._saved is not None
-        ):  # for a site that has lost its store; otherwise, its last frame replaces this
-            note = replace(note, **{key: self._saved[key] for key in _SAVED})
+        if self._saved is not None:  # the site's last frame replaces this, unless that is older or lost
+            note = replace(note, **{key: self._saved[key] for key in SAVED_FIELDS})
             own = replace(own, note=note, amounts_N=self._saved["amounts"].cpu().float())
         context.report(GlobalModelJoined([*self._roster.others], self._weight, counts is not None))
         origin = Origin(layout, self._start_N, self._samples)
@@ -237,8 +240,9 @@ class GlobalModel(Exchanging):
         if changed or orders.replaces:
             before, self._far_ahead = self._far_ahead, member.far_ahead(self._far_ahead)
             orders.teaching_share = self._teaching_share(member)
+            taken_out = known - member.total.counted.keys()  # the teacher must not keep what they have taught
             if orders.teaching_share and (
-                changed.intersection(self._far_ahead) or {*self._far_ahead} - {*before}
+                taken_out or changed.intersection(self._far_ahead) or {*self._far_ahead} - {*before}
             ):
                 orders.remembers = True
                 vectors.append(global_N)
@@ -332,7 +336,7 @@ class GlobalModel(Exchanging):
             own = self._member.own
             state["own"] = {
                 "amounts": own.amounts_N.half(),
-                **{key: getattr(own.note, key) for key in _SAVED},
+                **{key: getattr(own.note, key) for key in SAVED_FIELDS},
             }
         return state
 
@@ -344,9 +348,6 @@ class GlobalModel(Exchanging):
     def restart(self, step: int, *, teacher: str | None) -> None:
         """The weights of a training checkpoint are no progress: the global model replaces them."""
         self._has_begun, self._orders.is_held = False, True
-
-
-_SAVED = ("step", "num_exchanges", "largest_progress")
 
 
 def _weight_of(config: GlobalModelConfig, counted: float | None) -> float:
