@@ -124,6 +124,7 @@ def full_card(state: SiteState, now_unix_s: float) -> Card:
     finished, awaited = (model.finished, model.awaited) if model else (None, None)
     scores, own = state.scores, model.own_model if model else None
     left = state.finished_peers & state.known_peers  # or a finished run would seem to have had no links
+    is_over = state.has_finished and state.state in ("serving", "stopping", "stopped")
     waiting = None
     if awaited is not None:
         waiting = {"members": tuple(awaited.members[:MAX_NAMES]), "reason": awaited.reason}
@@ -131,7 +132,7 @@ def full_card(state: SiteState, now_unix_s: float) -> Card:
         waiting = {"members": tuple(state.mean_awaited.teachers[:MAX_NAMES]), "reason": "end"}
     parts: dict[str, Any] = {
         "progress": {
-            "state": "finished" if state.state == "serving" else state.state,
+            "state": "finished" if is_over else state.state,
             "step": state.step,
             "num_steps": state.num_steps,
             "digest": finished and finished.digest,
