@@ -68,7 +68,7 @@ def chart_of(overview: Overview) -> Chart | None:
 
 def _ticks(low: float, high: float) -> list[float]:
     """At least two round numbers, from `low` or less to `high` or more."""
-    low = min(low, high - max(1e-3 * abs(high), 1e-6))
+    low = min(low, high - max(0.05 * abs(high), 1e-6))
     unit = 10.0 ** math.floor(math.log10((high - low) / 5))
     gap = next(factor * unit for factor in (1, 2, 5, 10, 20) if 5 * factor * unit >= high - low)
     return [gap * index for index in range(math.floor(low / gap + 1e-9), math.ceil(high / gap - 1e-9) + 1)]

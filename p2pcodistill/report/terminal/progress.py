@@ -28,9 +28,7 @@ def main_metric_in_words(progress: SiteState) -> str | None:
 
 def _others_in_words(progress: SiteState) -> list[str]:
     if progress.global_model is not None:
-        held = [
-            f"{name} to step {of.in_use[1]}" for name, of in progress.learning.teachers.items() if of.in_use
-        ]
+        held = [name for name, of in progress.learning.teachers.items() if of.in_use]
         told = " and ".join(held) if len(held) <= _MAX_NAMED_PEERS else f"{len(held)} members"
         return [f"with the contributions of {told}"] if held else []
     resting = progress.resting_teachers

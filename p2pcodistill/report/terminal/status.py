@@ -224,7 +224,11 @@ class SiteStatus:
         stale = self.state.staleness_steps.get(name, 0)
         why = _why_not_teaching(teacher)
         resting = f"; does not teach for now: {why}" if why else ""
-        held = "its contribution to step" if self.state.global_model else "step"
+        held = "step"
+        if (model := self.state.global_model) is not None:
+            if model.finished is not None and name in model.finished.steps:
+                return f"has contributed {model.finished.steps[name]} steps"
+            held = "its contribution up to step"
         return f"{held} {teacher.in_use[1]}, {duration(age_s)} old, {stale} steps behind its newest{resting}"
 
     def _link_in_words(self, peer: str) -> str:
