@@ -22,6 +22,7 @@ import p2pcodistill
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.config import site as config
 from p2pcodistill.config import tasks as task_configs
+from p2pcodistill.config.cards import CardsConfig
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.privacy import PrivacyConfig
 from p2pcodistill.config.strict import StrictModel
@@ -51,6 +52,7 @@ TABLES: dict[str, dict[str, type[StrictModel]]] = {
         "`[training]`": config.TrainingConfig,
         "`[codistillation]`": config.CodistillationConfig,
         "`[global_model]`": GlobalModelConfig,
+        "`[cards]`": CardsConfig,
         "`[privacy]`": PrivacyConfig,
         "`[frames]`": config.FramesConfig,
     },

@@ -9,8 +9,9 @@ from torch import nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig, GroupSpec
+from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.group.joining import Join, make_codistiller
-from p2pcodistill.runfolder import BASELINE_FOLDER
+from p2pcodistill.runfolder import BASELINE_FOLDER, CONFIG_FILE
 from p2pcodistill.tasks.base import pinned
 from p2pcodistill.telemetry.training_events import BaselineAdvanced, BaselineCompared
 
@@ -28,6 +29,8 @@ def train_baseline(
     folder = spec.model_path.parent / BASELINE_FOLDER
     own = {"training_folder": folder / "training", "model_path": folder / spec.model_path.name}
     own["training_folder"].mkdir(parents=True, exist_ok=True)
+    if is_lead and (described := spec.model_path.with_name(CONFIG_FILE)).exists():
+        write_durably(folder / CONFIG_FILE, described.read_bytes())  # so that `evaluate` takes the folder
     lone: dict[str, Any] = {
         "codistillation": CodistillationConfig(),
         "global_model": None,

@@ -102,9 +102,17 @@ SETTING_UP = ("Berlin begins the run", "Tokyo and Lima accept", "Berlin admits t
 
 @pytest.mark.timeout(4 * GENEROUS_S)
 @pytest.mark.parametrize("with_fourth", [False, pytest.param(True, marks=pytest.mark.soak)])
-def test_from_an_empty_folder_to_a_prediction(reader: Reader, with_fourth: bool) -> None:
+def test_from_an_empty_folder_to_a_prediction(
+    reader: Reader, with_fourth: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert reader.follow(*SETTING_UP) == 7
     assert reader.common_model("berlin", "tokyo", "lima") == dict.fromkeys(("berlin", "tokyo", "lima"), 500)
+
+    capsys.readouterr()
+    reader.follow("See all sites")
+    seen = capsys.readouterr().out
+    assert seen.count("finished, step 500/500") == 3 and seen.count("  gain  ") == 2
+    assert "not known: lima." in seen
 
     reader.follow("Evaluate and predict")
     with (reader.root / "tokyo/predictions.csv").open(encoding="utf-8-sig", newline="") as file:

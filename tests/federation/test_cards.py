@@ -6,6 +6,7 @@ import json
 import math
 import random
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from node.worlds import IDENTITIES, KEYS
 from p2pcodistill.config.cards import FIELDS, FIGURES, CardsConfig
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
+from p2pcodistill.consortium.settings import check_settings
 from p2pcodistill.errors import ConfigError, RefusedError
 from p2pcodistill.federation.card import (
     MAX_CARD_BYTES,
@@ -185,3 +187,16 @@ def test_a_curve_stays_short_keeps_its_ends_and_forgets_steps_that_are_repeated(
 
 def test_a_live_line_has_the_metric_of_the_task() -> None:
     assert "held-out 0.432, accuracy 0.864 (only 12 rows)" in describe(state_of("tokyo", training_events(12)))
+
+
+def test_a_stored_card_is_still_read() -> None:
+    card = read_card(signed((Path(__file__).parent / "stored-card.json").read_bytes()))
+    assert card.progress and card.scores and card.gain and card.curve
+    assert (card.progress.step, card.scores.num_rows, card.gain.interval) == (500, 15, (-0.1018, 0.2195))
+    assert card.links == ("berlin", "lima") and len(card.curve.points) == 10
+
+
+def test_only_a_site_itself_switches_its_cards_on() -> None:
+    for key, value in (("cards", {"fields": ["scores"]}), ("trains_baseline", True), ("metrics_port", 80)):
+        with pytest.raises(ConfigError, match=f"may not set '{key}'"):
+            check_settings({"run": "trial", key: value}, source="trial.run.toml")

@@ -55,11 +55,16 @@ def write_rows(path: Path, num_rows: int, classes: str = "abc") -> str:
 
 
 def task_of(folder: Path, name: str, num_held_out: int, classes: str = "abc") -> dict[str, Any]:
-    data, held_out = write_rows(folder / f"{name}.csv", 300, classes), write_rows(folder / f"{name}-held.csv", num_held_out)
+    data, held_out = (
+        write_rows(folder / f"{name}.csv", 300, classes),
+        write_rows(folder / f"{name}-held.csv", num_held_out),
+    )
     return {"name": "table", "classes": [*"abc"], "data": [data], "held_out": [held_out]}
 
 
-def test_a_baseline_is_the_same_training_and_resumes_after_a_stop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_baseline_is_the_same_training_and_resumes_after_a_stop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     spec = spec_of(task_of(tmp_path, "berlin", 60), tmp_path, num_steps=20, evaluation_interval_steps=10)
     spec = spec.model_copy(update={"trains_baseline": True})
     spec.training_folder.mkdir()
@@ -72,12 +77,16 @@ def test_a_baseline_is_the_same_training_and_resumes_after_a_stop(tmp_path: Path
         Training(spec, torch.device("cpu"), None).run()
     assert [event.step for event in events if isinstance(event, BaselineAdvanced)] == [0, 10, 13, 20]
     assert (events[-1].num_paired, events[-1].num_won, events[-1].num_lost) == (60, 0, 0)
-    together, alone = ((tmp_path / part / "model/model.safetensors").read_bytes() for part in ("", "baseline"))
+    together, alone = (
+        (tmp_path / part / "model/model.safetensors").read_bytes() for part in ("", "baseline")
+    )
     assert together == alone, "without peers, the run itself is a training alone"
 
 
 @pytest.mark.parametrize(("num_rows", "is_measured"), [(49, False), (50, True)])
-def test_harm_is_not_measured_on_few_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_rows: int, is_measured: bool) -> None:
+def test_harm_is_not_measured_on_few_rows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_rows: int, is_measured: bool
+) -> None:
     training = Training(spec_of(task_of(tmp_path, "berlin", num_rows), tmp_path), torch.device("cpu"), None)
     assert math.isfinite(training._measure_held_out_loss())
     monkeypatch.setattr(Codistiller, "has_global_model", True)
@@ -85,7 +94,9 @@ def test_harm_is_not_measured_on_few_rows(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.timeout(3 * GENEROUS_S)
-def test_one_site_tells_that_it_gained_and_the_other_tells_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_one_site_tells_that_it_gained_and_the_other_tells_nothing(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """berlin has never seen the class c. tokyo has cards off, and hides its size and its class frequencies."""
     own: dict[str, dict[str, Any]] = {
         "berlin": {
@@ -94,7 +105,10 @@ def test_one_site_tells_that_it_gained_and_the_other_tells_nothing(tmp_path: Pat
             "trains_baseline": True,
             "cards": {"fields": ["progress", "scores", "gain"]},
         },
-        "tokyo": {"task": task_of(tmp_path, "tokyo", 97), "global_model": {"weight": 500, "corrects_label_shift": False}},
+        "tokyo": {
+            "task": task_of(tmp_path, "tokyo", 97),
+            "global_model": {"weight": 500, "corrects_label_shift": False},
+        },
     }
     addresses = {name: f"tcp://127.0.0.1:{port}" for name, port in zip(own, free_ports(2), strict=True)}
     for name, other in (("berlin", "tokyo"), ("tokyo", "berlin")):
@@ -121,14 +135,26 @@ def test_one_site_tells_that_it_gained_and_the_other_tells_nothing(tmp_path: Pat
 
     lines = (tmp_path / "tokyo.sent").read_text().splitlines()
     payloads = [[bytes.fromhex(part) for part in line.split(",")] for line in lines]
-    assert not any(isinstance(message := decode_message(of), Statement) and message.signer == "tokyo" for of in payloads)
+    assert not any(
+        isinstance(message := decode_message(of), Statement) and message.signer == "tokyo" for of in payloads
+    )
     # Frames are compressed, so they are also searched as berlin has decoded them.
     tensors = _decode_store(tmp_path / "runs/run-berlin", "tokyo", None)[0].tensors
     sent = b"".join([*(part for of in payloads for part in of), tensors[NOTE].numpy().tobytes()])
-    records = [of for of in EventTail(folder / "events.jsonl").read() if of["event"] in ("evaluated", "step-measured")]
-    figures = {x for of in records for x in (of.get("val_loss", of.get("loss")), *of.get("metrics", {}).values())} - {1.0}
+    records = [
+        of
+        for of in EventTail(folder / "events.jsonl").read()
+        if of["event"] in ("evaluated", "step-measured")
+    ]
+    figures = {
+        x for of in records for x in (of.get("val_loss", of.get("loss")), *of.get("metrics", {}).values())
+    } - {1.0}
     assert len(figures) > 20
-    forms = [form for x in figures for form in (f"{x:.6f}"[:-1].encode(), struct.pack("<d", x), struct.pack(">d", x))]
+    forms = [
+        form
+        for x in figures
+        for form in (f"{x:.6f}"[:-1].encode(), struct.pack("<d", x), struct.pack(">d", x))
+    ]
     assert [form for form in forms if form in sent] == []
     note = Note.decode(tensors[NOTE])
     assert (note.weight, note.class_rarities) == (500, b"")
