@@ -46,11 +46,12 @@ check: $(READY) site ## format, lint, types, layers, and the manual's site
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-docs: $(READY) ## write the tables of keys in docs/ from the docstrings
+docs: $(READY) ## write the tables of keys in docs/ from the docstrings, and the results from simulations/results/
 	$(BIN)/python tools/tables.py
+	$(BIN)/python tools/results.py
 
 site: $(READY) ## the manual as a web site with search, in build/site; a broken link fails it
-	$(BIN)/mkdocs build --strict
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 bench: $(READY) ## the benchmarks; prints one JSON object per line
 	$(BIN)/python -m benchmarks $(ARGS)

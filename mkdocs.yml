@@ -23,3 +23,53 @@ validation:
   absolute_links: warn
   anchors: warn
   unrecognized_links: warn
+
+nav:
+  - Home: index.md
+  - Tutorials:
+      - tutorials/consortium.md
+      - gallery.md
+  - How-to guides:
+      - how-to/from-flower.md
+      - how-to/compare.md
+      - how-to/sizing.md
+      - how-to/tasks.md
+      - how-to/tables.md
+      - how-to/entities.md
+      - how-to/chats.md
+      - how-to/pictures.md
+      - how-to/evaluate-and-predict.md
+      - how-to/training-loop.md
+      - how-to/outputs.md
+      - how-to/global-model.md
+      - how-to/shared-examples.md
+      - how-to/differential-privacy.md
+      - how-to/deploying.md
+      - how-to/manage-members.md
+      - how-to/watch-the-federation.md
+      - how-to/firewalls.md
+      - how-to/containers.md
+      - how-to/jobs.md
+      - how-to/troubleshooting.md
+      - how-to/simulating.md
+      - how-to/add-a-strategy.md
+      - how-to/add-a-task.md
+  - Explanations:
+      - explanations/choosing.md
+      - explanations/global-model.md
+      - explanations/results.md
+      - explanations/what-leaves-a-site.md
+      - explanations/security.md
+      - explanations/faults.md
+      - explanations/topologies.md
+      - explanations/frames.md
+      - explanations/architecture.md
+  - Reference:
+      - reference/glossary.md
+      - reference/configuration.md
+      - reference/commands.md
+      - reference/data-files.md
+      - reference/run-folder.md
+      - reference/scenarios.md
+      - reference/protocol.md
+      - reference/limits.md

@@ -19,7 +19,7 @@ from p2pcodistill.cli import commands as cli
 from p2pcodistill.config import site as config
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.simulation.scenario.loading import load_scenario
-from tools import tables
+from tools import results, tables
 
 ROOT = Path(__file__).parent.parent
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
@@ -38,6 +38,25 @@ LINKED_PAGES = [
 @pytest.mark.parametrize("page", tables.pages())
 def test_tables_and_included_examples_are_those_of_the_code(page: str) -> None:
     assert (ROOT / page).read_text() == tables.with_tables(page), "run `make docs`"
+
+
+@pytest.mark.parametrize("page", results.pages())
+def test_pages_show_the_stored_results(page: str) -> None:
+    text = (ROOT / page).read_text()
+    assert text == results.with_results(text, results.stored()), "run `make docs`"
+
+
+def test_pictures_show_the_stored_results() -> None:
+    drawn = {picture: results.digest_in(picture) for picture in (ROOT / "docs/images").glob("results-*")}
+    assert drawn == {result.picture: result.digest for result in results.stored().values()}, "run `make docs`"
+
+
+def test_another_figure_makes_the_results_page_and_its_picture_stale() -> None:
+    text, stored = (ROOT / "docs/explanations/results.md").read_text(), results.stored()
+    changed = stored["banking77"]
+    changed.values[results.ALL_SITES][results.OURS][0] += 0.03
+    assert text != results.with_results(text, stored)
+    assert results.digest_in(changed.picture) != changed.digest
 
 
 def blocks(page: Path, language: str) -> list[str]:
@@ -60,6 +79,8 @@ def scripts(*names: str) -> list[Any]:
     ]
 
 
+TESTED_ELSEWHERE = {"consortium", "differential-privacy"}
+"""Pages whose Python needs a node or other files, and runs in `tests/consortium/` and `tests/privacy/`."""
 Run = Callable[[Path], tuple[int, str]]
 """Runs `train.py` in a folder, as a single rank; its exit status and output."""
 ALONE = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
@@ -89,7 +110,11 @@ def run_as_a_user_does(folder: Path) -> tuple[int, str]:
 
 
 @pytest.mark.parametrize(
-    ("page", "code"), [*examples("python"), *scripts("ddp.py", "fsdp.py", "restarts.py", "next_token.py")]
+    ("page", "code"),
+    [
+        *(example for example in examples("python") if example.values[0].stem not in TESTED_ELSEWHERE),
+        *scripts("ddp.py", "fsdp.py", "restarts.py", "next_token.py"),
+    ],
 )
 def test_python_examples_run_as_printed(page: Path, code: str, tmp_path: Path, run_in_fork: Run) -> None:
     """With fewer steps; a second time if the first run leaves something to resume from."""
@@ -172,6 +197,12 @@ def test_the_readme_leads_to_every_page() -> None:
             links = re.findall(r"\]\(([^)#:\s]+\.md)", page.read_text())
             ahead += [(page.parent / link).resolve() for link in links]
     assert [page.name for page in DOCS if page.resolve() not in reached] == []
+
+
+def test_the_index_and_the_navigation_list_every_page() -> None:
+    names = [page.relative_to(ROOT / "docs").as_posix() for page in DOCS if page.name != "index.md"]
+    for listing in ("docs/index.md", "mkdocs.yml"):
+        assert [name for name in names if name not in (ROOT / listing).read_text()] == [], listing
 
 
 def test_the_messages_that_troubleshooting_explains_are_those_of_the_code() -> None:

@@ -20,7 +20,7 @@ _MAX_CONFUSIONS = 10
 _NAMES = {"auc": "AUC", "f1": "F1", "micro_f1": "micro F1", "rmse": "RMSE", "mae": "MAE", "r2": "R²"}
 _EPILOG = """\
 examples:
-  p2pcodistill evaluate runs/run-berlin test.csv
+  p2pcodistill evaluate runs/trial-berlin test.csv
   p2pcodistill evaluate model test.csv --json --set task.label_column=outcome
 """
 

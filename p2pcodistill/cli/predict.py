@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 _EPILOG = """\
 examples:
-  p2pcodistill predict runs/run-berlin patients.csv --out predictions.csv
+  p2pcodistill predict runs/trial-berlin patients.csv --out predictions.csv
   p2pcodistill predict model notes.jsonl --out notes.xlsx --set task.text_column=note
 """
 

@@ -37,9 +37,9 @@ examples:
 """
 _STATUS_EPILOG = """\
 examples:
-  p2pcodistill status runs/run-berlin
-  p2pcodistill status runs/run-berlin --all
-  p2pcodistill status runs/run-berlin --json
+  p2pcodistill status runs/trial-berlin
+  p2pcodistill status runs/trial-berlin --all
+  p2pcodistill status runs/trial-berlin --json
 """
 _TOPOLOGY_EPILOG = """\
 SPEC is a graph:
@@ -80,7 +80,7 @@ examples:
 """
 _DECODE_EPILOG = """\
 examples:
-  p2pcodistill frame decode runs/run-berlin --origin tokyo --out tokyo.safetensors
+  p2pcodistill frame decode runs/trial-berlin --origin tokyo --out tokyo.safetensors
   p2pcodistill frame decode key.frame delta-1.frame delta-2.frame --out model.safetensors
 """
 

@@ -57,7 +57,7 @@ def show_federation(folder: Path, *, as_json: bool, stream: TextIO) -> int:
     """Print how all members are doing, as the site of this run folder knows; returns the exit status."""
     if not (folder / EVENTS_FILE).is_file():
         raise RunFolderError(
-            f"no node has run in {folder}: --all needs the run folder of a site, such as runs/run-berlin"
+            f"no node has run in {folder}: --all needs the run folder of a site, such as runs/trial-berlin"
         )
     overview = read_overview(folder, SiteStatus.read(folder).state)
     lines = [*overview_lines(overview), *(f"! {problem}" for problem in overview.problems)]

@@ -273,7 +273,7 @@ def show_status(folder: Path, *, as_json: bool, stream: TextIO) -> int:
     sites = sorted(path.parent for path in folder.glob(f"*/*/{EVENTS_FILE}"))
     if not sites:
         raise RunFolderError(
-            f"nothing has run in {folder} yet: give the run folder that `p2pcodistill node` names, such as runs/run-berlin"
+            f"nothing has run in {folder} yet: give the run folder that `p2pcodistill node` names, such as runs/trial-berlin"
         )
     statuses = {str(site.relative_to(folder)): SiteStatus.read(site) for site in sites}
     if as_json:

@@ -1,0 +1,197 @@
+"""Writes the tables and pictures of the stored comparisons into the pages: `make docs`.
+
+A file in `simulations/results/` is the `comparison.json` of `p2pcodistill compare`, with a `title`, the `command`, the
+`commit` and the `hardware`, and perhaps a `description`. A page asks for what stands between two comments:
+
+    <!-- results: summary banking77 -->    one row for each way of training; `sites` has one for each site, `all` every file
+    <!-- end of results -->
+
+Each file also gets a picture, `docs/images/results-NAME.png`, which records the digest of the figures that it shows.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import statistics
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pcodistill.metrics.scores import few_rows_caveat
+
+ROOT = Path(__file__).parent.parent
+ALL_SITES = "all sites"
+OURS = "global-model"
+_NAMES = {
+    "alone": "each site alone",
+    "fedavg": "FedAvg",
+    "fedprox": "FedProx",
+    "fedadam": "FedAdam",
+    OURS: "global model",
+    "pooled": "pooled data",
+}
+_BLOCK = re.compile(r"^(<!-- results: (\w+)(?: ([\w-]+))? -->\n).*?^(<!-- end of results -->)$", re.M | re.S)
+
+
+@dataclass(frozen=True)
+class Result:
+    """A stored comparison. `values[site][arm]` has the `metric` for each seed."""
+
+    name: str
+    title: str
+    command: str
+    commit: str
+    hardware: str
+    seeds: list[int]
+    metric: str
+    num_training_rows: dict[str, int]
+    num_test_rows: dict[str, int]
+    values: dict[str, dict[str, list[float]]]
+    description: str = ""
+
+    @property
+    def picture(self) -> Path:
+        return ROOT / "docs/images" / f"results-{self.name}.png"
+
+    @property
+    def digest(self) -> str:
+        """Of all that the picture shows."""
+        shown = [self.title, self.caption, self.values[ALL_SITES]]
+        return hashlib.sha256(json.dumps(shown).encode()).hexdigest()
+
+    @property
+    def metric_name(self) -> str:
+        return {"auc": "AUC", "f1": "F1", "rmse": "RMSE"}.get(self.metric, self.metric.replace("_", " "))
+
+    @property
+    def caption(self) -> str:
+        """What the figures for all sites are."""
+        seeds = "one seed" if len(self.seeds) == 1 else f"mean of {len(self.seeds)} seeds ± half their range"
+        return f"{self.metric_name} on {self.num_test_rows[ALL_SITES]:,} test rows ({seeds})"
+
+    def figure(self, values: Sequence[float] | None) -> str:
+        """The mean over the seeds, with half their range. An accuracy is shown in percent."""
+        if not values:
+            return ""
+        factor, digits, unit = (100, 1, "%") if self.metric == "accuracy" else (1, 3, "")
+        spread = f" ± {factor * (max(values) - min(values)) / 2:.{digits}f}" if len(values) > 1 else ""
+        return f"{factor * statistics.fmean(values):.{digits}f}{unit}{spread}"
+
+
+def stored() -> dict[str, Result]:
+    """The comparisons in `simulations/results/`, by name."""
+    files = sorted((ROOT / "simulations/results").glob("*.json"))
+    return {file.stem: Result(file.stem, **json.loads(file.read_text(encoding="utf-8"))) for file in files}
+
+
+def pages() -> list[str]:
+    """The pages that show stored results, as paths in the repository."""
+    written = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+    return [
+        str(page.relative_to(ROOT)) for page in written if _BLOCK.search(page.read_text(encoding="utf-8"))
+    ]
+
+
+def with_results(text: str, results: dict[str, Result]) -> str:
+    """The text of a page, with the figures of these results."""
+
+    def block(match: re.Match[str]) -> str:
+        if match[2] == "all":
+            lines = [line for result in results.values() for line in ("", *_section(result))][1:]
+        else:
+            lines = [*{"summary": _summary, "sites": _by_site}[match[2]](results[match[3]])]
+        return "\n".join([match[1], *lines, "", match[4]])
+
+    return _BLOCK.sub(block, text)
+
+
+def _row(*cells: str) -> str:
+    return f"| {' | '.join(cells)} |"
+
+
+def _summary(result: Result) -> Iterator[str]:
+    yield _row("training", result.caption)
+    yield "|---|---|"
+    for arm, values in result.values[ALL_SITES].items():
+        yield _row(_NAMES.get(arm, arm), result.figure(values))
+
+
+def _by_site(result: Result) -> Iterator[str]:
+    arms = result.values[ALL_SITES]
+    yield _row("tested on", "training rows", "test rows", *(_NAMES.get(arm, arm) for arm in arms))
+    yield "|---" * (3 + len(arms)) + "|"
+    for site, by_arm in result.values.items():
+        num_rows = result.num_test_rows[site]
+        counts = (
+            f"{result.num_training_rows[site]:,}",
+            f"{num_rows:,}{' (few)' * bool(few_rows_caveat(num_rows))}",
+        )
+        yield _row(site, *counts, *(result.figure(by_arm.get(arm)) for arm in arms))
+
+
+def _section(result: Result) -> Iterator[str]:
+    yield from (f"## {result.title}", "")
+    if result.description:
+        yield from (result.description, "")
+    yield from (f"![Bars of the {result.caption}](../images/{result.picture.name})", "")
+    yield from (f"The table gives the {result.metric_name}.", "", *_by_site(result), "")
+    yield from (f"Measured at commit `{result.commit}`, on {result.hardware}:", "")
+    yield from ("```sh", result.command, "```")
+
+
+def draw(result: Result) -> None:
+    """Write its picture: a bar for each way of training, and a dot for each seed."""
+    from matplotlib.figure import Figure
+    from matplotlib.ticker import PercentFormatter
+
+    arms = result.values[ALL_SITES]
+    figure = Figure(figsize=(8, 1.1 + 0.36 * len(arms)), dpi=110, layout="constrained")
+    axes = figure.subplots()
+    for place, (arm, values) in enumerate(arms.items()):
+        colour = {OURS: "#0b6bcb", "pooled": "#5c6570"}.get(arm, "#b4bbc4")
+        axes.barh(place, statistics.fmean(values), height=0.68, color=colour)
+        if len(values) > 1:
+            axes.plot(values, [place] * len(values), "o", color="black", markersize=2.5)
+        axes.annotate(
+            result.figure(values),
+            (max(values), place),
+            xytext=(7, 0),
+            textcoords="offset points",
+            va="center",
+            fontweight="bold" if arm == OURS else "normal",
+        )
+    axes.set_yticks(range(len(arms)), [_NAMES.get(arm, arm) for arm in arms])
+    axes.invert_yaxis()
+    if result.metric == "accuracy":
+        axes.set_xlim(0, 1)
+        axes.xaxis.set_major_formatter(PercentFormatter(1))
+    axes.set_xlabel(result.caption)
+    axes.tick_params(axis="y", length=0)
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.suptitle(result.title, fontweight="bold", fontsize=11, wrap=True)
+    figure.savefig(result.picture, metadata={"Description": result.digest})
+
+
+def digest_in(picture: Path) -> str | None:
+    """The digest of the figures that a picture shows; None if there is no picture."""
+    from PIL import Image
+
+    if not picture.exists():
+        return None
+    with Image.open(picture) as image:
+        return image.info.get("Description")
+
+
+if __name__ == "__main__":
+    results = stored()
+    for result in results.values():
+        if digest_in(result.picture) != result.digest:
+            draw(result)
+            print(f"wrote {result.picture}", file=sys.stderr)
+    for name in pages():
+        page = ROOT / name
+        page.write_text(with_results(page.read_text(encoding="utf-8"), results), encoding="utf-8")
+        print(f"wrote {page}", file=sys.stderr)
