@@ -44,6 +44,8 @@ def _what_leaves(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
         f"(num_units = {plan.num_units}), samples of the initial weights, and settings of the model, such as the names "
         "and given scales of columns."
     )
+    if config.global_model is not None and (weight := config.global_model.weight) != plan.num_units:
+        yield f"In place of that size, it sends global_model.weight = {weight:.15g}, which counts as public too."
     if config.cards is not None and config.cards.fields:
         yield f"Its card tells all members {'; '.join(FIELDS[name] for name in config.cards.fields)}."
 
@@ -84,8 +86,9 @@ def _spent(own: Balance, runs: Sequence[Balance]) -> Iterator[str]:
     if len({plan.unit_column for plan in plans}) > 1:
         yield "These runs protect different units, so their sum holds for no more than what all of them protect."
     yield (
-        f"This run and all others that have begun add up to epsilon = {sum(plan.epsilon for plan in plans):g} and "
-        f"delta = {sum(plan.delta for plan in plans):g}."
+        f"This run and those above that have begun add up to epsilon = {sum(plan.epsilon for plan in plans):g} and "
+        f"delta = {sum(plan.delta for plan in plans):g}. Runs on the same records under another site name, or with a key in "
+        "another folder, as after accepting an invitation there, are not listed: add those of their statements."
     )
 
 
@@ -101,6 +104,11 @@ def _not_covered(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
     )
     yield "- This site's disks, logs, reports and metrics port, which hold losses, counts and predictions without noise."
     yield "- Settings and initial weights that were chosen or trained on these records, and runs without [privacy]."
+    if guessed := _guessed_formats(config):
+        yield (
+            "- How the site's files are read, as far as their own rows decide that. An odd row can change how all others "
+            f"are read, unless task.format sets {', '.join(guessed)}."
+        )
     yield "- Runs whose ledger was deleted, copied or restored from a backup."
     yield "- Rounding: the proof is for real numbers, and computers calculate with floating-point numbers."
     if not config.uses_task:
@@ -109,3 +117,11 @@ def _not_covered(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
             "others, and must not let losses or validation data decide its learning rate or when it stops."
         )
     yield "This does not by itself make the data anonymous in law."
+
+
+def _guessed_formats(config: NodeConfig) -> list[str]:
+    """The keys of `[task.format]` that a reader would work out from private rows."""
+    if not config.uses_task or (table := getattr(config.task, "format", None)) is None:
+        return []
+    keys = ("separator", "quotes", "header_row", *(["decimal"] if config.task.name == "table" else []))
+    return [key for key in keys if getattr(table, key) is None]

@@ -1,0 +1,39 @@
+"""The statement for a data protection officer promises no more than holds."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from privacy.clinics import TABLE, site_table
+
+from p2pcodistill.config.privacy import privacy_spec_of
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import parse_model
+from p2pcodistill.privacy.ledger import Balance, Header
+from p2pcodistill.privacy.statement import describe
+
+
+def statement(folder: Path, **tables: Any) -> str:
+    config = parse_model(NodeConfig, site_table(folder, "north", seed=1, **tables), source="north.toml")
+    spec = privacy_spec_of(config, folder / "north.key")
+    assert spec is not None
+    own = Balance("run", Header(plan=spec.plan, noise_multiplier=1.7), 0)
+    return " ".join(text for _, texts in describe(config, own, [own]) for text in texts)
+
+
+def test_formats_that_follow_from_the_rows_are_named(tmp_path: Path) -> None:
+    given = {"separator": ",", "quotes": "doubled", "header_row": 1}
+
+    assert "task.format sets separator, quotes, header_row, decimal." in statement(tmp_path)
+    assert "task.format sets decimal." in statement(tmp_path, task=TABLE | {"format": given})
+    assert "task.format" not in statement(tmp_path, task=TABLE | {"format": given | {"decimal": "."}})
+
+
+def test_a_weight_and_a_card_are_named_if_they_leave(tmp_path: Path) -> None:
+    plain = statement(tmp_path)
+    told = statement(tmp_path, global_model={"weight": 1234567}, cards={"fields": ["links"]})
+
+    assert "global_model.weight" not in plain and "card" not in plain
+    assert "global_model.weight = 1234567," in told
+    assert "Its card tells all members the members to which it is connected." in told
