@@ -109,6 +109,12 @@ def load_network(name: str, revision: str, kind: str, **options: Any) -> tuple[A
                 f"{name} has no weights as safetensors, and others can run code: choose another model or a task.revision "
                 "that has them, or if you trust it, load it, write it with save_pretrained, and name that folder"
             )
+        # The library would load whatever the adapters name as their base, which may be any folder of this machine.
+        if commit and import_transformers().utils.find_adapter_config_file(name, revision=commit):
+            raise ConfigError(
+                f"{name} has adapters (adapter_config.json), which load another model in its place: choose a whole model, "
+                "or if you trust it, download it, and name that folder"
+            )
         # With a commit instead of a branch, the library never asks a service of the hub to convert weights.
         network, report = getattr(import_transformers(), kind).from_pretrained(
             name,
