@@ -84,6 +84,8 @@ def check_settings(settings: Mapping[str, Any], *, source: str) -> NodeConfig:
 def _may_be_path(key: str, value: object) -> bool:
     if isinstance(value, str):
         is_name = _HUB_NAME.fullmatch(value) is not None and not value.endswith(".json")
+        if key == "revision" and ".." in value:  # the hub's library makes a path of it
+            return True
         return Path(value).is_absolute() or (key in _FILES_OF_THE_MODEL and not is_name)
     return any(isinstance(leaf, Path) for leaf in _leaves(value))
 

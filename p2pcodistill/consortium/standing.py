@@ -143,7 +143,7 @@ class Standing:
 
     def __init__(self, config: NodeConfig, base_folder: Path) -> None:
         assert config.consortium is not None, "other sites list their peers themselves"
-        self._config, self._consortium = config, config.consortium
+        self._config, self._consortium, self._base_folder = config, config.consortium, base_folder
         self.path = base_folder / config.consortium.run_file
         """Of the site's copy of the run's file."""
         self.run_file = read_run_file(config.consortium, base_folder)
@@ -198,6 +198,17 @@ class Standing:
     def adopt(self, statement: Statement) -> None:
         """This list, which has been verified and checked, counts from now on."""
         self.listed, self.statement = MemberList.decode(statement.body), statement
+        self.save_list()
+
+    def save_list(self) -> None:
+        """Write the list that counts into the site's copy of the run's file, so that it outlasts the run folder.
+
+        A copy that is newer, has other settings, is being edited or cannot be written stays as it is.
+        """
+        with contextlib.suppress(UserError, OSError):
+            copy = read_run_file(self._consortium, self._base_folder)
+            if copy.statement.serial < self.statement.serial:
+                RunFile(copy.settings, self.listed, self.statement).write(self.path)
 
     @property
     def is_lead(self) -> bool:

@@ -66,6 +66,7 @@ class MemberWatch:
     async def next_list(self, site: Site) -> MemberList:
         """Wait until the site holds a newer list, and let that count. Returns the one before it."""
         standing = self.standing
+        standing.save_list()  # the last node may have been stopped just as it came
         await site.feed(gossip.StatementFound(standing.statement))
         while True:
             await self._look_at_file(site)

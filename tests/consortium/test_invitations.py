@@ -138,6 +138,7 @@ NEW_MODEL = {"model": "hugging-face", "architecture": "gpt2"}
         ({"task": TASK | {"pretrained": "../other"}}, "task.pretrained names a path"),
         ({"task": TASK | {"pretrained": "notes.csv"}}, "here that is also a path"),
         ({"task": TASK | {"revision": "/etc/hostname"}}, "task.revision names a path"),
+        ({"task": TASK | {"revision": "../../../token"}}, "task.revision names a path"),
         ({"task": {"vocabulary": "words"}}, "task.vocabulary names a path"),
         ({"task": NEW_MODEL | {"architecture": "config.json"}}, "task.architecture names a path"),
         ({"task": NEW_MODEL | {"architecture_options": {"auto_map": {"A": "a/b--c.D"}}}}, "plain words"),
@@ -202,6 +203,23 @@ def test_an_older_file_brings_nobody_back(desks: Any) -> None:
     assert [peer.name for peer in config_of(desks, "tokyo").peers] == ["berlin"]
     assert "replayed" in desks.refuse("berlin", f"admit berlin.toml {lima}")
     assert "berlin has revoked lima (list 3)" in desks.refuse("lima", "node lima.toml")
+
+
+def test_a_revoked_member_stays_out_when_the_run_folder_is_deleted(desks: Any) -> None:
+    desks.lead()
+    desks.admit(desks.accept("tokyo"), desks.accept("lima"))
+    desks.do("tokyo", f"accept {desks.mail('tokyo')} --name tokyo")
+    desks.do("berlin", "revoke berlin.toml lima")
+    standing = standing_of(desks, "tokyo")
+
+    standing.adopt(RunFile.read(desks.run_file).statement)
+
+    assert not (desks.folder("tokyo") / "runs").exists()
+    assert [peer.name for peer in config_of(desks, "tokyo").peers] == ["berlin"]
+    sign(desks, training={"num_steps": 50})
+    desks.do("tokyo", f"accept {desks.mail('tokyo')} --name tokyo")
+    standing.save_list()  # as the node does that still runs with the old settings
+    assert config_of(desks, "tokyo").training.num_steps == 50
 
 
 def test_the_file_of_another_lead_is_refused_although_it_has_the_same_names(desks: Any) -> None:
