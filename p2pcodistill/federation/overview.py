@@ -208,7 +208,9 @@ def _seen(state: SiteState, name: str) -> str:
         return "finished"
     if name in state.relays:
         return f"through {state.relays[name]}"
-    return "connected" if name in state.connected_peers | state.last_peers else "not connected"
+    if name in state.last_peers:
+        return "was connected"
+    return "connected" if name in state.connected_peers else "not connected"
 
 
 def _problems(state: SiteState, members: Iterable[Member]) -> Iterable[str]:

@@ -36,9 +36,16 @@ from p2pcodistill.gossip.events import Report
 from p2pcodistill.gossip.messages import Statement
 from p2pcodistill.gossip.statements import Statements, sign_statement
 from p2pcodistill.metrics.scores import paired_difference
+from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.summary import summarise
+from p2pcodistill.report.table import headline
 from p2pcodistill.report.terminal.progress import describe
+from p2pcodistill.report.terminal.screen import _lay_out
+from p2pcodistill.telemetry.node_events import NodeStarted
+from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.state.scores import MAX_CURVE_POINTS
-from p2pcodistill.telemetry.training_events import Evaluated
+from p2pcodistill.telemetry.training_events import Evaluated, TeacherSwapped
 
 ALL = CardsConfig(fields=tuple(FIELDS))
 
@@ -200,3 +207,19 @@ def test_only_a_site_itself_switches_its_cards_on() -> None:
     for key, value in (("cards", {"fields": ["scores"]}), ("trains_baseline", True), ("metrics_port", 80)):
         with pytest.raises(ConfigError, match=f"may not set '{key}'"):
             check_settings({"run": "trial", key: value}, source="trial.run.toml")
+
+
+def test_views_of_a_global_model_speak_of_members_and_contributions() -> None:
+    events = [
+        NodeStarted("tokyo", "run", "", 1, ["lima"], 1),
+        *training_events(12),
+        TeacherSwapped(200, "lima", 1, 150),
+    ]
+    history = SiteHistory.of(map(to_record, events))
+    assert "with the contributions of lima" in describe(history.state) and "stale" not in describe(
+        history.state
+    )
+    headings, (row,) = _lay_out([("tokyo", history.state)], 160)
+    assert "accuracy" in headings[1].plain and "0.864 (12 rows)" in row.plain
+    told = headline(summarise("run", [ArmResult("together", "codistilled", 0, {"tokyo": history})], 200))
+    assert "86.4% for the global model" in told and "codistil" not in told
