@@ -107,7 +107,7 @@ def _cost(scenario: ScenarioConfig, arm: ArmConfig) -> float:
     names = scenario.sites_of(arm)
     num_steps = scenario.of_arm(arm).training.num_steps
     match arm.kind:
-        case "codistilled":
+        case "codistilled" | "global-model":
             topology = build_topology(arm.topology or scenario.topology, names)
             schedules = [topology.schedule_of(name) for name in names]
             num_teachers = [sum(map(len, tables)) / len(tables) for tables in schedules]
