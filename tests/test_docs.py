@@ -163,7 +163,7 @@ def test_the_defaults_of_fine_tuning_are_those_of_the_code() -> None:
     ],
 )
 def test_commands_are_understood(command: str) -> None:
-    cli._parser().parse_args(shlex.split(command, comments=True)[1:])
+    cli._parser().parse_args(shlex.split(command.partition(" > ")[0], comments=True)[1:])
 
 
 def anchors(page: Path) -> list[str]:

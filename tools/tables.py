@@ -14,7 +14,6 @@ import itertools
 import re
 import sys
 from collections.abc import Iterator
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
@@ -162,9 +161,8 @@ def _table_of_functions() -> Iterator[str]:
     """A row for each of `FUNCTIONS`; for the codistiller, which only `join` creates, one for each public member."""
     yield "\n## Functions\n\n| name | what it does |\n|---|---|\n"
     for name, module in FUNCTIONS.items():
-        spec = find_spec(module)
-        assert spec is not None and spec.origin is not None, f"there is no module {module}"
-        found = _defined(name.rpartition(".")[2], ast.parse(Path(spec.origin).read_text(encoding="utf-8")))
+        source = (ROOT / module.replace(".", "/")).with_suffix(".py").read_text(encoding="utf-8")
+        found = _defined(name.rpartition(".")[2], ast.parse(source))
         if name != "Codistiller":
             yield _row_of_function(f"p2pcodistill.{name}", found)
             continue

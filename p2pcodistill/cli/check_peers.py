@@ -1,4 +1,4 @@
-"""`--check-peers`: tries the link with each peer as a node would use it, and says what to mend first.
+"""`--check-peers`: tries the link with each peer as a node would use it, and says what to fix first.
 
 It connects with this site's key and hears the peer's hello, but does not answer it. So for the peer's node, no session ever
 begins, and nothing appears on its screen. Two sites that both try their peers hear each other all the same.
@@ -61,7 +61,7 @@ class Stage(IntEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Fault:
-    """What to mend. `may_pass`: perhaps it is only too early, as the peer's node has not been started."""
+    """What to fix. `may_pass`: perhaps it is only too early, as the peer's node has not been started."""
 
     stage: Stage
     what: str
@@ -95,7 +95,7 @@ class _Heard:
 
 
 def try_peers(config: NodeConfig, plan: SitePlan, stream: TextIO) -> int:
-    """Try the links with all peers, and tell `stream` about each, then what to mend first. Returns the exit status: 0 if all
+    """Try the links with all peers, and tell `stream` about each, then what to fix first. Returns the exit status: 0 if all
     is well, 2 if something needs correcting, 1 if it may only be too early."""
     if is_locked(plan.run_folder):
         print(
@@ -116,9 +116,9 @@ def try_peers(config: NodeConfig, plan: SitePlan, stream: TextIO) -> int:
         )
     faults = sorted({*_own_faults(plan, findings), *(fault for found in findings for fault in found.faults)})
     if not faults:
-        print("nothing to mend: start the node", file=stream)
+        print("nothing to fix: start the node", file=stream)
         return 0
-    print("to mend, in this order:", file=stream)
+    print("to fix, in this order:", file=stream)
     for number, fault in enumerate(faults, start=1):
         print(f"  {number}. {fault.what}", file=stream)
     if check.strangers and any(fault.stage is Stage.RECOGNISING or fault.may_pass for fault in faults):

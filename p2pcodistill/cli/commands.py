@@ -35,10 +35,10 @@ USER_ERROR_STATUS = UserError.exit_status
 _NO_PLUGINS = "PYDANTIC_DISABLE_PLUGINS"
 
 _DESCRIPTION = """\
-Train one model at several sites that cannot pool their data. Each site trains a
-copy on its own data and learns from its peers' latest checkpoints. Only these
-checkpoints travel between sites, signed and compressed. There is no coordinator
-and no shared file system.
+Federated learning without a server. Each site trains on its own data, and sends
+signed, compressed updates straight to the others. The sites either end with one
+global model, or keep their own models and learn from each other's predictions
+(codistillation).
 """
 _EPILOG = """\
 getting started:
@@ -180,7 +180,7 @@ def _parser() -> argparse.ArgumentParser:
     node.add_argument(
         "--check-peers",
         action="store_true",
-        help="also try the link with each peer for some seconds, and list what to mend, in order",
+        help="also try the link with each peer for some seconds, and list what to fix, in order",
     )
     node.add_argument(
         "--job-key",

@@ -27,7 +27,7 @@ from p2pcodistill.topology.build import default_members
 _HEAD = """\
 # The site "{name}" of the run "{run}". In the folder of this file:
 #   p2pcodistill keygen {name}                    once; send the public identity that it prints to the other sites
-#   p2pcodistill node {file} --check-peers   reads some of your data, tries the links, and lists what to mend
+#   p2pcodistill node {file} --check-peers   reads some of your data, tries the links, and lists what to fix
 #   p2pcodistill node {file}                 trains; Ctrl-C stops, the same command resumes
 # Every key and its default: docs/reference/configuration.md
 name = "{name}"

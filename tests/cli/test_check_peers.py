@@ -177,7 +177,7 @@ async def test_a_check_that_begins_later_is_not_taken_for_a_node_that_is_down(
 
     assert status == 0 and later.faults == []
     assert "not running" not in told.getvalue() and "other way round" not in told.getvalue()
-    assert told.getvalue().endswith("nothing to mend: start the node\n")
+    assert told.getvalue().endswith("nothing to fix: start the node\n")
 
 
 async def test_a_check_that_ends_first_is_not_taken_for_a_slow_link(
