@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import re
 import unicodedata
 from typing import Annotated, Literal
 
@@ -11,10 +12,18 @@ from pydantic import Field
 from p2pcodistill.config.strict import PositiveInt, StrictModel, read_by
 from p2pcodistill.errors import ConfigError
 
+_WHOLE = re.compile(r"([+-]?\d{1,30})(?:[.,]0{1,2})?", re.ASCII)
+
 
 def simplified(name: str) -> str:
     """A column's name or a label without what people and spreadsheets change: case, spaces, composed characters."""
     return " ".join(unicodedata.normalize("NFKC", name).casefold().split())
+
+
+def category_of(text: str) -> str:
+    """A category or an id without what spreadsheets change: case, spaces, and how a whole number is written."""
+    plain = simplified(text)
+    return str(int(whole[1])) if (whole := _WHOLE.fullmatch(plain)) else plain
 
 
 def _encoding(name: str) -> str:

@@ -14,7 +14,7 @@ from p2pcodistill.data.docstrings import read_docstrings
 from p2pcodistill.data.labels import ClassFinder
 from p2pcodistill.data.left_out import LeftOutRows
 from p2pcodistill.data.tables import open_table, table_files
-from p2pcodistill.data.validation import key_of, warn_of_overlap
+from p2pcodistill.data.validation import group_key, key_of, warn_of_overlap
 from p2pcodistill.errors import DataError
 
 
@@ -100,7 +100,7 @@ def labelled_rows(
                 num_kept += 1
                 keys.texts.append(key_of(text))
                 if group:
-                    keys.groups.append(key_of(group))
+                    keys.groups.append(group_key(group))
                 yield text.replace("\r\n", "\n"), label
     left_out.finish(num_kept)
     if not num_kept:

@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from p2pcodistill.config.table_format import category_of
 from p2pcodistill.errors import DataError, escaped
 
 if TYPE_CHECKING:
@@ -28,6 +29,11 @@ def key_of(value: object) -> int:
         value = int(value)
     data = value if isinstance(value, bytes) else str(value).strip().encode(errors="replace")
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little")
+
+
+def group_key(text: str) -> int:
+    """`key_of` a group's id, however a spreadsheet has spelt it: `P01` and `p01` are one patient, and so are 17 and 17.0."""
+    return key_of(category_of(text))
 
 
 def split_validation(

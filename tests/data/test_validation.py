@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from p2pcodistill.config.tasks import LanguageModelConfig, TextClassificationConfig
-from p2pcodistill.data.validation import key_of, sample_of_classes, split_validation
+from p2pcodistill.data.validation import group_key, key_of, sample_of_classes, split_validation
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.language_model.site_text import load_site_text
 from p2pcodistill.tasks.text_classification.check import check_data
@@ -56,6 +56,8 @@ def test_a_lone_or_huge_group_is_trained_on() -> None:
 
 def test_a_patient_has_one_key_in_every_format() -> None:
     assert key_of(7) == key_of(7.0) == key_of(" 7") != key_of(8)
+    assert (group_key("P01"), group_key("17")) == (group_key("p01 "), group_key("17.0"))
+    assert group_key("P01") != group_key("P1")
 
 
 def test_a_sample_has_every_class() -> None:

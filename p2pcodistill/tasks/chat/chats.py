@@ -14,7 +14,7 @@ from p2pcodistill.config.tasks.chat import ChatConfig
 from p2pcodistill.data.columns import listed
 from p2pcodistill.data.left_out import LeftOutRows
 from p2pcodistill.data.tables import Table, open_table, table_files
-from p2pcodistill.data.validation import key_of
+from p2pcodistill.data.validation import group_key, key_of
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.fine_tuning.documented import documented_functions
 
@@ -57,7 +57,9 @@ class Chat:
     @property
     def key(self) -> int:
         """See `tasks.fine_tuning.split.Keyed`. Several answers to the same questions stay together."""
-        return key_of(self.group or "\0".join(each.content for each in self.messages if each.role == "user"))
+        if self.group:
+            return group_key(self.group)
+        return key_of("\0".join(each.content for each in self.messages if each.role == "user"))
 
 
 class ChatTable:

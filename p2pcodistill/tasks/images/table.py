@@ -16,7 +16,7 @@ from p2pcodistill.data.folders import portable_name
 from p2pcodistill.data.labels import ClassFinder
 from p2pcodistill.data.left_out import LeftOutRows
 from p2pcodistill.data.tables import Table, open_table
-from p2pcodistill.data.validation import key_of
+from p2pcodistill.data.validation import group_key, key_of
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.images.pictures import PictureSource, open_file
 
@@ -75,7 +75,8 @@ def table_source(path: Path, task: ImagesConfig) -> PictureSource:
                     "row; with task.multi_label = true, that can have several labels"
                 )
             label_sets.append(found)
-            identities.append(key_of((groups and table.as_text(cells[-1], row, groups[0])) or file))
+            group = table.as_text(cells[-1], row, groups[0]) if groups else ""
+            identities.append(group_key(group) if group else key_of(file))
     left_out.finish(len(label_sets))
     if not label_sets:
         raise DataError(f"{path} lists no pictures: add rows, or remove it from the data")

@@ -15,14 +15,15 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pcodistill.config.table_format import category_of
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.data.batches import RowBatch, row_batches
 from p2pcodistill.data.formats.base import Table
 from p2pcodistill.data.labels import ClassFinder
 from p2pcodistill.data.left_out import LeftOutRows
-from p2pcodistill.data.validation import key_of
+from p2pcodistill.data.validation import group_key, key_of
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.table.features import Features, category_of
+from p2pcodistill.tasks.table.features import Features
 
 ROW_BITS = 16
 _MAX_NUMBER = 1e18
@@ -164,5 +165,5 @@ def _groups(batch: RowBatch, column: str, is_kept_B: NDArray[np.bool_]) -> NDArr
                 raise DataError(
                     f"{batch.table.place(row)} has no {column!r}: fill it in, or remove task.group_column"
                 )
-            keys.append(key_of(category_of(text)))
+            keys.append(group_key(text))
     return np.array(keys, np.uint64)

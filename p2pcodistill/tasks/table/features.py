@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Any
 
 from p2pcodistill.config.strict import StrictModel
-from p2pcodistill.config.table_format import simplified
+from p2pcodistill.config.table_format import category_of, simplified
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.data.columns import listed
 from p2pcodistill.data.formats.base import SAMPLE_ROWS, Table
@@ -22,7 +22,6 @@ from p2pcodistill.tasks.table.sources import labelled_tables
 _MAX_SAMPLE_CELLS = 1_000_000
 _MIN_ROWS_OF_IDS = 20
 _NAME_OF_IDS = re.compile(r"(?:^|[\W_])(?:id|mrn|index)$|^unnamed: \d+$|^(?:patient|subject|record|case)id$")
-_WHOLE = re.compile(r"([+-]?\d{1,30})(?:[.,]0{1,2})?", re.ASCII)
 _logger = logging.getLogger("p2pcodistill")
 
 
@@ -50,12 +49,6 @@ class Features(StrictModel):
                 f"{table.source} lacks columns of the model ({listed(lacking)}): add them, with empty cells for what was "
                 "not measured"
             )
-
-
-def category_of(text: str) -> str:
-    """A category without what spreadsheets change: case, spaces, and how a whole number is written."""
-    plain = simplified(text)
-    return str(int(whole[1])) if (whole := _WHOLE.fullmatch(plain)) else plain
 
 
 def find_features(config: TableConfig) -> Features:

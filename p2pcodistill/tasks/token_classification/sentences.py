@@ -19,7 +19,7 @@ from p2pcodistill.data.formats.text import opened_text
 from p2pcodistill.data.left_out import LeftOutRows, warn_of_left_out
 from p2pcodistill.data.tables import Table, is_table, open_table
 from p2pcodistill.data.unpacking import content_name
-from p2pcodistill.data.validation import key_of
+from p2pcodistill.data.validation import group_key, key_of
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.fine_tuning.documented import documented_functions
 from p2pcodistill.tasks.token_classification.conll import MAX_LINE_CHARS, read_conll
@@ -58,7 +58,7 @@ class Sentence:
     @property
     def key(self) -> int:
         """See `tasks.fine_tuning.split.Keyed`."""
-        return key_of(self.group or " ".join(self.words))
+        return group_key(self.group) if self.group else key_of(" ".join(self.words))
 
 
 def read_sentences(paths: Sequence[Path], config: TokenClassificationConfig) -> Iterator[Sentence]:
