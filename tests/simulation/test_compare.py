@@ -102,3 +102,14 @@ def test_an_arm_with_a_global_model_takes_faults_and_keys_of_its_own() -> None:
     table = {"name": "slow", "kind": "global-model", "faults": [fault], "global_model": {"wait_s": 5.0}}
     arm = parse_model(ArmConfig, table, source="test")
     assert (arm.kind, arm.global_model, len(arm.faults or ())) == ("codistilled", {"wait_s": 5.0}, 1)
+
+
+def test_test_data_without_a_column_are_refused_before_anything_trains(
+    patients: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "task.toml").write_text('[task]\nname = "table"\nclasses = ["well", "ill"]\n')
+    (tmp_path / "test.csv").write_text("fever,outcome\n37.0,well\n39.5,ill\n")
+    files = [str(tmp_path / "task.toml"), str(patients), "--test", str(tmp_path / "test.csv")]
+    assert main(["compare", *files, "--sizes", "100", "50", "--runs", str(tmp_path / "runs")]) == 2
+    assert "no column 'label'" in capsys.readouterr().err
+    assert not (tmp_path / "runs").exists()

@@ -13,9 +13,10 @@ import tomli_w
 
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import load_toml, override, parse_model
-from p2pcodistill.config.table_format import TableFormat
-from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.comparison.dealing import Dealing, SiteRows, deal
+from p2pcodistill.config.table_format import TableFormat, simplified
+from p2pcodistill.config.tasks import TaskConfig
+from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.simulation.comparison.dealing import Dealing, Row, SiteRows, deal
 from p2pcodistill.simulation.comparison.scoring import ALL_SITES, describe, score_arms
 from p2pcodistill.simulation.comparison.units import Columns, read_units, write_rows
 from p2pcodistill.simulation.files import create_run_folder
@@ -73,11 +74,7 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
         comparison.site_column, comparison.split_column, label, getattr(task, "group_column", None)
     )
     sites = deal(read_units(data, table_format, columns), comparison.dealing, keeps_test=not comparison.test)
-    common_test = (
-        [row for unit in read_units(comparison.test, table_format, Columns()) for row in unit.rows]
-        if comparison.test
-        else []
-    )
+    common_test = _read_test(comparison.test, task, table_format, like=next(iter(sites.values())).train[0])
 
     folder = create_run_folder(run_root, "compare", datetime.now()).absolute()
     keys = task.model_dump(mode="json", exclude_unset=True, exclude_none=True, exclude={*_OF_ONE_SITE})
@@ -109,6 +106,23 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
         "", *describe(results, sizes), f"These figures are in {folder / RESULTS_FILE}", sep="\n", file=stream
     )
     return 0
+
+
+def _read_test(paths: Sequence[Path], task: TaskConfig, table_format: TableFormat, *, like: Row) -> list[Row]:
+    """The rows of `--test`. Raises DataError now, and not after training, if they lack a column that the task reads."""
+    rows = [row for unit in read_units(paths, table_format, Columns()) for row in unit.rows] if paths else []
+    named = [
+        value
+        for key, value in task
+        if key.endswith("_column") and key != "group_column" and isinstance(value, str)
+    ]
+    trained_on = {*map(simplified, like)}
+    for name in named if rows else ():
+        if simplified(name) in trained_on - {*map(simplified, rows[0])}:
+            raise DataError(
+                f"--test: {paths[0]} has no column {name!r}: name its columns as in the training data"
+            )
+    return rows
 
 
 def _scenario(
