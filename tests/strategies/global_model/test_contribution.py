@@ -95,3 +95,10 @@ def test_the_sum_does_not_depend_on_the_order_of_arrival() -> None:
         for name in order:
             total.put(name, Contribution(Note(), amounts[name], torch.zeros(1000), {}))
     assert torch.equal(totals[0].exact(), totals[1].exact())
+
+
+def test_a_note_in_the_first_version_of_its_format_is_read() -> None:
+    written = bytes.fromhex("9b034b03cd012c19cb4097700000000000cb3f947ae147ae147bc3c2c4020109a3616263")
+    assert Note.decode(as_tensor(written.ljust(256, b"\0"))) == Note(
+        3, 75, 3, 300, 25, 1500.0, 0.02, True, False, b"\x01\x09", "abc"
+    )
