@@ -12,10 +12,9 @@ from p2pcodistill.telemetry.training_events import GlobalModelFinished
 
 CONFIRMATION_WAIT_S = 30.0
 """The longest wait for the others to say that they have the same model, if `wait_s` is not shorter."""
-ECHO_WAIT_S = 120.0
-"""The longest wait for this site's own last frame to come back from its node."""
-REPEAT_S = 20.0
-"""How often that frame is published again meanwhile: a full disk may have lost it."""
+ECHO_WAIT_S = 60.0
+"""The longest wait for this site's own last frame to come back from its node. A full disk may have lost it, so it is then
+published again without compression, which leaves no doubt about what it decodes to."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +31,7 @@ class Ending:
 
     def __init__(self, member: Member) -> None:
         self._member = member
-        self._begun_s = self._repeated_s = member.clock()
+        self._begun_s = member.clock()
         self._has_echo = False
         self._result: Result | None = None
         self._confirming_s = 0.0
@@ -66,12 +65,10 @@ class Ending:
         if echo is not None and echo.note == member.own.note:
             member.own = replace(member.own, amounts_N=echo.amounts_N.float())
         elif member.roster.others and now_s - self._begun_s < ECHO_WAIT_S:  # a lone site gets none
-            if now_s - self._repeated_s >= REPEAT_S:
-                self._repeated_s = now_s
-                member.repeat()
             return False
         else:
             member.own = replace(member.own, amounts_N=member.own.amounts_N.half().float())
+            member.repeat()
         member.total.put(member.roster.site, member.own)
         self._has_echo = True
         return True
