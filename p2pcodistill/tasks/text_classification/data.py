@@ -128,7 +128,19 @@ def _shared_texts(config: TextClassificationConfig, set_aside: LabelledTexts) ->
         return LabelledTexts(set_aside.texts, labels)
     texts = read_texts(config.shared.data, config)[: config.shared.max_examples]
     num_labelled = min(num_labelled, len(texts))
-    labels = read_labelled_texts(config.shared.data, config, num_labelled).labels if num_labelled else []
+    labelled = (
+        read_labelled_texts(config.shared.data, config, num_labelled)
+        if num_labelled
+        else LabelledTexts([], [])
+    )
+    labels = labelled.labels
+    if (
+        labelled.texts != texts[:num_labelled]
+    ):  # a row without a label was left out, so later ones have moved up
+        raise DataError(
+            f"{', '.join(map(str, config.shared.data))}: one of the first {num_labelled} texts has no label: fill it in, or "
+            "lower task.shared.num_labelled"
+        )
     return LabelledTexts(texts, labels + [IGNORED_CLASS] * (len(texts) - len(labels)))
 
 
