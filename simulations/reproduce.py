@@ -57,6 +57,8 @@ CLAIMS = (
     "shared_predictions_unlike",
 )
 """The scenarios, in the order in which they run."""
+WITH_OWN_DATA = ("fig3_photos", "table1_fine_tuning")
+"""Scenarios with claims that do not run here: their first lines say which data to download for them."""
 
 
 def main(arguments: Sequence[str]) -> int:

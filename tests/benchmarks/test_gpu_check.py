@@ -18,8 +18,8 @@ from benchmarks.gpu_check.student import TINY
 from p2pcodistill.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.strategies import distillation
 from p2pcodistill.strategies.global_model.strategy import GlobalModel
+from p2pcodistill.teachers import outputs
 from p2pcodistill.teachers.bank import TeacherBank
 from p2pcodistill.teachers.losses import distillation_loss
 from p2pcodistill.trainer.loop import Training
@@ -65,7 +65,7 @@ def partly_frozen(model: Any, mesh: DeviceMesh) -> nn.Module:
         ("teachers", TeacherBank, "load", lambda *_: None),
         (
             "losses",
-            distillation,
+            outputs,
             "distillation_loss",
             lambda *args, **kw: 1.001 * distillation_loss(*args, **kw),
         ),

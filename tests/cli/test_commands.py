@@ -83,7 +83,7 @@ def test_help_and_version_are_for_strangers(capsys):
         assert stop.value.code == 0
     shown = capsys.readouterr().out
     assert "--peers" in shown and "simulate pair" in shown and "PUBLIC-IDENTITY" in shown
-    assert "frame decode runs/run-berlin --origin tokyo" in shown
+    assert "frame decode runs/trial-berlin --origin tokyo" in shown
     with pytest.raises(SystemExit):
         main(["--version"])
     assert capsys.readouterr().out.startswith("p2pcodistill 0.")

@@ -101,7 +101,7 @@ def test_one_site_tells_that_it_gained_and_the_other_tells_nothing(
     own: dict[str, dict[str, Any]] = {
         "berlin": {
             "task": task_of(tmp_path, "berlin", 90, "ab"),
-            "global_model": {},
+            "global_model": {"weight": 30},
             "trains_baseline": True,
             "cards": {"fields": ["progress", "scores", "gain"]},
         },

@@ -127,7 +127,8 @@ def test_several_workers_at_a_site_need_virtual_time(key: str) -> None:
 
 
 def test_each_kind_is_known_to_the_model_and_has_its_module() -> None:
-    assert set(KINDS) == set(ArmConfig.model_fields["kind"].annotation.__args__)  # type: ignore[union-attr]
+    kinds = ArmConfig.model_fields["kind"].annotation.__args__  # type: ignore[union-attr]
+    assert {*KINDS, "global-model"} == set(kinds)  # which is short for codistilled with a table
     folder = Path(__file__).parents[2] / "p2pcodistill" / "simulation" / "arms"
     assert all((folder / f"{of.module}.py").exists() for of in KINDS.values() if of.module is not None)
     assert all(key in ArmConfig.model_fields for of in KINDS.values() for key in of.keys)

@@ -53,7 +53,7 @@ def test_all_scenarios_with_claims_are_reproduced() -> None:
     with_claims = {
         file.stem for file in SIMULATIONS.glob("*.toml") if load_scenario_table(file).get("claims")
     }
-    assert with_claims == set(REPRODUCE.CLAIMS)
+    assert with_claims == {*REPRODUCE.CLAIMS, *REPRODUCE.WITH_OWN_DATA}
 
 
 @pytest.mark.parametrize("name", REPRODUCE.CLAIMS)

@@ -92,6 +92,11 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
     assert readers == {
         "node/workers/group_process.py": 1,
         "node/http_server.py": 1,
+        "node/cards.py": 2,  # the age of a card is only shown
+        "report/federation.py": 1,
+        "cli/privacy.py": 1,  # the date of a statement
+        "data/formats/base.py": 2,  # the types of cells
+        "simulation/comparison/run.py": 1,
         "report/terminal/plain.py": 1,
         "report/terminal/status.py": 1,
         "telemetry/records.py": 1,

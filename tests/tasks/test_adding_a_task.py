@@ -12,7 +12,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 USES = """
 from pathlib import Path
-from docs import tables
+from tools import tables
 from p2pcodistill.cli import main
 
 Path("a.toml").write_text('''
@@ -32,12 +32,12 @@ arms = [{ name = "together", kind = "codistilled" }]
 ''')
 for command in ("keygen a", "node a.toml --check", "simulate s.toml"):
     assert main(command.split()) == 0
-print(tables.with_tables("configuration.md"))
+print(tables.with_tables("docs/reference/configuration.md"))
 """
 
 
 def test_check_simulate_and_the_reference_know_an_added_task(tmp_path: Path) -> None:
-    for folder in ("p2pcodistill", "docs"):
+    for folder in ("p2pcodistill", "docs", "tools"):
         shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("*.png"))
     page = (ROOT / "docs/how-to/add-a-task.md").read_text()
     for name, code in re.findall(r"^```python title=\"(\S+)\"\n(.*?)^```$", page, re.MULTILINE | re.DOTALL):
