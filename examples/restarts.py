@@ -26,7 +26,7 @@ codistiller = p2pcodistill.join(model)
 parts = {"model": model, "optimizer": optimizer, "codistiller": codistiller}
 common_steps = set.intersection(*(set(checkpoints(other)) for other in range(num_ranks)))
 if common_steps:
-    saved = torch.load(checkpoints(rank)[max(common_steps)], map_location="cpu")
+    saved = torch.load(checkpoints(rank)[max(common_steps)], map_location="cpu", weights_only=True)
     for name, part in parts.items():
         part.load_state_dict(saved[name])
 for step, file in checkpoints(rank).items():

@@ -265,6 +265,7 @@ class Publishing:
 
 
 def announce_path(peer: str, path: Sequence[SignedManifest], *, has_all: bool) -> list[Action]:
+    """The messages that announce each version of `path` to `peer`, in order, each with how many more follow."""
     return [
         send(peer, Announce(signed.body, signed.signature, len(path) - 1 - index, has_all))
         for index, signed in enumerate(path)
