@@ -29,6 +29,7 @@ demo: $(DEMO_READY) ## two sites codistil on real text, with a live view; ends w
 
 reproduce: $(READY) ## run the scenarios of all claims; takes five hours, resumes where it was stopped (ARGS="two_phase" for one)
 	$(BIN)/python simulations/reproduce.py $(ARGS)
+	$(BIN)/python -m tools.claims
 
 test: $(READY) ## the test suite
 	$(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder $(ARGS) # 3 even on two cores: tests with real processes wait
@@ -46,9 +47,10 @@ check: $(READY) site ## format, lint, types, layers, and the manual's site
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-docs: $(READY) ## write the tables of keys in docs/ from the docstrings, and the results from simulations/results/
+docs: $(READY) ## write the tables of keys in docs/ from the docstrings, and the results from simulations/results/ and simulations/summaries/
 	$(BIN)/python tools/tables.py
 	$(BIN)/python tools/results.py
+	$(BIN)/python -m tools.claims
 
 site: $(READY) ## the manual as a web site with search, in build/site; a broken link fails it
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict

@@ -2,23 +2,33 @@
 
 Each scenario has a run folder in runs/reproduced. Complete runs are not repeated, and interrupted ones resume, unless the
 scenario file has changed since. To repeat a run, delete its folder. At the end, runs/reproduced/RESULTS.md has all tables.
+
+A complete run also replaces the scenario's summary in simulations/summaries. `make docs` writes the tables of
+simulations/RESULTS.md from these summaries.
 """
 
 from __future__ import annotations
 
 import argparse
+import hashlib
+import json
+import platform
 import signal
 import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
-from p2pcodistill.simulation.run_record import is_run_of
-from p2pcodistill.simulation.scenario.file import scenario_digest
+from p2pcodistill.report.results import RESULT_FILE, SUMMARY_FILE
+from p2pcodistill.simulation.run_record import is_run_of, read_run_record
+from p2pcodistill.simulation.scenario.file import load_scenario_table, scenario_digest
 
 FOLDER = Path(__file__).parent
 RUNS = Path("runs", "reproduced")
-RESULT_FILE = "result.md"
+SUMMARIES = FOLDER / "summaries"
+ORIGINS_FILE = "origins.json"
+"""In a run folder: the commit and the processor of each start that had something left to train."""
 CLAIMS = (
     "private_data",
     "private_data_alone",
@@ -58,7 +68,7 @@ CLAIMS = (
 )
 """The scenarios, in the order in which they run."""
 WITH_OWN_DATA = ("fig3_photos", "table1_fine_tuning")
-"""Scenarios with claims that do not run here: their first lines say which data to download for them."""
+"""Scenarios with claims that only run if they are named: their first lines say which data to download for them."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -66,10 +76,12 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(CLAIMS)}; default: all")
+    known = (*CLAIMS, *WITH_OWN_DATA)
+    about = f"of {', '.join(known)}; default: all that need no data of yours"
+    parser.add_argument("names", nargs="*", metavar="NAME", help=about)
     names = parser.parse_args(arguments).names or list(CLAIMS)
     for name in names:
-        if name not in CLAIMS:
+        if name not in known:
             parser.error(f"no such scenario: {name}")
     folders = []
     for number, name in enumerate(names, start=1):
@@ -80,6 +92,7 @@ def main(arguments: Sequence[str]) -> int:
             print(f"{name} ended with status {status}; `make reproduce` resumes it", file=sys.stderr)
             return status or 1
         folders.append(folder)
+        store_summary(name, folder)
     all_results = RUNS / "RESULTS.md"
     all_results.write_text("\n".join((folder / RESULT_FILE).read_text() for folder in folders))
     print(f"\nall tables: {all_results}")
@@ -89,6 +102,10 @@ def main(arguments: Sequence[str]) -> int:
 def run(name: str) -> int:
     """Run a scenario, or resume its latest run. If that is complete, only the report is written again."""
     folder = latest_run(name)
+    # Read first: the checkout may change while the scenario runs. Of a run that others began, nothing is known.
+    origins = [] if folder is None else _read_origins(folder)
+    if origins is not None and (folder is None or not (folder / RESULT_FILE).exists()):
+        origins.append({"commit": current_commit(), "processor": processor()})
     if folder is None:
         if any(_runs_of(name)):
             print(f"no run in {RUNS} matches the current {name}.toml: starting a new one", flush=True)
@@ -101,6 +118,8 @@ def run(name: str) -> int:
         return subprocess.call([sys.executable, "-m", "p2pcodistill", "simulate", *what])
     finally:
         signal.signal(signal.SIGINT, before)
+        if origins and (folder := latest_run(name)) is not None:
+            (folder / ORIGINS_FILE).write_text(json.dumps(origins), encoding="utf-8")
 
 
 def latest_run(name: str) -> Path | None:
@@ -112,6 +131,104 @@ def latest_run(name: str) -> Path | None:
 def _runs_of(name: str) -> list[Path]:
     """All run folders of a scenario, except those stopped before the scenario was written: these cannot be resumed."""
     return [file.parent for file in RUNS.glob(f"{name}-[0-9]*/scenario.toml")]
+
+
+# --- summaries ----------------------------------------------------------------------------------------------------
+
+
+def store_summary(name: str, folder: Path) -> None:
+    """Replace the scenario's summary with that of the complete run in `folder`, if it is known which code made that."""
+    origins = _read_origins(folder)
+    if not origins:
+        print(
+            f"no summary of {name}: the commit of {folder} is unknown; delete it to run again",
+            file=sys.stderr,
+        )
+        return
+    scenario, versions = load_scenario_table(FOLDER / f"{name}.toml"), read_run_record(folder)
+    comparison = json.loads((folder / SUMMARY_FILE).read_text(encoding="utf-8"))["comparison"]
+    processors = ", then ".join(dict.fromkeys(origin["processor"] for origin in origins))
+    summary = {
+        "command": f"make reproduce ARGS={name}",
+        "commit": ", then ".join(dict.fromkeys(origin["commit"] for origin in origins)),
+        "hardware": f"{versions['cores']} cores of {processors}, torch {versions['torch']}",
+        "is_carried_over": False,
+        "settings": settings_digest(scenario),
+        "claims": {
+            claim_key(claim): _outcome(settled)
+            for claim, settled in zip(scenario["claims"], comparison["claims"], strict=True)
+        },
+        "arms": {
+            arm["name"]: {"loss": _mean(arm["final_loss"]), "accuracy": _mean(arm["accuracy"])}
+            for arm in comparison["arms"]
+        },
+    }
+    file = SUMMARIES / f"{name}.json"
+    file.write_text(json.dumps(summary, indent=2) + "\n", encoding="utf-8")
+    print(f"wrote {file}")
+
+
+def settings_digest(scenario: dict[str, Any]) -> str:
+    """Of the keys in a scenario's table that decide its figures and verdicts. Its wording and order of arms do not."""
+    settings = {key: value for key, value in scenario.items() if key not in ("description", "report")}
+    settings["arms"] = {arm["name"]: arm for arm in scenario["arms"]}
+    settings["claims"] = [
+        {key: value for key, value in claim.items() if key not in ("text", "source")}
+        for claim in scenario["claims"]
+    ]
+    return hashlib.sha256(json.dumps(settings, sort_keys=True, default=str).encode()).hexdigest()
+
+
+def claim_key(claim: dict[str, Any]) -> str:
+    """The name of a claim in summaries: its arm, what is measured, and the first arm that it is compared with."""
+    others = [claim["towards"]] if "towards" in claim else claim.get("against", [])
+    return " ".join([claim["arm"], claim.get("metric", claim["measure"]), *others[:1]])
+
+
+def _outcome(settled: dict[str, Any]) -> dict[str, Any]:
+    figure = settled["figure"]
+    if figure is None:
+        return {"verdict": f"cannot be determined: {settled['why']}"}
+    outcome = {
+        "mean": _mean(figure),
+        "half_range": round(figure["half_range"], 6),
+        "verdict": settled["verdict"] or "measured",
+    }
+    return outcome | ({"never": settled["never"]} if settled["never"] else {})
+
+
+def _mean(figure: dict[str, float] | None) -> float | None:
+    return None if figure is None else round(figure["mean"], 6)
+
+
+def _read_origins(folder: Path) -> list[dict[str, str]] | None:
+    file = folder / ORIGINS_FILE
+    return json.loads(file.read_text(encoding="utf-8")) if file.exists() else None
+
+
+def current_commit() -> str:
+    """The commit that is checked out, with a remark if the package differs from it."""
+
+    def git(*arguments: str) -> str:
+        done = subprocess.run(
+            ["git", *arguments], cwd=FOLDER.parent, capture_output=True, text=True, check=True
+        )
+        return done.stdout.strip()
+
+    try:
+        is_changed = bool(git("status", "--porcelain", "--", "p2pcodistill"))
+        return git("rev-parse", "--short", "HEAD") + " with uncommitted changes" * is_changed
+    except (OSError, subprocess.CalledProcessError):
+        return "none, outside a git checkout"
+
+
+def processor() -> str:
+    """The name of this machine's processor, as far as the system tells it."""
+    described = Path("/proc/cpuinfo")
+    for line in described.read_text().splitlines() if described.exists() else ():
+        if line.startswith("model name"):
+            return line.partition(":")[2].strip()
+    return platform.processor() or platform.machine()
 
 
 if __name__ == "__main__":

@@ -2,31 +2,19 @@
 
 from __future__ import annotations
 
-import importlib.util
 import subprocess
 import sys
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
 from p2pcodistill.simulation.run_record import write_run_record
 from p2pcodistill.simulation.scenario.file import load_scenario_table, scenario_digest
 from p2pcodistill.simulation.scenario.loading import load_scenario
+from simulations import reproduce
 
 ROOT = Path(__file__).parents[2]
 SIMULATIONS = ROOT / "simulations"
-
-
-def load_reproduce() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("reproduce", SIMULATIONS / "reproduce.py")
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
-REPRODUCE = load_reproduce()
 VARIANTS = {
     "cheaper_teachers",
     "fine_tuning",
@@ -53,10 +41,10 @@ def test_all_scenarios_with_claims_are_reproduced() -> None:
     with_claims = {
         file.stem for file in SIMULATIONS.glob("*.toml") if load_scenario_table(file).get("claims")
     }
-    assert with_claims == {*REPRODUCE.CLAIMS, *REPRODUCE.WITH_OWN_DATA}
+    assert with_claims == {*reproduce.CLAIMS, *reproduce.WITH_OWN_DATA}
 
 
-@pytest.mark.parametrize("name", REPRODUCE.CLAIMS)
+@pytest.mark.parametrize("name", reproduce.CLAIMS)
 def test_each_has_the_seeds_that_a_spread_needs_and_figures(name: str) -> None:
     scenario = load_scenario(SIMULATIONS / f"{name}.toml")
     assert len(scenario.seeds) >= 3
@@ -64,7 +52,7 @@ def test_each_has_the_seeds_that_a_spread_needs_and_figures(name: str) -> None:
     assert scenario.mode == "virtual"
 
 
-@pytest.mark.parametrize("name", sorted(set(REPRODUCE.CLAIMS) - VARIANTS))
+@pytest.mark.parametrize("name", sorted(set(reproduce.CLAIMS) - VARIANTS))
 def test_each_has_a_variant_for_a_gpu_that_says_whether_anybody_tried_it(name: str) -> None:
     file = SIMULATIONS / "gpu" / f"{name}.toml"
     variant, small = load_scenario(file), load_scenario(SIMULATIONS / f"{name}.toml")
@@ -87,10 +75,10 @@ def test_what_is_complete_is_not_run_again_and_what_was_stopped_goes_on(
         calls.append(command)
         return 0
 
-    monkeypatch.setattr(REPRODUCE, "RUNS", tmp_path)
+    monkeypatch.setattr(reproduce, "RUNS", tmp_path)
     monkeypatch.setattr(subprocess, "call", call)
     begin = [sys.executable, "-m", "p2pcodistill", "simulate"]
-    assert REPRODUCE.run("two_phase") == 0
+    assert reproduce.run("two_phase") == 0
     assert calls.pop() == [*begin, str(SIMULATIONS / "two_phase.toml"), "--runs", str(tmp_path)]
     (tmp_path / "two_phase-20260103-100000").mkdir()  # stopped before there was a scenario to go on with
     for name in (
@@ -104,8 +92,8 @@ def test_what_is_complete_is_not_run_again_and_what_was_stopped_goes_on(
         write_run_record(tmp_path / name, 2, scenario)
     newest = tmp_path / "two_phase-20260102-100000"
     (newest / "result.md").write_text("## Two phases\n")
-    assert REPRODUCE.latest_run("private_data") is None, "another scenario whose name begins alike"
-    assert REPRODUCE.main(["two_phase"]) == 0
+    assert reproduce.latest_run("private_data") is None, "another scenario whose name begins alike"
+    assert reproduce.main(["two_phase"]) == 0
     assert calls == [[*begin, "--resume", str(newest)]], "which runs what is missing, if anything"
     assert (tmp_path / "RESULTS.md").read_text() == "## Two phases\n"
 
@@ -114,7 +102,7 @@ def test_a_scenario_that_has_changed_since_is_run_anew(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     calls: list[list[str]] = []
-    monkeypatch.setattr(REPRODUCE, "RUNS", tmp_path)
+    monkeypatch.setattr(reproduce, "RUNS", tmp_path)
     monkeypatch.setattr(subprocess, "call", lambda command: calls.append(command) or 0)
     for number, scenario in enumerate(("as it was", None)):
         folder = tmp_path / f"two_phase-2026010{number + 1}-100000"
@@ -122,13 +110,13 @@ def test_a_scenario_that_has_changed_since_is_run_anew(
         (folder / "scenario.toml").write_text("")
         if scenario is not None:
             write_run_record(folder, 2, scenario)
-    assert REPRODUCE.run("two_phase") == 0
+    assert reproduce.run("two_phase") == 0
     assert calls.pop()[4:] == [str(SIMULATIONS / "two_phase.toml"), "--runs", str(tmp_path)]
     assert "no run in" in capsys.readouterr().out
     write_run_record(
         folder.with_name("two_phase-20260101-100000"), 2, scenario_digest(SIMULATIONS / "two_phase.toml")
     )
-    assert REPRODUCE.run("two_phase") == 0
+    assert reproduce.run("two_phase") == 0
     assert calls.pop()[4:] == ["--resume", str(tmp_path / "two_phase-20260101-100000")], (
         "the one that is of it"
     )
@@ -138,10 +126,10 @@ def test_a_scenario_that_has_changed_since_is_run_anew(
 def test_a_failure_ends_it_and_an_unknown_name_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(REPRODUCE, "RUNS", tmp_path)
+    monkeypatch.setattr(reproduce, "RUNS", tmp_path)
     monkeypatch.setattr(subprocess, "call", lambda command: 2)
-    assert REPRODUCE.main(["two_phase", "topologies"]) == 2
+    assert reproduce.main(["two_phase", "topologies"]) == 2
     assert "two_phase ended with status 2; `make reproduce` resumes it" in capsys.readouterr().err
     with pytest.raises(SystemExit):
-        REPRODUCE.main(["three_phase"])
+        reproduce.main(["three_phase"])
     assert "no such scenario: three_phase" in capsys.readouterr().err

@@ -1,0 +1,150 @@
+"""The page of claims shows the stored summaries, and a summary says truly which settings and which code it is of."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pcodistill.simulation.report.claims import Settled
+from p2pcodistill.simulation.report.comparison import ArmRow, Comparison
+from p2pcodistill.simulation.report.verdicts import spread_of
+from p2pcodistill.simulation.run_record import write_run_record
+from p2pcodistill.simulation.scenario.file import load_scenario_table, scenario_digest
+from p2pcodistill.simulation.scenario.loading import load_scenario
+from simulations import reproduce
+from tools import claims
+
+NEVER_RUN = {"fig3_photos"}
+
+
+def scenario(name: str) -> dict[str, Any]:
+    return load_scenario_table(reproduce.FOLDER / f"{name}.toml")
+
+
+def test_the_page_shows_the_summaries() -> None:
+    text = claims.PAGE.read_text()
+    assert text == claims.with_claims(text, claims.stored()), "run `make docs`"
+    assert [name for name in (*claims.tables(), "origins") if f"<!-- claims: {name} -->" not in text] == []
+
+
+def test_no_scenario_has_changed_since_its_summary() -> None:
+    summaries = claims.stored()
+    assert summaries.keys() == {*reproduce.CLAIMS, *reproduce.WITH_OWN_DATA} - NEVER_RUN
+    stale = [
+        name for name, of in summaries.items() if of.settings != reproduce.settings_digest(scenario(name))
+    ]
+    assert stale == [], f'run `make reproduce ARGS="{" ".join(stale)}"`'
+
+
+def test_every_claim_with_a_bound_has_a_row_whatever_its_verdict() -> None:
+    tables = [table for table in claims.tables().values() if "measure" not in table]
+    rows = {name: rows for table in tables for name, rows in table.items()}
+    for name in claims.stored():
+        keys = {reproduce.claim_key(claim): claim for claim in scenario(name)["claims"]}
+        assert len(keys) == len(scenario(name)["claims"]), f"two claims of {name} have the same key"
+        judged = {key for key, claim in keys.items() if {"at_most", "at_least"} & claim.keys()}
+        assert judged <= rows[name].keys(), name
+
+
+def test_settings_and_bounds_make_a_summary_stale_and_wording_does_not() -> None:
+    table = scenario("two_phase")
+    digest = reproduce.settings_digest(table)
+    table["description"] = table["report"]["title"] = table["claims"][0]["text"] = "Other words"
+    assert reproduce.settings_digest(table) == digest
+    table["claims"][0]["at_most"] = 0.9
+    assert reproduce.settings_digest(table) != digest
+    table = scenario("two_phase")
+    table["codistillation"]["burn_in_steps"] += 1  # from the file that it extends
+    assert reproduce.settings_digest(table) != digest
+
+
+class Simulations:
+    """Stands in for `p2pcodistill simulate` of `unlabelled`, with the records that a real run writes."""
+
+    def __init__(self, runs: Path) -> None:
+        self.folder = runs / "unlabelled-20260101-100000"
+        self.commit, self.finishes = "aaaaaaa", True
+
+    def __call__(self, command: object = None) -> int:
+        file = reproduce.FOLDER / "unlabelled.toml"
+        self.folder.mkdir(exist_ok=True)
+        (self.folder / "scenario.toml").write_text("")
+        write_run_record(self.folder, 2, scenario_digest(file))
+        if not self.finishes:
+            return 130
+        config, figures = load_scenario(file), {"0": -0.5, "1": -0.3, "2": -0.1}
+        rows = [ArmRow(arm.name, (0,), True, spread_of([1.5]), None, 1, 1.0, 0.0) for arm in config.arms]
+        settled = Settled(config.claims[0], "codistilled", figures, spread_of(figures.values()), "reproduced")
+        record = Comparison({}, rows, None, [settled], {}).to_record()
+        (self.folder / "summary.json").write_text(json.dumps({"comparison": record}))
+        (self.folder / "result.md").write_text("")
+        return 0
+
+    def summary(self) -> claims.Summary:
+        return claims.Summary(**json.loads((self.folder.parent / "unlabelled.json").read_text()))
+
+
+@pytest.fixture
+def simulations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Simulations:
+    simulations = Simulations(tmp_path)
+    monkeypatch.setattr(reproduce, "RUNS", tmp_path)
+    monkeypatch.setattr(reproduce, "SUMMARIES", tmp_path)
+    monkeypatch.setattr(reproduce, "current_commit", lambda: simulations.commit)
+    monkeypatch.setattr(subprocess, "call", simulations)
+    return simulations
+
+
+def test_a_run_replaces_figure_verdict_and_origin_on_the_page(simulations: Simulations) -> None:
+    assert reproduce.main(["unlabelled"]) == 0
+    summary = simulations.summary()
+    assert summary.settings == claims.stored()["unlabelled"].settings
+    page = claims.with_claims(claims.PAGE.read_text(), claims.stored() | {"unlabelled": summary})
+    assert "| -0.300 ± 0.200 nats | at most 0 with every seed | reproduced |" in page
+    assert "| `unlabelled` | 1.500 | 1.500 | 1.500 | 1.500 |" in page
+    assert "| `unlabelled` | written by its run | `aaaaaaa` | 2 cores of " in page
+    carried = claims.stored() | {"unlabelled": replace(summary, is_carried_over=True)}
+    assert "| `unlabelled` | carried over | `aaaaaaa` |" in claims.with_claims(page, carried)
+
+
+def test_a_summary_names_the_commits_that_trained_and_no_later_one(simulations: Simulations) -> None:
+    simulations.finishes = False
+    assert reproduce.main(["unlabelled"]) == 130
+    simulations.commit, simulations.finishes = "bbbbbbb", True
+    assert reproduce.main(["unlabelled"]) == 0
+    simulations.commit = "ccccccc"
+    assert reproduce.main(["unlabelled"]) == 0
+    assert simulations.summary().commit == "aaaaaaa, then bbbbbbb"
+
+
+@pytest.mark.parametrize("has_finished", [True, False])
+def test_a_run_of_unknown_code_gets_no_summary(
+    simulations: Simulations, has_finished: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    simulations.finishes = has_finished
+    simulations()
+    simulations.finishes = True
+    assert reproduce.main(["unlabelled"]) == 0
+    assert not (tmp_path / "unlabelled.json").exists()
+    assert "no summary of unlabelled" in capsys.readouterr().err
+
+
+def test_changes_to_the_package_are_told_with_the_commit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reproduce, "FOLDER", tmp_path / "simulations")
+    monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path.parent))
+    assert "outside a git checkout" in reproduce.current_commit()
+    git = ["git", "-C", str(tmp_path), "-c", "user.name=a", "-c", "user.email=a@example.org"]
+    subprocess.run([*git, "init", "-q"], check=True)
+    subprocess.run([*git, "commit", "-q", "--allow-empty", "-m", "Begin"], check=True)
+    commit = reproduce.current_commit()
+    (tmp_path / "summary.json").write_text("")
+    assert reproduce.current_commit() == commit
+    (tmp_path / "p2pcodistill").mkdir()
+    (tmp_path / "p2pcodistill/new.py").write_text("")
+    assert reproduce.current_commit() == f"{commit} with uncommitted changes"
