@@ -22,8 +22,11 @@ from p2pcodistill.errors import ConfigError, DataError
 Part: TypeAlias = Mapping[str, Sequence[Any]]
 """Some rows: the cells of each column, by its name."""
 
-_FORMULA = re.compile(r"[\t\r]|\s*[=+\-@＝＋－＠]")
+_SIGN = r'[\s"]*[=+\-@＝＋－＠]'
+_FORMULA = re.compile(rf"[\t\r]|{_SIGN}")
 _HAS_FORMULA = re.compile(rf"\0(?:{_FORMULA.pattern})")
+_BEFORE_SIGN = re.compile(r'([;\t\r\n,][\s",;]*)([=+\-@＝＋－＠])?')
+_CALL = re.compile(r"[(|]")
 _NOT_IN_XML = re.compile("[\0-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
 _MAX_SHEET_ROWS, _MAX_SHEET_COLUMNS, _MAX_SHEET_CHARS = 1 << 20, 1 << 14, 32_767
 _ROW_GROUP_BYTES = 16 << 20
@@ -96,31 +99,45 @@ def _plain(cell: Any) -> Any:
     return _text_of(cell)
 
 
-def _harmless(cells: Iterable[Any]) -> list[str]:
-    """The cells as texts, with an apostrophe before those that a spreadsheet would run. Negative numbers stay numbers."""
+def _harmless(cells: Iterable[Any], splits: str) -> list[str]:
+    """The cells as texts, with an apostrophe before all that a spreadsheet would run. Negative numbers stay numbers.
+
+    One that expects another separator does not see the quotes around a cell, so any of `splits` may begin a new cell there.
+    """
+
+    def defused(found: re.Match[str]) -> str:
+        gap, sign = found.groups()
+        last = max(map(gap.rfind, splits)) + 1
+        return f"{gap[:last]}'{gap[last:]}{sign}" if sign and last else found[0]
+
     texts = [cell if type(cell) is str else _text_of(cell) for cell in cells]
-    if not _HAS_FORMULA.search("\0" + "\0".join(texts)):
-        return texts
-    return [
-        f"'{text}" if _FORMULA.match(text) and text != "-" and not is_number(text) else text for text in texts
-    ]
+    joined = "\0" + "\0".join(texts)
+    if _HAS_FORMULA.search(joined):
+        texts = [
+            f"'{text}" if _FORMULA.match(text) and text != "-" and not is_number(text) else text
+            for text in texts
+        ]
+    if any(split in joined for split in splits):
+        texts = [_BEFORE_SIGN.sub(defused, text) for text in texts]
+    return texts
 
 
 def _write_delimited(partial: Path, parts: Iterator[Part], path: Path) -> None:
+    separator, splits = ("\t", ",;\t\r\n") if path.suffix.lower() == ".tsv" else (",", ";\t\r\n")
     with partial.open("w", encoding="utf-8", errors="replace", newline="") as file:
-        separator = "\t" if path.suffix.lower() == ".tsv" else ","
-        plain, quoted = (
-            csv.writer(file, delimiter=separator, quoting=way) for way in (csv.QUOTE_MINIMAL, csv.QUOTE_ALL)
-        )
+        writer = csv.writer(file, delimiter=separator)
         for index, part in enumerate(_alike(parts, path)):
             if index == 0:
-                plain.writerow(_harmless(part))
-            columns = [*map(_harmless, part.values())]
-            # Where lists are separated by semicolons, Excel would begin a new cell there.
-            may_split = any(
-                _FORMULA.match(rest) for texts in columns for rest in "\0".join(texts).split(";")[1:]
-            )
-            (quoted if may_split else plain).writerows(zip(*columns, strict=True))
+                writer.writerow(_as_one_cell(_harmless(part, splits)))
+            columns = [_harmless(cells, splits) for cells in part.values()]
+            writer.writerows(map(_as_one_cell, zip(*columns, strict=True)))
+
+
+def _as_one_cell(row: Sequence[str]) -> Sequence[str]:
+    """The row, harmless even if it is not split: with a decimal comma, `-1,2+f()` is a formula, but not after a space."""
+    if row[0].startswith(("-", "+")) and _CALL.search("".join(row)):
+        return [f" {row[0]}", *row[1:]]
+    return row
 
 
 def _write_json_lines(partial: Path, parts: Iterator[Part], path: Path) -> None:

@@ -77,8 +77,7 @@ def test_text_stays_text_in_every_format(model: Path, tumours: pd.DataFrame, tmp
 
     with (tmp_path / "out.csv").open(newline="") as file:
         notes = [row["'=note"] for row in csv.DictReader(file)]
-    assert notes == [f"'{text}" for text in HOSTILE[:5]] + HOSTILE[5:]
-    assert '"a;=1+1"' in (tmp_path / "out.csv").read_text()
+    assert notes == [*(f"'{text}" for text in HOSTILE[:4]), "'\t'=1", "a;'=1+1", *HOSTILE[6:]]
     column = [row[-4] for row in openpyxl.load_workbook(tmp_path / "out.xlsx").active]
     assert [(cell.value, cell.data_type) for cell in column] == [(text, "s") for text in ["=note", *HOSTILE]]
     assert pd.read_json(tmp_path / "out.jsonl", lines=True, dtype=False)["=note"].tolist() == HOSTILE
