@@ -5,11 +5,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import shutil
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from http import HTTPStatus
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -27,6 +26,8 @@ MAX_LINE_BYTES = 8 << 10
 MAX_HEADERS = 100
 MAX_CONNECTIONS = 16
 
+_PRIVATE_DOMAINS = (".localhost", ".local", ".internal", ".home.arpa", ".svc")
+"""Nobody can register a name in these."""
 _METRICS = "text/plain; version=0.0.4; charset=utf-8"
 _TEXT = "text/plain; charset=utf-8"
 _HTML = "text/html; charset=utf-8"
@@ -56,14 +57,16 @@ def open_metrics(
     def readiness() -> tuple[bool, str]:
         return state.state not in ("stopping", *ENDED), state.state
 
+    address = (config.consortium and config.consortium.address) or ""
+    names = {config.metrics_host.lower(), socket.gethostname().lower(), urlsplit(address).hostname or ""}
     return MetricsServer(
-        config.metrics_host, config.metrics_port, metrics=metrics, readiness=readiness, page=page
+        config.metrics_host, config.metrics_port, metrics=metrics, readiness=readiness, page=page, names=names
     )
 
 
 class MetricsServer:
     """Listens on `host` and `port`. `page`, `metrics` and `readiness` are called for each request: the last returns whether
-    the site is ready, and a word that says what it is doing."""
+    the site is ready, and a word that says what it is doing. `names` are known to be this machine's."""
 
     def __init__(
         self,
@@ -73,10 +76,11 @@ class MetricsServer:
         metrics: Callable[[], str],
         readiness: Callable[[], tuple[bool, str]],
         page: Callable[[], str] | None = None,
+        names: Collection[str] = (),
     ) -> None:
         """Listen at once, so that a port in use keeps the node from starting. Raises AddressError."""
         self._metrics, self._readiness, self._page = metrics, readiness, page
-        self._num_connections = 0
+        self._names, self._num_connections = names, 0
         family = socket.AF_INET6 if is_ip_literal(host) and ":" in host else socket.AF_INET
         try:
             self._socket = socket.create_server((host, port), family=family)
@@ -84,7 +88,6 @@ class MetricsServer:
             where = f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
             raise AddressError(f"metrics: {explain_bind_error(where, error)}") from None
         self.port: int = self._socket.getsockname()[1]
-        self._is_local = ipaddress.ip_address(self._socket.getsockname()[0]).is_loopback
 
     def close(self) -> None:
         """Stop listening."""
@@ -114,22 +117,29 @@ class MetricsServer:
             self._num_connections -= 1
             writer.close()
 
-    def _answer(self, request: str, host: str) -> bytes:
+    def _may_be_rebound(self, headers: dict[str, str]) -> bool:
+        """Whether a web site may be asking through the user's browser, by letting its own name resolve to this machine.
+
+        Other programs, such as Prometheus, may use any name. A site can change what its scripts send as User-Agent, but
+        browsers always add Accept-Language.
+        """
+        host = urlsplit(f"//{headers.get('host', '')}").hostname or ""
+        if "." not in host or is_ip_literal(host) or host in self._names or host.endswith(_PRIVATE_DOMAINS):
+            return False
+        return "accept-language" in headers or headers.get("user-agent", "").startswith("Mozilla/")
+
+    def _answer(self, request: str, headers: dict[str, str]) -> bytes:
         method, _, rest = request.partition(" ")
         path = rest.partition(" ")[0].partition("?")[0]
         kind, allow = _TEXT, ""
         if method not in ("GET", "HEAD"):
             status, body = HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD are answered here\n"
             allow = "Allow: GET, HEAD\r\n"  # which RFC 9110 requires of a 405
+        elif path != "/ready" and self._may_be_rebound(headers):
+            status = HTTPStatus.FORBIDDEN
+            body = "in a browser, open this as localhost or by its IP address, or set metrics_host to this name\n"
         elif path == "/" and self._page is not None:
-            # A web site could read the page through the user's browser, by letting its own name resolve to this machine.
-            if self._is_local and host not in ("", "localhost") and not is_ip_literal(host):
-                status, body = (
-                    HTTPStatus.FORBIDDEN,
-                    "open this page as localhost or 127.0.0.1, or set metrics_host\n",
-                )
-            else:
-                status, body, kind = HTTPStatus.OK, self._page(), _HTML
+            status, body, kind = HTTPStatus.OK, self._page(), _HTML
         elif path == "/metrics":
             status, body, kind = HTTPStatus.OK, self._metrics(), _METRICS
         elif path == "/ready":
@@ -145,13 +155,13 @@ class MetricsServer:
         return head.encode() + (b"" if method == "HEAD" else content)
 
 
-async def _read_request(reader: asyncio.StreamReader) -> tuple[str, str]:
-    """The first line of a request, and the host that its headers name. Raises ValueError if it is too long or malformed."""
-    first, host = await reader.readline(), ""
+async def _read_request(reader: asyncio.StreamReader) -> tuple[str, dict[str, str]]:
+    """The first line of a request, and its headers by their names in lower case. Raises ValueError if it is too long."""
+    first = await reader.readline()
+    headers: dict[str, str] = {}
     for _ in range(MAX_HEADERS):
         name, _, value = (await reader.readline()).decode("latin-1").strip().partition(":")
         if not name:
-            return first.decode("latin-1"), host
-        if name.lower() == "host":
-            host = urlsplit(f"//{value.strip()}").hostname or ""
+            return first.decode("latin-1"), headers
+        headers[name.lower()] = value.strip()
     raise ValueError("too many headers")

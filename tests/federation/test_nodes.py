@@ -108,7 +108,7 @@ class Line:
 
     async def get(self, host: str) -> str:
         reader, writer = await asyncio.open_connection("127.0.0.1", self.page_port)
-        writer.write(f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+        writer.write(f"GET / HTTP/1.1\r\nHost: {host}\r\nUser-Agent: Mozilla/5.0\r\n\r\n".encode())
         answer = await reader.read()
         writer.close()
         await writer.wait_closed()

@@ -116,6 +116,39 @@ async def test_requests_are_answered_from_the_present_state(state: SiteState, tm
         server.close()
 
 
+async def test_only_browsers_are_refused_for_a_name_that_a_web_site_could_own(
+    state: SiteState, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: "Berlin.example")
+    server = open_metrics(NodeConfig(name="berlin", metrics_port=0), state, tmp_path, lambda: "page")
+    assert server is not None
+    running = asyncio.create_task(server.run())
+
+    async def status(path: str, host: str, header: str) -> int:
+        request = f"GET {path} HTTP/1.1\r\nHost: {host}:9464\r\n{header}\r\n\r\n"
+        return int((await ask(server.port, request.encode())).split()[1])
+
+    try:
+        for path in ("/", "/metrics"):
+            assert await status(path, "berlin.trial", "User-Agent: Prometheus/3.1.0") == 200
+            for browser in ("User-Agent: Mozilla/5.0", "User-Agent: Prometheus/3.1.0\r\nAccept-Language: de"):
+                assert await status(path, "elsewhere.example", browser) == 403
+                for host in (
+                    "localhost",
+                    "10.0.0.5",
+                    "[::1]",
+                    "berlin",
+                    "berlin.example",
+                    "a.b.svc.cluster.local",
+                ):
+                    assert await status(path, host, browser) == 200
+        assert await status("/ready", "elsewhere.example", "User-Agent: Mozilla/5.0") == 200
+    finally:
+        running.cancel()
+        await asyncio.wait([running])
+        server.close()
+
+
 def test_without_a_port_nobody_listens_and_a_port_in_use_is_named(state: SiteState, tmp_path: Path) -> None:
     assert open_metrics(NodeConfig(name="berlin"), state, tmp_path) is None
     with socket.create_server(("127.0.0.1", 0)) as taken:
