@@ -69,6 +69,7 @@ def admit(options: argparse.Namespace) -> None:
         former = _sign(standing, tuple(members.values()), standing.listed.revoked)
         for member in news:
             tell(f"{'Moved' if former.find(member.name) else 'Admitted'} {member}.")
+        _warn_of_addresses(standing.listed)
         _spread(config, standing, former, options.file)
 
 
@@ -87,6 +88,7 @@ def revoke(options: argparse.Namespace) -> None:
         former = _sign(standing, [one for one in listed.members if one not in gone], (*listed.revoked, *gone))
         for member in gone:
             tell(f"Revoked {member}. It keeps what it has received so far.")
+        _warn_of_addresses(standing.listed)
         _spread(config, standing, former, options.file)
 
 
@@ -167,6 +169,17 @@ def _sign(standing: Standing, members: Sequence[Member], revoked: Sequence[Membe
     run_file.write(standing.path)
     standing.adopt(run_file.statement)
     return former
+
+
+def _warn_of_addresses(listed: MemberList) -> None:
+    """Say so if the sites cannot do without one member. Two sites need each other anyway."""
+    reachable = [member.name for member in listed.members if member.address]
+    others = [member.name for member in listed.members if not member.address and not member.only_relays]
+    if len(reachable) == 1 and len(others) > 1:
+        tell(
+            f"Warning: only {reachable[0]} has an address. While its node is off, the other sites cannot reach each other. "
+            "To avoid that, one of them accepts again with --address, or you admit a relay."
+        )
 
 
 def _spread(config: NodeConfig, standing: Standing, former: MemberList, path: Path) -> None:

@@ -284,6 +284,15 @@ def test_a_site_that_has_moved_sends_a_new_line(desks: Any) -> None:
     assert config_of(desks, "tokyo").listen == "tcp://0.0.0.0:443"
 
 
+def test_the_lead_is_warned_when_all_depend_on_one_address(desks: Any) -> None:
+    warning = "only berlin has an address"
+    desks.lead()
+    assert warning not in desks.admit(desks.accept("tokyo")).err
+    assert warning in desks.admit(desks.accept("lima")).err
+    assert warning not in desks.admit(desks.accept("oslo", "--data notes.csv --address 127.0.0.1:2")).err
+    assert warning in desks.do("berlin", "revoke berlin.toml oslo").err
+
+
 def test_a_lead_without_data_relays_for_sites_that_only_dial_out(desks: Any) -> None:
     desks.lead(
         "--task text-classification --pretrained some/model --classes no yes --only-relays --address b.example"
