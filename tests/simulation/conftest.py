@@ -24,7 +24,7 @@ class WorkerHere:
 
     is_alive = True
 
-    def __init__(self, folder: Path, _log: Path, _number: int) -> None:
+    def __init__(self, folder: Path, _log: Path, _number: int, _lock: object) -> None:
         self.scenario, self.folder = load_scenario(folder / SCENARIO_FILE), folder
 
     def begin(self, index: int, *, num_threads: int, log: Path) -> None:

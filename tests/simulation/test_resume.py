@@ -18,7 +18,7 @@ import pytest
 import tomli_w
 
 from p2pcodistill.cli.commands import main
-from p2pcodistill.errors import GroupError, RunFolderError
+from p2pcodistill.errors import FolderInUseError, GroupError, RunFolderError
 from p2pcodistill.report.terminal.live import make_view
 from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.runfolder import lock_folder
@@ -311,6 +311,33 @@ def test_ctrl_c_tells_how_to_go_on(played: PlayedJobs, monkeypatch: pytest.Monke
     assert stream.getvalue().endswith(
         f"stopped by SIGINT; to resume: p2pcodistill simulate --resume '{run_folder}'\n"
     )
+
+
+OUTLIVING_JOB = """
+import os, sys
+gate = os.open(sys.argv[1], os.O_RDONLY)
+if pid := os.fork():
+    os.setpgid(pid, pid)  # so it is not killed with its worker
+    sys.exit(1)
+os.read(gate, 1)
+"""
+
+
+def test_resuming_touches_nothing_until_the_jobs_of_the_last_launch_have_ended(
+    played: PlayedJobs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    os.mkfifo(gate := played.folder / "gate")
+    with gate.open("r+b", buffering=0):  # the job ends when this is closed
+        with monkeypatch.context() as patch, pytest.raises(GroupError):
+            patch.setattr(pool, "WORKER_COMMAND", (sys.executable, "-c", OUTLIVING_JOB, str(gate)))
+            played.run(search=None, arms=[{"name": "pooled", "kind": "pooled"}])
+        (written := newest(played.folder) / "pooled-seed0" / "still-written").touch()
+        with monkeypatch.context() as patch, pytest.raises(FolderInUseError, match="earlier simulation"):
+            patch.setattr(pool, "MAX_DYING_S", 0.0)
+            played.resume()
+        assert written.exists()
+    played.resume()
+    assert len(played.begun) == 1 and not written.exists()
 
 
 # --- what has finished -----------------------------------------------------------------------------------------------

@@ -250,7 +250,8 @@ def test_an_answer_that_arrives_in_parts_is_one_answer(
     )
     monkeypatch.setattr(pool, "WORKER_COMMAND", (*pool.WORKER_COMMAND[:1], "-c", program))
     log = tmp_path / "log"
-    worker = pool.Worker(tmp_path, log, 0)
+    with (tmp_path / pool.WORKERS_LOCK).open("ab") as lock:
+        worker = pool.Worker(tmp_path, log, 0, lock)
     try:
         worker.begin(0, num_threads=1, log=log)
         while log.read_bytes() != b"half":

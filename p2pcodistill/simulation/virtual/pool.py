@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import signal
 import subprocess
@@ -11,8 +12,9 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import IO
 
-from p2pcodistill.errors import GroupError
+from p2pcodistill.errors import FolderInUseError, GroupError
 from p2pcodistill.node.workers.group_process import BRIEF_SPINNING, log_tail
 from p2pcodistill.simulation.files import node_files, remove_job, simulator_events
 from p2pcodistill.simulation.jobs import Job, make_jobs, startable
@@ -23,6 +25,9 @@ from p2pcodistill.telemetry.simulation_events import FaultInjected
 
 WORKER_COMMAND = (sys.executable, "-m", "p2pcodistill.simulation.virtual.job")
 POLL_INTERVAL_S = 0.25
+WORKERS_LOCK = "workers.lock"
+"""Workers and their jobs inherit the lock on this file, so it is free only when the last of them has ended."""
+MAX_DYING_S = 60.0
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _FORKABLE = {"OPENBLAS_NUM_THREADS": "1", "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
 """Environment for processes that will fork: keeps libraries from starting threads or initialising CUDA beforehand."""
@@ -31,9 +36,9 @@ _FORKABLE = {"OPENBLAS_NUM_THREADS": "1", "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
 class Worker:
     """A process that imports torch once and runs one job after the other, each in its own fork."""
 
-    def __init__(self, folder: Path, log: Path, number: int) -> None:
-        """Start a worker for jobs in the run folder `folder`. Its own error messages are appended to `log`. If there are
-        several GPUs, its `number` decides which one it uses."""
+    def __init__(self, folder: Path, log: Path, number: int, lock: IO[bytes]) -> None:
+        """Start a worker for jobs in the run folder `folder`, which holds `lock` as long as it or a job lives. Its own error
+        messages are appended to `log`. If there are several GPUs, its `number` decides which one it uses."""
         with log.open("ab") as stderr:
             self._process = subprocess.Popen(
                 [*WORKER_COMMAND, str(os.getpid()), str(folder), str(number)],
@@ -43,6 +48,7 @@ class Worker:
                 stderr=stderr,
                 env={**_FORKABLE, **BRIEF_SPINNING, **os.environ},
                 start_new_session=True,
+                pass_fds=[lock.fileno()],
             )
         assert self._process.stdin is not None and self._process.stdout is not None
         self._requests, self._answers = self._process.stdin, self._process.stdout
@@ -77,6 +83,20 @@ class Worker:
         self._answers.close()
 
 
+def _wait_for_earlier_workers(lock: IO[bytes], folder: Path) -> None:
+    """Take `lock`. The jobs of a simulation that was killed die after it, and write into `folder` until then."""
+    deadline_s = time.monotonic() + MAX_DYING_S
+    while True:
+        with contextlib.suppress(BlockingIOError):
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return
+        if time.monotonic() >= deadline_s:
+            raise FolderInUseError(
+                f"jobs of an earlier simulation are still running in {folder}: stop them first"
+            )
+        time.sleep(0.05)
+
+
 @dataclass(frozen=True, slots=True)
 class _Running:
     job: Job
@@ -102,7 +122,11 @@ class VirtualJobs:
         Jobs that were interrupted start again from nothing, and give the same results. Call it from the main thread. Raises
         GroupError if a job fails. All processes have ended when this returns or raises.
         """
-        waiting = list(jobs)
+        with (self._folder / WORKERS_LOCK).open("ab") as self._lock:
+            _wait_for_earlier_workers(self._lock, self._folder)
+            return self._run(list(jobs), num_cores)
+
+    def _run(self, waiting: list[Job], num_cores: int) -> signal.Signals | None:
         handlers = {signum: signal.signal(signum, self._on_signal) for signum in _STOP_SIGNALS}
         try:
             while (waiting or self._running) and self._stopped_by is None:
@@ -145,7 +169,7 @@ class VirtualJobs:
         for worker in self._workers:
             if worker not in busy and worker.is_alive:
                 return worker
-        self._workers.append(Worker(self._folder, log, len(self._workers)))
+        self._workers.append(Worker(self._folder, log, len(self._workers), self._lock))
         return self._workers[-1]
 
     def _collect(self) -> None:
