@@ -6,6 +6,8 @@ are virtual seconds from the start of the job.
 
 from __future__ import annotations
 
+import contextlib
+import importlib
 import os
 import sys
 from collections.abc import Sequence
@@ -43,7 +45,7 @@ def main(arguments: Sequence[str]) -> int:
     die_with_parent(int(parent))
     scenario = load_scenario(Path(folder, SCENARIO_FILE))
     if scenario.synthetic is None and sys.platform == "linux":  # elsewhere, torch may not outlive a fork
-        _import_torch()
+        _import_libraries(scenario)
     worker_pid = os.getpid()
     for request in sys.stdin:
         index, num_threads, log = request.rstrip("\n").split(" ", 2)
@@ -59,11 +61,16 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _import_torch() -> None:
-    """Import torch, including the parts that it only loads with the first optimizer. This saves each job seconds."""
+def _import_libraries(scenario: ScenarioConfig) -> None:
+    """Import what all jobs need, with the parts of torch that its first optimizer loads. This saves each job seconds."""
     import torch
 
     torch.optim.SGD([torch.zeros(1)])
+    importlib.import_module("p2pcodistill.simulation.virtual.training_job")
+    # PEFT may import libraries that initialise CUDA, which no fork can use afterwards.
+    if getattr(scenario.task, "pretrained", None) and not torch.cuda.device_count():
+        with contextlib.suppress(ImportError):  # the job says what to install
+            importlib.import_module("peft")
 
 
 def take_gpu(number: int) -> None:
