@@ -1,8 +1,10 @@
 """`p2pcodistill compare`: how rows are dealt, and what it reports."""
 
 import csv
+import io
 import json
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +15,7 @@ from p2pcodistill.config.strict import parse_model
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.errors import UserError
 from p2pcodistill.simulation.comparison.dealing import Dealing, SiteRows, Unit, deal
+from p2pcodistill.simulation.comparison.run import Comparison, compare
 from p2pcodistill.simulation.comparison.units import Columns, read_units
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 
@@ -95,6 +98,24 @@ def test_the_command_reports_each_arm_at_each_site(
     assert [*overall] == ["alone", "fedavg", "global-model", "pooled"]
     assert overall["global-model"] > max(0.9, overall["alone"])
     assert "too few rows" in capsys.readouterr().out
+
+
+def test_a_file_that_extends_another_has_its_arms_searched(
+    patients: Path, tmp_path: Path, in_process: Callable[..., int]
+) -> None:
+    (tmp_path / "task.toml").write_text(
+        '[task]\nname = "table"\nclasses = ["well", "ill"]\ngroup_column = "patient"\n[training]\nnum_steps = 30\n'
+    )
+    (file := tmp_path / "searched.toml").write_text(
+        'extends = "task.toml"\n[[arms]]\nname = "pooled"\nkind = "pooled"\n'
+        '[[search.grid]]\nkey = "training.learning_rate"\nvalues = [1e-9, 0.3]\n'
+    )
+    stream = io.StringIO()
+    comparison = Comparison(file, [patients], Dealing(), site_column="hospital")
+    assert in_process(compare, comparison, run_root=tmp_path / "runs", stream=stream) == 0
+    assert "pooled has the best of 2 trials: training.learning_rate = 0.3" in stream.getvalue()
+    results = json.loads(next(tmp_path.glob("runs/compare-*/comparison.json")).read_text())
+    assert results["values"]["all sites"]["pooled"][0] > 0.9
 
 
 def test_an_arm_with_a_global_model_takes_faults_and_keys_of_its_own() -> None:

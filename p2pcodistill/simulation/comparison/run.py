@@ -12,7 +12,7 @@ from typing import Any, TextIO
 import tomli_w
 
 from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.strict import load_toml, override, parse_model
+from p2pcodistill.config.strict import override, parse_model
 from p2pcodistill.config.table_format import TableFormat, simplified
 from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.errors import ConfigError, DataError
@@ -21,12 +21,15 @@ from p2pcodistill.simulation.comparison.scoring import ALL_SITES, describe, scor
 from p2pcodistill.simulation.comparison.units import Columns, read_units, write_rows
 from p2pcodistill.simulation.files import create_run_folder
 from p2pcodistill.simulation.processes.run import simulate
+from p2pcodistill.simulation.scenario.file import load_scenario_table
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.tasks.folder import offered
 
 RESULTS_FILE = "comparison.json"
 _TABLES = ("task", "training", "codistillation", "frames", "global_model")
 """What a comparison takes of a site's file."""
+_OF_A_SCENARIO = ("arms", "search")
+"""What the file may have besides."""
 _OF_ONE_SITE = ("data", "held_out", "shards", "num_shards")
 _OF_VALUES = {"decimal", "missing", "max_missing_share"}
 """The keys of `[task.format]` that still apply once rows have been written as JSON Lines."""
@@ -48,7 +51,7 @@ class Comparison:
 
 def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     """Run it in a new folder in `run_root`, report on `stream`, and return the exit status. Raises UserError."""
-    file = override(load_toml(comparison.file), comparison.overrides)
+    file = override(load_scenario_table(comparison.file), comparison.overrides)
     if "privacy" in file:
         raise ConfigError(
             f"compare trains without differential privacy, so its figures would not be those of {comparison.file}: give it "
@@ -81,9 +84,8 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     keys["format"] = table_format.model_dump(mode="json", exclude_unset=True, include=_OF_VALUES)
     if "pictures_folder" in type(task).model_fields:  # paths of pictures start from the table's folder
         keys.setdefault("pictures_folder", str(Path(data[0]).absolute().parent))
-    scenario = _scenario(
-        sites, folder, tables | {"task": keys}, config, seeds=comparison.seeds, arms=file.get("arms")
-    )
+    scenario = _scenario(sites, folder, tables | {"task": keys}, config, seeds=comparison.seeds)
+    scenario |= {key: file[key] for key in _OF_A_SCENARIO if file.get(key)}
     path = folder / "scenario.toml"
     path.write_text(tomli_w.dumps(scenario), encoding="utf-8")
     if status := simulate(path, run_root=folder, stream=stream):
@@ -132,7 +134,6 @@ def _scenario(
     config: NodeConfig,
     *,
     seeds: Sequence[int],
-    arms: Any,
 ) -> dict[str, Any]:
     """Write the data of the `sites`, and return their scenario."""
     for name in ("train", "test"):
@@ -154,8 +155,7 @@ def _scenario(
         "data": {"held_out": [str(validation)]},
         "group": {"num_threads": 1},
         "training": training,
-        "arms": arms
-        or [
+        "arms": [
             {"name": "alone", "kind": "alone"},
             {"name": "fedavg", "kind": "fedavg", "weighting": "size"},
             {"name": "global-model", "kind": "global-model"},
