@@ -20,8 +20,9 @@ Losses: TypeAlias = Callable[[Tensor], Tensor]
 """Given the indices of rows (int64, on the CPU), runs the model on them, and returns the loss of each."""
 
 _NUM_PROBED_ROWS = 5
-_TOLERANCE = 0.05
-"""How far rounding may move a row's gradient between a batch and that row alone, relative to its norm."""
+_TOLERANCE, _ROUGH_TOLERANCE = 0.002, 0.05
+"""How far rounding may move a row's gradient between a batch and that row alone, relative to its norm: in float32 on the
+CPU, and with fewer bits, which GPUs may also use for float32."""
 _REPLACED = {nn.RNNBase: "DPLSTM, DPGRU or DPRNN", nn.MultiheadAttention: "DPMultiheadAttention"}
 
 
@@ -38,6 +39,8 @@ class RowGradients:
             layer for layer in model.modules() if not known.isdisjoint(layer.parameters(recurse=False))
         }
         for name, layer in model.named_modules():
+            if isinstance(layer, nn.modules.batchnorm._BatchNorm) and layer.running_mean is None:
+                raise _coupled(f"{name!r} takes its statistics from the batch")
             for kind, replacement in _REPLACED.items():
                 if layer in self._layers and isinstance(layer, kind):
                     raise ConfigError(
@@ -68,10 +71,15 @@ class RowGradients:
             with self._hooked():
                 together_BN, _ = self._of_rows(rows_B)
             try:
-                alone_BN = torch.stack([self._plain_gradient(row) for row in torch.split(rows_B, 1)])
+                with self._noting_precision() as is_rough:
+                    alone_BN = torch.stack([self._plain_gradient(row) for row in torch.split(rows_B, 1)])
             except ValueError as error:  # as from a batch norm
                 raise _coupled(f"a single row cannot be computed ({error})") from None
-        limits_B = _TOLERANCE * alone_BN.norm(dim=1) + 1e-4 * clip_norm
+        for gradients_BN in (together_BN, alone_BN):  # as in a step; and NaN would pass any comparison
+            gradients_BN[~gradients_BN.norm(dim=1).isfinite()] = 0.0
+        limits_B = (_ROUGH_TOLERANCE if any(is_rough) else _TOLERANCE) * alone_BN.norm(
+            dim=1
+        ) + 1e-4 * clip_norm
         if bool(((together_BN - alone_BN).norm(dim=1) > limits_B).any()):
             raise _coupled("a row's gradient in a batch is not that of the row alone")
 
@@ -126,6 +134,21 @@ class RowGradients:
                 parameter.requires_grad_(True)
 
     @contextlib.contextmanager
+    def _noting_precision(self) -> Iterator[list[bool]]:
+        """For each result of a layer within this context, whether it may have been rounded to less than float32."""
+        is_rough: list[bool] = []
+
+        def note(_layer: nn.Module, _inputs: object, output: object) -> None:
+            if isinstance(output, Tensor) and output.is_floating_point():
+                is_rough.append(output.element_size() < 4 or output.device.type != "cpu")
+
+        with contextlib.ExitStack() as hooks:
+            for layer in self._model.modules():
+                if not isinstance(layer, torch.jit.ScriptModule):  # which takes no hooks
+                    hooks.enter_context(layer.register_forward_hook(note))
+            yield is_rough
+
+    @contextlib.contextmanager
     def _hooked(self) -> Iterator[None]:
         self._model.zero_grad()
         try:
@@ -152,7 +175,7 @@ class RowGradients:
 
 
 def _clipped(gradients_BN: Tensor, clip_norm: float) -> Tensor:
-    norms_B = gradients_BN.norm(dim=1)
+    norms_B = gradients_BN.square().sum(dim=1).sqrt()  # `norm` keeps a running sum, which loses small squares
     factors_B = torch.where(norms_B.isfinite(), (clip_norm / (norms_B * (1 + 1e-5))).clamp(max=1.0), 0.0)
     return gradients_BN.nan_to_num_(0.0, 0.0, 0.0).mul_(factors_B[:, None])
 

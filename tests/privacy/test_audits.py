@@ -60,6 +60,13 @@ def test_the_audit_of_sensitivity_finds_statistics_of_the_batch() -> None:
     assert largest_move(lambda inputs_BF: inputs_BF - inputs_BF.mean(0)) > 2
 
 
+def test_many_small_entries_beside_large_ones_count_towards_the_norm() -> None:
+    """A running sum in float32 would lose their squares."""
+    gradients_BN = torch.full((2, 1 << 20), 2e-4)
+    gradients_BN[:, :64] = 1.0
+    assert gradients._clipped(gradients_BN, 1.0).double().norm(dim=1).max() <= 1.0
+
+
 def test_a_step_takes_each_patient_at_the_rate_and_with_one_row() -> None:
     patients_N = torch.tensor([0] * 50 + [*range(1, 50)])[torch.randperm(99)]
     units = Units(patients_N)
@@ -115,6 +122,22 @@ def test_the_accountant_agrees_with_the_exact_formula_if_every_step_takes_every_
     shift = math.sqrt(plan.num_steps) / noise_multiplier_for(plan)
     above, below = (stats.norm.cdf(sign * shift / 2 - plan.epsilon / shift) for sign in (1, -1))
     assert 0.8 * plan.delta < above - math.exp(plan.epsilon) * below <= plan.delta
+
+
+@pytest.mark.parametrize("is_added", [False, True])
+def test_the_accountant_holds_with_sampling_for_a_row_more_and_for_one_less(is_added: bool) -> None:
+    """Opacus only computes one of the two. This convolves the privacy loss of a step on a grid."""
+    deviation, rate, width, size = noise_multiplier_for(PLAN), PLAN.sampling_rate, 1e-3, 1 << 17
+    sums = np.linspace(-10 * deviation, 1 + 10 * deviation, 200_001)
+    without = stats.norm.pdf(sums, 0, deviation)
+    having = (1 - rate) * without + rate * stats.norm.pdf(sums, 1, deviation)
+    real, other = (having, without) if is_added else (without, having)
+    places = np.rint(np.log(real / other) / width).astype(int) % size
+    step = np.bincount(places, real / real.sum(), size)
+    chances, losses = np.fft.irfft(np.fft.rfft(step) ** PLAN.num_steps), np.fft.fftfreq(size) * size * width
+    delta = (chances * (1 - np.exp(PLAN.epsilon - losses)).clip(0)).sum()
+    assert delta <= PLAN.delta
+    assert not is_added or delta > 0.8 * PLAN.delta
 
 
 # --- 3. no other path ----------------------------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -111,10 +112,18 @@ class Noisy(nn.Module):
         return inputs_BF + torch.randn_like(inputs_BF)
 
 
+class SlightlyCentred(nn.Module):
+    """Over a whole batch, what one row does to each of the others would add up to several clip norms."""
+
+    def forward(self, inputs_BF: Tensor) -> Tensor:
+        return inputs_BF - 0.02 * inputs_BF.mean(0)
+
+
 @pytest.mark.parametrize(
     ("layers", "why"),
     [
         ([Centred(), nn.Linear(4, 2)], "must depend neither on other rows"),
+        ([SlightlyCentred(), nn.Linear(4, 2)], "must depend neither on other rows"),
         ([Noisy(), nn.Linear(4, 2)], "nor on chance"),
         (
             [nn.BatchNorm1d(4, affine=False, track_running_stats=False), nn.Linear(4, 2)],
@@ -141,6 +150,35 @@ def test_a_model_whose_rows_are_not_independent_is_refused_before_any_step(
     with pytest.raises(ConfigError, match=why):
         Alone(spec, nn.Sequential(*layers))
     assert read_ledger(spec.ledger).num_charged == 0
+
+
+def test_statistics_of_the_batch_are_refused_even_if_the_tried_rows_do_not_show_them(tmp_path: Path) -> None:
+    alike_NFT = torch.randn(1, 4, 9).repeat(100, 1, 1)
+    norm = nn.BatchNorm1d(4, affine=False, track_running_stats=False)
+    model = nn.Sequential(norm, nn.Flatten(), nn.Linear(36, 1))
+    with pytest.raises(ConfigError, match="'0' takes its statistics from the batch"):
+        Alone(make_ledger(tmp_path), model, lambda rows_B: model(alike_NFT[rows_B])[:, 0])
+
+
+@pytest.mark.parametrize("is_coupled", [False, True])
+def test_a_row_that_is_not_finite_hides_no_influence_on_others(tmp_path: Path, is_coupled: bool) -> None:
+    inputs_NF = torch.randn(100, 4)
+    inputs_NF[0] = torch.nan
+    model = nn.Sequential(Centred() if is_coupled else nn.Identity(), nn.Linear(4, 1))
+    with pytest.raises(ConfigError, match="neither on other rows") if is_coupled else nullcontext():
+        Alone(make_ledger(tmp_path), model, lambda rows_B: model(inputs_NF[rows_B])[:, 0])
+
+
+def test_rounding_in_bfloat16_is_not_taken_for_an_influence(tmp_path: Path) -> None:
+    torch.manual_seed(0)
+    model, inputs_NF = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1)), torch.randn(100, 4)
+
+    def losses(rows_B: Tensor) -> Tensor:
+        rounding = 1.01 if len(rows_B) > 1 else 1.0  # as by kernels that differ with the size of the batch
+        with torch.autocast("cpu", torch.bfloat16):
+            return model(inputs_NF[rows_B])[:, 0].float() * rounding
+
+    Alone(make_ledger(tmp_path), model, losses).step()
 
 
 @pytest.mark.parametrize(
