@@ -24,8 +24,8 @@ def add_privacy(commands: Commands) -> None:
         "privacy",
         help="create a site's privacy ledger, and state what is guaranteed",
         description="For a site with the table [privacy]: create the ledger without which it does not train, and print what "
-        "leaves the site, what is guaranteed, what is spent, and what is not covered. It reads no data. Run it again at "
-        "any time for an up-to-date statement.",
+        "leaves the site, what is guaranteed, what is spent, and what is not covered. Until the first step, it also "
+        "checks that no row of the data decides how others are read. Run it again at any time for an up-to-date statement.",
     )
     parser.add_argument("file", metavar="FILE", type=Path, help="the site's file (TOML)")
     parser.add_argument(
@@ -43,7 +43,8 @@ def _privacy(options: argparse.Namespace) -> int:
     from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
     from p2pcodistill.config.strict import load_toml, override, parse_model
     from p2pcodistill.consortium.standing import among_members, with_run_file
-    from p2pcodistill.privacy.ledger import all_ledgers
+    from p2pcodistill.data.formats.guesses import refuse_guesses
+    from p2pcodistill.privacy.ledger import all_ledgers, read_ledger
     from p2pcodistill.privacy.statement import describe
 
     base_folder, source = options.file.parent, str(options.file)
@@ -55,6 +56,10 @@ def _privacy(options: argparse.Namespace) -> int:
             f"{source} has no table [privacy], so nothing is guaranteed of what {config.name} sends: see "
             "docs/how-to/differential-privacy.md"
         )
+    if config.uses_task and not (spec.ledger.exists() and read_ledger(spec.ledger).num_charged):
+        # The workers check this as well, but by then, the run folder holds on to the task's settings.
+        task = config.task.located_in(base_folder)
+        refuse_guesses(task, [path for path in task.data if path.exists()])
     balance = _open_ledger(spec, run_folder_of(config, base_folder))
     sections = [*describe(config, balance, all_ledgers(spec.ledger))]
     print(f"Privacy statement of {config.name} for the run {config.run}, {datetime.date.today().isoformat()}")

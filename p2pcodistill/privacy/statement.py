@@ -100,14 +100,16 @@ def _not_covered(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
     yield f"- A person {whom}, or with records at other sites too: the guarantee is weaker for them."
     yield (
         "- When messages are sent, and whether training crashes or refuses its data. Steps take longer for more and longer "
-        "records, and other members can see that."
+        "records. Other members can see that, also in the weights, which show when their contributions were taken in."
     )
     yield "- This site's disks, logs, reports and metrics port, which hold losses, counts and predictions without noise."
     yield "- Settings and initial weights that were chosen or trained on these records, and runs without [privacy]."
-    if guessed := _guessed_formats(config):
+    if config.uses_task:
+        yield "- A CSV file that is not well-formed: a quote that is opened in one row and closed in another joins them."
+    if not config.uses_task or config.task.name != "table":
         yield (
-            "- How the site's files are read, as far as their own rows decide that. An odd row can change how all others "
-            f"are read, unless task.format sets {', '.join(guessed)}."
+            "- A model in which the rows of a batch influence each other. One is refused if five rows show this, which "
+            "finds mistakes, but is no proof."
         )
     yield "- Runs whose ledger was deleted, copied or restored from a backup."
     yield "- Rounding: the proof is for real numbers, and computers calculate with floating-point numbers."
@@ -117,11 +119,3 @@ def _not_covered(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
             "others, and must not let losses or validation data decide its learning rate or when it stops."
         )
     yield "This does not by itself make the data anonymous in law."
-
-
-def _guessed_formats(config: NodeConfig) -> list[str]:
-    """The keys of `[task.format]` that a reader would work out from private rows."""
-    if not config.uses_task or (table := getattr(config.task, "format", None)) is None:
-        return []
-    keys = ("separator", "quotes", "header_row", *(["decimal"] if config.task.name == "table" else []))
-    return [key for key in keys if getattr(table, key) is None]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from privacy.clinics import TABLE, site_table
+from privacy.clinics import site_table
 
 from p2pcodistill.config.privacy import privacy_spec_of
 from p2pcodistill.config.site import NodeConfig
@@ -22,12 +22,11 @@ def statement(folder: Path, **tables: Any) -> str:
     return " ".join(text for _, texts in describe(config, own, [own]) for text in texts)
 
 
-def test_formats_that_follow_from_the_rows_are_named(tmp_path: Path) -> None:
-    given = {"separator": ",", "quotes": "doubled", "header_row": 1}
+def test_what_a_task_or_a_script_leaves_open_is_named(tmp_path: Path) -> None:
+    table, script = statement(tmp_path), statement(tmp_path, group={"script": "train.py"})
 
-    assert "task.format sets separator, quotes, header_row, decimal." in statement(tmp_path)
-    assert "task.format sets decimal." in statement(tmp_path, task=TABLE | {"format": given})
-    assert "task.format" not in statement(tmp_path, task=TABLE | {"format": given | {"decimal": "."}})
+    assert "not well-formed" in table and "influence each other" not in table
+    assert "What the script train.py does" in script and "influence each other" in script
 
 
 def test_a_weight_and_a_card_are_named_if_they_leave(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, suppress
 from decimal import Decimal
 from functools import cached_property
@@ -137,6 +137,15 @@ class Table(ABC):
                 if "_" not in "".join(values):
                     return [float(value) if value else math.nan for value in values]
         return [self.as_number(value, row, column) for value, row in zip(values, rows, strict=True)]
+
+    def guesses(self, columns: Sequence[str]) -> Iterator[str]:
+        """Each way in which some rows have changed how `columns` are read in others, and how to settle it."""
+        return iter(())
+
+    @property
+    def has_guessed_decimal_comma(self) -> bool:
+        """Whether 1.234 counts as 1234 because of other rows."""
+        return self.format.decimal is None and self._decimal == ","
 
     @cached_property
     def _decimal(self) -> str | None:

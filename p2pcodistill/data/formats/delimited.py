@@ -20,7 +20,7 @@ from pathlib import Path
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.data.columns import Columns
 from p2pcodistill.data.formats.base import MAX_ROW_CHARS, Rows, too_long
-from p2pcodistill.data.formats.grid import GridTable, Header, Record, find_header, top_of
+from p2pcodistill.data.formats.grid import GridTable, Header, Record, find_header, rows_with, top_of
 from p2pcodistill.data.formats.text import PIECE_CHARS, opened_text
 from p2pcodistill.data.unpacking import opened
 from p2pcodistill.errors import DataError
@@ -117,7 +117,14 @@ def open_delimited(path: Path, format: TableFormat, wanted: Columns) -> Delimite
         )
     if format.columns and not header.row and [cell.strip() for cell in top[0][1]] == header.names:
         header = replace(header, row=top[0][0])
-    return DelimitedTable(path, format, header, separator, [row for row in top if row[0] > header.row])
+    below = [row for row in top if row[0] > header.row]
+    # The header decides alone if no other separator shows the wanted columns in it, or above it.
+    is_guessed = any(
+        format.columns or any(number <= header.row for number in rows_with(rows, wanted))
+        for _, other, rows in layouts
+        if other != separator
+    )
+    return DelimitedTable(path, format, header, separator, below, is_separator_guessed=is_guessed)
 
 
 def has_columns(path: Path) -> bool:
@@ -163,10 +170,19 @@ class DelimitedTable(GridTable):
     """A file of text with a separator between its cells. `top` are the first rows below the header."""
 
     def __init__(
-        self, path: Path, format: TableFormat, header: Header, separator: str, top: Sequence[Record]
+        self,
+        path: Path,
+        format: TableFormat,
+        header: Header,
+        separator: str,
+        top: Sequence[Record],
+        *,
+        is_separator_guessed: bool,
     ) -> None:
         widths = Counter(len(cells) for _, cells in top)
-        if _has_row_names(path, format, header, separator, top):
+        self._is_separator_guessed = is_separator_guessed
+        self._has_row_names = _has_row_names(path, format, header, separator, top)
+        if self._has_row_names:
             header = replace(header, names=["", *header.names])
         super().__init__(path, format, header)
         self._path = path
@@ -182,6 +198,17 @@ class DelimitedTable(GridTable):
         num_shapes = Counter(index for index, _ in self._shapes)
         self._free_columns = {index for index, count in num_shapes.items() if count > max(2, len(top) // 2)}
         """Those of the first and the last column whose cells have little in common."""
+
+    def guesses(self, columns: Sequence[str]) -> Iterator[str]:
+        """See `Table`."""
+        if self._is_separator_guessed:
+            shown = "tab" if self._separator == "\t" else self._separator
+            yield f'only the rows of {self.source} show its separator: set task.format.separator = "{shown}"'
+        if self._has_row_names:
+            yield f"the first column of {self.source} seems to have no name in the header: add one"
+        if self.format.quotes is None and self._quotes != "doubled":
+            yield f'only the rows of {self.source} show how it writes quotes: set task.format.quotes = "{self._quotes}"'
+        yield from super().guesses(columns)
 
     def _instead_of(self, name: str, key: str) -> str:
         fix = super()._instead_of(name, key)

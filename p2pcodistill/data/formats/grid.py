@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import re
 from abc import abstractmethod
-from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import islice
@@ -87,6 +87,12 @@ def find_header(top: Sequence[Record], wanted: Columns, format: TableFormat, sou
     names = [cell.strip().lstrip("\ufeff") for cell in cells]
     below = top[index + 1 :]
     return Header(number, names, found is not None, num_alike, _is_data(names, below), _units_row(below))
+
+
+def rows_with(top: Sequence[Record], wanted: Columns) -> list[int]:
+    """The numbers of the `top` rows that could be the header, whatever the other rows are like."""
+    needed = {simplified(name) for name in wanted.values()}
+    return [number for number, cells in top[:_HEADER_ROWS] if needed <= {*map(_plain, cells)}]
 
 
 def _units_row(below: Sequence[Record]) -> int | None:
@@ -183,6 +189,14 @@ class GridTable(Table):
                     yield row
         if total is not None:
             _logger.warning("left out: %s, which has totals", self.place(total[0]))
+
+    def guesses(self, columns: Sequence[str]) -> Iterator[str]:
+        """See `Table`. This takes a pass over the file."""
+        if self._header.units_row is not None:
+            yield f"{self.place(self._header.units_row)}, seems to have units: remove it, or move it down if it is data"
+        for number, cells in deque(self._whole_rows(), maxlen=1):
+            if _is_total(cells):
+                yield f"{self.place(number)}, seems to have totals: remove it, or move it up if it is data"
 
     def _instead_of(self, name: str, key: str) -> str:
         if not self._header.is_data:

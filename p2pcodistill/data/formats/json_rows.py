@@ -50,6 +50,15 @@ class JsonTable(Table):
         """See `Table`."""
         return super().has(name) or (bool(self.names) and super().has(name))
 
+    def guesses(self, columns: Sequence[str]) -> Iterator[str]:
+        """See `Table`. This takes a pass over the file."""
+        if self._keys and self.format.json_key is None:
+            key = ".".join(self._keys)
+            yield f'only the rows of {self.source} show which list is meant: set task.format.json_key = "{key}"'
+        for name in filter(ColumnNames(self.names).__contains__, columns):
+            if len(spellings := self._spellings[self.find(name)]) > 1:
+                yield f"{self.source} has the keys {listed(spellings)}: spell them alike, or rename all but one"
+
     def _read_names(self, max_rows: int | None) -> None:
         names: list[str] = []
         seen: set[str] = set()

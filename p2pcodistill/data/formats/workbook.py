@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import warnings
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import islice
 from pathlib import Path
@@ -14,7 +14,7 @@ from typing import Any
 from p2pcodistill.config.table_format import TableFormat, simplified
 from p2pcodistill.data.columns import Columns, listed
 from p2pcodistill.data.formats.base import Rows, needs_library
-from p2pcodistill.data.formats.grid import GridTable, Header, find_header, top_of
+from p2pcodistill.data.formats.grid import GridTable, Header, find_header, rows_with, top_of
 from p2pcodistill.data.unpacking import opened_to_seek, require_usual_ratio
 from p2pcodistill.errors import DataError
 
@@ -36,7 +36,7 @@ def open_workbook(path: Path, format: TableFormat, wanted: Columns) -> SheetTabl
                 raise DataError(
                     f"{path} has no sheet {format.sheet!r}: set task.format.sheet to one of {listed(book.sheetnames)}"
                 )
-        headers = {}
+        headers, num_fitting = {}, 0
         for sheet in sheets:
             with closing(_cells_of(sheet)) as rows:
                 texts = (
@@ -46,6 +46,7 @@ def open_workbook(path: Path, format: TableFormat, wanted: Columns) -> SheetTabl
                     width = max(len(cells) for _, cells in top)
                     top = [(number, cells + [""] * (width - len(cells))) for number, cells in top]
                     headers[sheet.title] = find_header(top, wanted, format, path)
+                    num_fitting += bool(rows_with(top, wanted))
     if not headers:
         raise DataError(f"{path} is empty: add rows, or remove it from the data")
     titles = [title for title, header in headers.items() if header.has_wanted]
@@ -55,15 +56,23 @@ def open_workbook(path: Path, format: TableFormat, wanted: Columns) -> SheetTabl
             f"{path} has {which}: set task.format.sheet to one of {listed(titles or list(headers))}"
         )
     [title] = titles or headers
-    return SheetTable(path, format, headers[title], title)
+    return SheetTable(path, format, headers[title], title, is_guessed=num_fitting > 1)
 
 
 class SheetTable(GridTable):
-    """One sheet of a workbook."""
+    """One sheet of a workbook. It `is_guessed` if others have a row with the wanted columns, too."""
 
-    def __init__(self, path: Path, format: TableFormat, header: Header, title: str) -> None:
+    def __init__(
+        self, path: Path, format: TableFormat, header: Header, title: str, *, is_guessed: bool
+    ) -> None:
         super().__init__(f"{path}, sheet {title!r}", format, header)
-        self._path, self._title = path, title
+        self._path, self._title, self._is_guessed = path, title, is_guessed
+
+    def guesses(self, columns: Sequence[str]) -> Iterator[str]:
+        """See `Table`."""
+        if self._is_guessed:
+            yield f'only the rows of {self._path} show which sheet is meant: set task.format.sheet = "{self._title}"'
+        yield from super().guesses(columns)
 
     def _whole_rows(self) -> Rows:
         width = len(self._header.names)
