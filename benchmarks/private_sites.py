@@ -1,0 +1,64 @@
+"""Trains sites from their files' tables with the reference loop in virtual time, each with its privacy ledger."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from p2pcodistill.config.privacy import privacy_spec_of
+from p2pcodistill.config.site import GroupSpec, NodeConfig
+from p2pcodistill.config.strict import parse_model
+from p2pcodistill.privacy.accounting import noise_multiplier_for
+from p2pcodistill.privacy.ledger import write_ledger
+from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
+from p2pcodistill.topology.build import build_topology
+from p2pcodistill.trainer.loop import Join
+
+
+def spec_of(config: NodeConfig, folder: Path) -> GroupSpec:
+    """What a node would tell its rank. Creates `folder`, and in it any ledger."""
+    (folder / "training").mkdir(parents=True)
+    if (privacy := privacy_spec_of(config, folder / "site.key")) is not None:
+        write_ledger(privacy, noise_multiplier_for(privacy.plan))
+    return GroupSpec(
+        site=config.name,
+        link_address="",
+        link_token="",
+        outbox_folder=folder,
+        training_folder=folder / "training",
+        model_path=folder / "model.safetensors",
+        error_path=folder / "error.txt",
+        teachers=({},),
+        num_students=1,
+        group=config.group,
+        task=config.task,
+        training=config.training.of_site(config.name, starts_alike=True),
+        codistillation=config.codistillation,
+        frames=config.frames,
+        privacy=privacy,
+    )
+
+
+def train(tables: Sequence[Mapping[str, Any]], folder: Path) -> GroupSpec:
+    """Train one global model at the sites with these `tables`, which agree in `[codistillation]`. Returns the first's."""
+    configs = {table["name"]: parse_model(NodeConfig, dict(table), source="site.toml") for table in tables}
+    specs = {name: spec_of(config, folder / name) for name, config in configs.items()}
+    first = next(iter(configs.values()))
+
+    def launch(name: str, join: Join) -> ReferenceStudent:
+        joined = functools.partial(join, privacy=specs[name].privacy)
+        return ReferenceStudent(specs[name], joined, clock=lambda: copies.now_s)
+
+    copies = Copies(
+        build_topology("full", [*specs]),
+        launch,
+        codistillation=first.codistillation,
+        frames=first.frames,
+        # A private site puts its own `num_units` in place of a weight that is not set.
+        global_model=first.global_model and first.global_model.model_copy(update={"weight": None}),
+    )
+    copies.run()
+    return specs[first.name]
