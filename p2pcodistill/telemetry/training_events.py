@@ -303,13 +303,16 @@ class GlobalModelFinished(Event):
 @dataclass(frozen=True, slots=True)
 class OwnModelCompared(Event):
     """The validation `loss` and `metrics` of the site's own model, beside the loss of the global one. The own model has the
-    site's last weights, running statistics and class frequencies. It `is_saved` if it is better."""
+    site's last weights, running statistics and class frequencies. It `is_saved` if its loss is lower, and that `is_clear`
+    if the site's `num_rows` validation rows rule out chance."""
 
     name: ClassVar[str] = "own-model-compared"
     loss: float | None
     global_loss: float | None
     is_saved: bool
     metrics: dict[str, float] = field(default_factory=dict)
+    is_clear: bool = False
+    num_rows: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

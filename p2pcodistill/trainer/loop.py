@@ -54,7 +54,7 @@ from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.meter import Meter
 from p2pcodistill.trainer.model_file import folder_of, remove_model, require_writable, save_model
 from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_step
-from p2pcodistill.trainer.own_model import MAX_OWN_LOSS_RATIO, OwnModel
+from p2pcodistill.trainer.own_model import MAX_OWN_LOSS_RATIO, OwnModel, is_clearly_better
 from p2pcodistill.trainer.predictions import save_predictions
 from p2pcodistill.trainer.private import make_private
 from p2pcodistill.trainer.rng import random_states, restore_random_states, seed_random_states
@@ -353,8 +353,13 @@ class Training:
                 save_model(self._model, path, self._fine_tuning)
             else:
                 remove_model(path)
+            is_paired = is_better and "accuracy" in own.metrics and self.predicts_classes
+            predicted = self.predict(self._model) if is_paired else None
+        is_clear = predicted is not None and is_clearly_better(predicted, self.predict(self.kept_model))
         metrics = {name: float(value) for name, value in own.metrics.items()}
-        self.report(OwnModelCompared(float(own.loss), global_loss, is_better, metrics))
+        self.report(
+            OwnModelCompared(float(own.loss), global_loss, is_better, metrics, is_clear, self._num_held_out)
+        )
 
     def note_replacement(self) -> None:
         """An arm has given the model other weights, which are no step of this training: its average begins anew."""

@@ -9,12 +9,26 @@ from collections.abc import Callable, Iterator
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.metrics.intervals import mean_of
+from p2pcodistill.metrics.scores import FEW_ROWS
 from p2pcodistill.tasks.base import Predictions
 
 MAX_OWN_LOSS_RATIO = 0.99
-"""The own model counts as better if its validation loss is below this share of the global model's."""
+"""The own model is saved if its validation loss is below this share of the global model's."""
 _TOLERANCE = 0.05
 """Of probabilities, which may have been computed in bfloat16."""
+
+
+def is_clearly_better(own: Predictions, other: Predictions) -> bool:
+    """Whether `own` has the lower log loss beyond chance: on enough rows, and by the 95 % interval of the row-wise gain."""
+    if len(own.labels_N) < FEW_ROWS:
+        return False
+    own_N, other_N = (
+        of.probabilities_NC.gather(1, of.labels_N[:, None])[:, 0].clamp_min(1e-12).log()
+        for of in (own, other)
+    )
+    low = mean_of((own_N - other_N).numpy()).low
+    return low is not None and low > 0
 
 
 class OwnModel:

@@ -25,9 +25,12 @@ from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.gossip.codec import decode_message
 from p2pcodistill.gossip.messages import Statement
 from p2pcodistill.strategies.global_model.contribution import NOTE, Note
+from p2pcodistill.tasks.base import Predictions
 from p2pcodistill.telemetry.log import EventTail
+from p2pcodistill.telemetry.state.global_model import event_in_words
 from p2pcodistill.telemetry.training_events import BaselineAdvanced, BaselineCompared
 from p2pcodistill.trainer.loop import Training
+from p2pcodistill.trainer.own_model import is_clearly_better
 
 TAPPED_NODE = """
 import sys
@@ -91,6 +94,34 @@ def test_harm_is_not_measured_on_few_rows(
     assert math.isfinite(training._measure_held_out_loss())
     monkeypatch.setattr(Codistiller, "has_global_model", True)
     assert math.isfinite(training._measure_held_out_loss()) == is_measured
+
+
+@pytest.mark.parametrize(
+    ("num_rows", "told"), [(5, "on 5 validation rows. That may be chance"), (60, "Use own-model")]
+)
+def test_the_own_model_is_only_recommended_on_enough_rows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_rows: int, told: str
+) -> None:
+    spec = spec_of(task_of(tmp_path, "berlin", num_rows), tmp_path, num_steps=20)
+    spec.training_folder.mkdir()
+    events: list[Any] = []
+    monkeypatch.setattr(Codistiller, "report", lambda _, event: events.append(event))
+    (training := Training(spec, torch.device("cpu"), None)).run()
+    training._own_model.keep()
+    for parameter in training.kept_model.parameters():  # a global model that knows nothing
+        parameter.detach().zero_()
+    training._save_own_model(math.log(3))
+    assert told in (event_in_words(events[-1], "berlin") or "")
+
+
+def test_a_lower_loss_that_rests_on_one_row_is_no_evidence() -> None:
+    def giving(*right: float) -> Predictions:
+        return Predictions(
+            torch.tensor([[p, 1 - p] for p in right]), torch.zeros(len(right), dtype=torch.int64)
+        )
+
+    assert not is_clearly_better(giving(*60 * [0.8]), giving(1e-6, *59 * [0.82]))
+    assert is_clearly_better(giving(*60 * [0.8]), giving(*30 * [0.6, 0.82]))
 
 
 @pytest.mark.timeout(3 * GENEROUS_S)

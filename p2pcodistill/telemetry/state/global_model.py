@@ -72,6 +72,14 @@ def event_in_words(event: Event, site: str) -> str | None:
                 f"; {confirmed} of {num_others} other members have confirmed the same" if num_others else ""
             )
             return f"ends with the global model {event.digest}, trained by {_listed([*event.steps]) or 'nobody'}{others}"
+        case OwnModelCompared(float(loss), float(global_loss), True, is_clear=False):
+            rows = (
+                f" on {event.num_rows} validation row{'s' * (event.num_rows > 1)}" if event.num_rows else ""
+            )
+            return (
+                f"has also saved its own model, with a loss of {loss:.3f} against {global_loss:.3f}{rows}. That may be "
+                "chance: use model, unless `p2pcodistill evaluate` shows on other data that own-model is better"
+            )
         case OwnModelCompared(float(loss), float(global_loss), True):
             return (
                 f"has also saved its own model, which is better on its validation data: a loss of {loss:.3f} against "
