@@ -19,6 +19,7 @@ from typing import Any, TypeAlias
 
 from p2pcodistill.report.arms import KINDS, ArmResult, Kind, headline_arms
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.main_metric import main_metric_of
 from p2pcodistill.report.notes import notes
 from p2pcodistill.report.peers import PeerHistory
 from p2pcodistill.report.reaching import Point, mean_curve, steps_ratio
@@ -84,6 +85,8 @@ def summarise(
       it learnt from itself.
     - `final_val_loss`, `final_accuracy`, `data_passes`: per kind of arm, the mean over sites and seeds. The last two are
       None for tasks that do not report them.
+    - `main_metric`: the task's own, such as `accuracy`, `f1` or `rmse`; None if it only has a loss. `final_metric`: that
+      metric, like `final_accuracy`.
 
     In detail:
 
@@ -107,6 +110,10 @@ def summarise(
         "compared_arms": {kind: name for kind, name in chosen.items() if kind in KINDS},
     }
     summary |= _compare(first, has_gap=has_gap)
+    summary["main_metric"] = metric = main_metric_of(
+        name for arm in arms for history in arm.sites.values() for name in history.final_metrics
+    )
+    summary["final_metric"] = {kind: _mean_final_metric(first, kind, metric or "") for kind in KINDS}
     summary["arms"] = [_arm_summary(arm, first) for arm in arms]
     summary["notes"] = notes(summary, arms)
     return summary

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from rich.filesize import decimal
 
+from p2pcodistill.federation.overview import metric_in_words
 from p2pcodistill.metrics.scores import few_rows_caveat
 from p2pcodistill.report.arms import KINDS, Kind
+from p2pcodistill.report.main_metric import figure_in_words
 from p2pcodistill.report.notes import of_seed, seeds_without_gap, step_in_words
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.terminal.columns import Column, FittedTable
@@ -21,12 +23,13 @@ def headline(summary: Summary) -> str:
         if summary["arms"] and {arm["kind"] for arm in summary["arms"]}.isdisjoint(KINDS):
             return "There are no codistilled, lone or pooled sites to compare: see the final losses of all arms below."
         return "No arm has finished: there is nothing to compare yet."
-    right = [
-        f"{percent(accuracy, 1)} for {_who(kind, summary)}"
-        for kind, accuracy in summary["final_accuracy"].items()
-        if accuracy is not None
+    metric = summary["main_metric"]
+    scored = [
+        f"{score(metric, value)} for {_who(kind, summary)}"
+        for kind, value in summary["final_metric"].items()
+        if value is not None
     ]
-    sentences = [f"The final held-out accuracy is {', '.join(right)}."] if right else []
+    sentences = [f"The final held-out {metric_in_words(metric)} is {', '.join(scored)}."] if scored else []
     sentences.append(f"The final held-out loss, in {unit}, is {', '.join(told)}.")
     if summary["gap_closed_ratio"] is not None:
         sentences.append(_gap_sentence(summary))
@@ -83,11 +86,12 @@ def _site_headline(summary: Summary) -> str:
             f"{site} {'has finished, after' if values['finished'] else 'has not finished, at'} step {step}."
         )
     shown = "is not finite" if loss is None else f"is {loss:.3f} {summary['loss_unit']}"
-    accuracy = values["metrics"].get("accuracy")
-    if accuracy is not None and 0 <= accuracy <= 1:  # a script may log it in another unit
+    metric = summary["main_metric"]
+    value = values["metrics"].get(metric)
+    if value is not None and (metric != "accuracy" or 0 <= value <= 1):  # a script may log it in another unit
         few = values.get("num_held_out") and few_rows_caveat(values["num_held_out"])
         where += f", on {few}" if few else ""
-        return f"The held-out accuracy of {site} is {percent(accuracy, 1)} {where}; its loss {shown}."
+        return f"The held-out {metric_in_words(metric)} of {site} is {score(metric, value)} {where}; its loss {shown}."
     return f"The held-out loss of {site} {shown} {where}."
 
 
@@ -97,7 +101,7 @@ def _gap_sentence(summary: Summary) -> str:
     if summary["gap_closed_ratio"] < 0:
         return f"{method.capitalize()} was worse than being alone: no part of the gap is closed."
     gap = _with_spread(summary, "gap_closed_ratio", 100, 0)
-    of_what = " in loss" if summary["final_accuracy"]["codistilled"] is not None else ""
+    of_what = " in loss" if summary["final_metric"]["codistilled"] is not None else ""
     told = f"{gap}% of the gap{of_what} between alone and pooled is closed, without moving a byte of training data."
     if has_pooled_read_less(summary):
         passes = summary["data_passes"]
@@ -147,6 +151,11 @@ def percent(ratio: float | None, num_digits: int = 0) -> str:
     return ABSENT if ratio is None else f"{100 * ratio:.{num_digits}f}%"
 
 
+def score(metric: str, value: float | None) -> str:
+    """A figure of `metric`, or a dash for None."""
+    return ABSENT if value is None else figure_in_words(metric, value)
+
+
 def times(ratio: float | None) -> str:
     """`ratio` as a factor, or a dash for None."""
     return ABSENT if ratio is None else f"{ratio:.1f}×"
@@ -166,12 +175,13 @@ def table(summary: Summary) -> FittedTable:
     ]
     sites = [values for _, _, values, _ in rows]
     starts = [index for index, (_, _, _, is_first) in enumerate(rows) if is_first]
+    metric = summary["main_metric"] or "accuracy"
     columns = [
         Column(
             "site", [site + ("" if values["finished"] else "*") for _, site, values, _ in rows], is_text=True
         ),
-        # Only classifiers have one; it is the last to leave.
-        Column("accuracy", [percent(of["metrics"].get("accuracy"), 1) for of in sites], leaves=9),
+        # Language models have none; it is the last to leave.
+        Column(metric_in_words(metric), [score(metric, of["metrics"].get(metric)) for of in sites], leaves=9),
         Column(
             f"held-out\n{summary['loss_unit']}", [number(values["final_val_loss"], 3) for values in sites]
         ),

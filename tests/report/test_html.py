@@ -85,7 +85,9 @@ def test_several_seeds_get_a_column_and_a_band(make_arms, write):
     _, page = write(make_arms(seeds=(0, 1)))
     assert "means over 2 seeds" in page.text
     assert page.text.count(", mean of 2 seeds") == 2, "the tiles say so too"
-    assert page.tags.count("tr") == (1 + 2 * 5) + (1 + 2 * 2) + 1, "all sites, those that exchange, a version"
+    assert page.tags.count("tr") == (1 + 3) + (1 + 2 * 5) + (1 + 2 * 2) + 1, (
+        "arms, all sites, those that exchange, a version"
+    )
 
 
 def test_missing_arms_are_told_and_what_cannot_be_drawn_is_left_out(make_arms, write):
@@ -176,3 +178,32 @@ def test_a_classifiers_page_leads_with_accuracy_and_its_tables_of_sites_are_narr
     assert headings[0][:4] == ["arm", "seed", "site", "accuracy"] and "sent" in headings[1]
     assert max(map(len, headings)) <= 11, "more do not fit the page"
     assert ">alone<" in training and ">alone<" not in exchange
+
+
+@pytest.mark.usefixtures("without_curves")
+@pytest.mark.parametrize(
+    ("metric", "name", "worst", "best"),
+    [
+        ("f1", "F1", "0.700 (site berlin)", "0.900 (site tokyo)"),
+        ("rmse", "RMSE", "0.900 (site tokyo)", "0.700 (site berlin)"),
+    ],
+)
+def test_a_page_leads_with_the_metric_of_the_task_and_ends_with_transport(
+    make_arms, write, metric, name, worst, best
+):
+    arms = make_arms(metrics={"codistilled": {metric: 0.7}, "alone": {metric: 0.5}})
+    arms[0].sites["tokyo"] = make_arms(metrics={"codistilled": {metric: 0.9}})[0].sites["tokyo"]
+    section = comparison_section(compare(arm_figures(arms, {})), {})
+    text, page = write(arms, comparison=section)
+
+    assert f"The final held-out {name} is 0.800 for codistilled sites, 0.500 for lone sites." in page.text
+    assert f"codistilled0.800{worst}{best}" in page.text
+    assert (section["headings"][1], section["arms"][0][1]) == (name, "0.800")
+    order = (
+        "How good the models are",
+        "Arms side by side",
+        "<h2>Sites",
+        "What each site exchanged",
+        "all-reduce",
+    )
+    assert sorted(order, key=text.index) == [*order]

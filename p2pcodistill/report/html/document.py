@@ -12,7 +12,7 @@ from typing import Any
 from markupsafe import Markup
 from matplotlib.figure import Figure
 
-from p2pcodistill.federation.overview import Overview
+from p2pcodistill.federation.overview import Overview, metric_in_words
 from p2pcodistill.federation.page import render_sections
 from p2pcodistill.metrics.scores import proportion
 from p2pcodistill.report.arms import ArmResult
@@ -21,6 +21,7 @@ from p2pcodistill.report.html.ages import MAX_PANELS, staleness_and_lag
 from p2pcodistill.report.html.edges import EdgeResults, edge_rows
 from p2pcodistill.report.html.learning_curves import learning_curves, training_curve
 from p2pcodistill.report.html.page import render
+from p2pcodistill.report.html.quality import quality_table
 from p2pcodistill.report.html.states import state_rows, states_picture
 from p2pcodistill.report.html.steps_behind_figures import steps_behind_picture
 from p2pcodistill.report.html.traffic import traffic
@@ -34,8 +35,10 @@ from p2pcodistill.report.table import (
     is_smaller,
     number,
     percent,
+    score,
     times,
 )
+from p2pcodistill.telemetry.state.scores import LOSS
 from p2pcodistill.topology.graph import Topology
 
 
@@ -70,6 +73,8 @@ def write_report(
         title=title,
         headline=headline(summary) + ("" if overview is None else overview.own_gain),
         tiles=_tiles(summary) if overview is None else [],
+        transport_tiles=_transport_tiles(summary) if overview is None else [],
+        quality=quality_table(summary) if summary["is_compared"] else None,
         sections="" if overview is None else render_sections(overview),
         has_global_model=summary["has_global_model"],
         notes=summary["notes"],
@@ -79,7 +84,7 @@ def write_report(
         first_seed=codistilled.seed if codistilled else None,
         has_baseline=summary["is_compared"] and summary["final_val_loss"]["alone"] is not None,
         is_compared=summary["is_compared"],
-        training=_site_table(summary, lambda values: _training_figures(values, summary["loss_unit"])),
+        training=_site_table(summary, lambda values: _training_figures(values, summary)),
         exchange=_site_table(summary, lambda values: _exchange_figures(values, summary["has_global_model"])),
         models=_models(summary),
         pictures=_pictures(arms, summary)
@@ -103,15 +108,16 @@ def _tiles(summary: Summary) -> list[dict[str, str]]:
     """The headline figures, without those that cannot be determined."""
     num_seeds = len(summary["by_seed"])
     over_seeds = f", mean of {num_seeds} seeds" if num_seeds > 1 else ""
-    accuracy = summary["final_accuracy"]
+    metric, finals = summary["main_metric"] or LOSS, summary["final_metric"]
+    finals = summary["final_val_loss"] if metric == LOSS else finals
     others = [
-        f"{kind} {percent(accuracy[kind], 1)}" for kind in ("alone", "pooled") if accuracy[kind] is not None
+        f"{kind} {score(metric, finals[kind])}" for kind in ("alone", "pooled") if finals[kind] is not None
     ]
     read_less = "; the pooled site has read less" if has_pooled_read_less(summary) else ""
     tiles = [
         {
-            "value": percent(accuracy["codistilled"], 1),
-            "meaning": "held-out accuracy" + (f"; {', '.join(others)}" if others else ""),
+            "value": score(metric, finals["codistilled"]),
+            "meaning": f"held-out {metric_in_words(metric)}" + (f"; {', '.join(others)}" if others else ""),
         },
         {
             "value": percent(summary["gap_closed_ratio"]),
@@ -121,6 +127,13 @@ def _tiles(summary: Summary) -> list[dict[str, str]]:
             "value": number(summary["steps_to_baseline_loss_ratio"], 2),
             "meaning": f"of the steps to reach the lone sites' best loss{over_seeds}",
         },
+    ]
+    return [tile for tile in tiles if tile["value"] != ABSENT]
+
+
+def _transport_tiles(summary: Summary) -> list[dict[str, str]]:
+    """What the exchange has cost, without figures that cannot be determined."""
+    tiles = [
         _factor(
             summary["bytes_vs_all_reduce_ratio"],
             "fewer bytes sent than with all-reduce",
@@ -170,9 +183,10 @@ def _site_table(
     return {"headings": headings, "rows": rows}
 
 
-def _training_figures(values: Mapping[str, Any], loss_unit: str) -> dict[str, str]:
+def _training_figures(values: Mapping[str, Any], summary: Summary) -> dict[str, str]:
+    metric, loss_unit = summary["main_metric"] or "accuracy", summary["loss_unit"]
     return {
-        "accuracy": percent(values["metrics"].get("accuracy"), 1),
+        metric_in_words(metric): score(metric, values["metrics"].get(metric)),
         "balanced accuracy": percent(values["metrics"].get("balanced_accuracy"), 1),
         "validation rows, and the interval of the accuracy": _rows_and_interval(values),
         f"final held-out loss, {loss_unit}": number(values["final_val_loss"], 3),

@@ -241,7 +241,10 @@ def _mark_baseline(
     # Short lines, as the curves cross this level somewhere in the middle.
     text = f"lone sites' mean,\nat best {baseline_loss:.3f}"
     if len(reached) > 2:
-        text += f"\nreached between steps\n{min(reached, key=_last)[1]} and {max(reached, key=_last)[1]}"
+        first, last = min(reached, key=_last)[1], max(reached, key=_last)[1]
+        text += (
+            f"\nreached at step {first}" if first == last else f"\nreached between steps\n{first} and {last}"
+        )
     elif reached:
         text += "\nreached at step\n" + "\n".join(f"{step} ({site})" for site, step in reached)
     low, high = axes.get_ylim()

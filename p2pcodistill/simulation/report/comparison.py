@@ -12,8 +12,10 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pcodistill.errors import escaped
+from p2pcodistill.federation.overview import metric_in_words
+from p2pcodistill.report.main_metric import figure_in_words, main_metric_of
 from p2pcodistill.report.reaching import Point
-from p2pcodistill.report.table import ABSENT, byte_count, number, percent
+from p2pcodistill.report.table import ABSENT, byte_count, number
 from p2pcodistill.report.terminal.columns import Column, FittedTable, markdown_table
 from p2pcodistill.simulation.report.arm_figures import ArmFigures, over_common_sites
 from p2pcodistill.simulation.report.claim_config import ClaimConfig, MeasureName
@@ -46,6 +48,8 @@ class ArmRow:
     """How often a site has read its data, mean over sites and seeds; None if the task does not report it."""
     accuracy: Spread | None = None
     """The share of held-out examples that a classifier gets right in the end."""
+    score: Spread | None = None
+    """The task's main metric in the end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,14 +75,15 @@ class Comparison:
         return any(row.data_passes is not None for row in self.rows)
 
     @property
-    def has_accuracy(self) -> bool:
-        """Whether any arm is a classifier that reports its accuracy."""
-        return any(row.accuracy is not None for row in self.rows)
+    def metric(self) -> str | None:
+        """The task's main metric; None if it only has a loss."""
+        return _main_metric(self.arms)
 
     def to_record(self) -> dict[str, Any]:
         """For `summary.json`."""
         return {
             "baseline": self.baseline,
+            "main_metric": self.metric,
             "arms": [asdict(row) for row in self.rows],
             "claims": [settled.to_record() for settled in self.settled],
             "measured": {
@@ -108,7 +113,7 @@ def compare(
         compared = arms[baseline]
     return Comparison(
         arms,
-        [_row(arm, compared) for arm in arms.values()],
+        [_row(arm, compared, _main_metric(arms)) for arm in arms.values()],
         compared.name if compared is not None else None,
         settle(claims, arms, num_seeds=num_seeds),
         {measure: _measure(measure, arms) for measure in measures},
@@ -122,7 +127,12 @@ def _measure(measure: MeasureName, arms: Mapping[str, ArmFigures]) -> dict[str, 
     }
 
 
-def _row(arm: ArmFigures, baseline: ArmFigures | None) -> ArmRow:
+def _main_metric(arms: Mapping[str, ArmFigures]) -> str | None:
+    lasts = [curve[-1] for arm in arms.values() for curve in arm.curves.values() if curve]
+    return main_metric_of(name for point in lasts for name in point.metrics)
+
+
+def _row(arm: ArmFigures, baseline: ArmFigures | None, metric: str | None) -> ArmRow:
     lasts = [curve[-1] for curve in arm.curves.values() if curve]
     difference = num_compared = None
     if baseline is not None and baseline is not arm and baseline.is_finished and arm.is_finished:
@@ -145,6 +155,7 @@ def _row(arm: ArmFigures, baseline: ArmFigures | None) -> ArmRow:
         num_compared,
         _data_passes(lasts),
         _spread(arm.final(lambda point: point.metrics.get("accuracy", math.nan))),
+        _spread(arm.final(lambda point: point.metrics.get(metric or "", math.nan))),
     )
 
 
@@ -172,10 +183,10 @@ def with_spread(figure: Spread | None, digits: int = 3, *, signed: bool = False)
     return f"{mean} ± {figure.half_range:.{digits}f}" if figure.num > 1 else mean
 
 
-def _percent_with_spread(share: Spread | None) -> str:
-    if share is None:
+def _score_with_spread(metric: str, figure: Spread | None) -> str:
+    if figure is None:
         return ABSENT
-    return percent(share.mean, 1) + (f" ± {100 * share.half_range:.1f}" if share.num > 1 else "")
+    return figure_in_words(metric, figure.mean, figure.half_range if figure.num > 1 else None)
 
 
 def bound_in_words(claim: ClaimConfig) -> str:
@@ -284,10 +295,10 @@ def arm_headings(comparison: Comparison) -> list[str]:
     seeds = ["seeds"] if comparison.has_unlike_seeds else []
     passes = [_DATA_PASSES] if comparison.has_data_passes else []
     others = [measure.replace("-", " ") for measure in _other_measures(comparison)]
-    accuracy = ["accuracy"] if comparison.has_accuracy else []
+    metric = [metric_in_words(comparison.metric)] if comparison.metric else []
     return [
         "arm",
-        *accuracy,
+        *metric,
         "final held-out loss",
         minus,
         *others,
@@ -305,7 +316,7 @@ def _other_measures(comparison: Comparison) -> list[MeasureName]:
 
 
 def arm_cells(row: ArmRow, comparison: Comparison) -> list[str]:
-    """Name, accuracy (of classifiers), final loss, difference to the baseline, other measures, seeds (if arms have different
+    """Name, main metric (if any), final loss, difference to the baseline, other measures, seeds (if arms have different
     ones), steps, passes over the data (if known), seconds, bytes."""
     difference = with_spread(row.difference, signed=True)
     if row.name == comparison.baseline:
@@ -316,7 +327,7 @@ def arm_cells(row: ArmRow, comparison: Comparison) -> list[str]:
         difference += f" ({row.num_compared_sites} of its sites)"
     return [
         row.name,
-        *([_percent_with_spread(row.accuracy)] if comparison.has_accuracy else []),
+        *([_score_with_spread(comparison.metric, row.score)] if comparison.metric else []),
         with_spread(row.final_loss) + ("" if row.is_finished else "*"),
         difference,
         *(

@@ -15,6 +15,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import EngFormatter, MaxNLocator, NullFormatter
 
+from p2pcodistill.federation.overview import metric_in_words
 from p2pcodistill.report.html.figures import INK, PANEL_SHARE, SITE_COLOURS, new_figure, style
 from p2pcodistill.report.html.labels import LineEnd, label_ends
 from p2pcodistill.report.html.learning_curves import EARLY_SHARE
@@ -114,9 +115,9 @@ def loss_curves(
             ends.append(LineEnd(amounts[-1], losses[-1], f"{mark}{name}  {last}", colour))
         axes.set_ylim(*_loss_range([line for line in means.values() if line]))
         axes.set_xlabel(label)
-        name = "held-out loss" if metric is None else metric.replace("_", " ")
+        name = "held-out loss" if metric is None else metric_in_words(metric)
         axes.set_ylabel(f"{name} ({loss_unit})" if metric is None else name)
-        axes.set_title(f"{name.capitalize()} over {axis}")
+        axes.set_title(f"{name[:1].upper()}{name[1:]} over {axis}")
         if axis == "bytes":
             axes.set_xscale("log")
             axes.xaxis.set_major_formatter(EngFormatter(unit="B"))

@@ -48,13 +48,13 @@ def draw_comparison(
     """Curves over each axis and bars of what was measured, by name. Pictures with nothing to show are left out."""
     looks = looks or looks_of_arms(list(comparison.arms))
     drawn = {
-        f"loss-over-{axis}": loss_curves(comparison.arms, axis, loss_unit=loss_unit, looks=looks)
-        for axis in curves
-    } | {
         f"{metric}-over-steps": loss_curves(
             comparison.arms, "steps", loss_unit=loss_unit, metric=metric, looks=looks
         )
         for metric in metrics
+    } | {
+        f"loss-over-{axis}": loss_curves(comparison.arms, axis, loss_unit=loss_unit, looks=looks)
+        for axis in curves
     }
     for measure, told in comparison.measured.items():
         if told:

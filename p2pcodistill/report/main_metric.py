@@ -1,0 +1,23 @@
+"""The metric by which a report says how good a model is, and how its figures are shown."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from p2pcodistill.metrics.scores import show
+from p2pcodistill.telemetry.state.scores import LOSS, MAIN_METRICS
+
+_LOSSES = (LOSS, "bits_per_byte")
+
+
+def main_metric_of(names: Iterable[str]) -> str | None:
+    """The main one of these metrics; None if they say no more than the loss, which reports show anyway."""
+    known = set(names)
+    return next((name for name in MAIN_METRICS if name in known and name not in _LOSSES), None)
+
+
+def figure_in_words(metric: str, value: float, half_range: float | None = None) -> str:
+    """An accuracy in per cent, and any other metric as it is; with half its range over seeds, if that is given."""
+    if metric.endswith("accuracy"):
+        return f"{100 * value:.1f}%" + ("" if half_range is None else f" ± {100 * half_range:.1f}")
+    return show(value) + ("" if half_range is None else f" ± {show(half_range)}")
