@@ -126,7 +126,9 @@ def _write_run(options: argparse.Namespace) -> None:
     write_site_file(path, _seen_from(folder, own, config), run=run)
     run_file.write(run_path)
     print(run_path)
-    tell(f"Wrote the run's file, and also {path} and the secret key {key_path}, which stay on this machine.")
+    tell(
+        f"Wrote the run's file, and also {path} and the secret key {os.path.relpath(key_path)}, which stay on this machine."
+    )
     tell(
         f"Send the run's file to the other sites. They can check that the key of {config.name} is "
         f"{fingerprint(identity.public)}."

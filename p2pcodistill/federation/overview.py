@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -172,9 +172,21 @@ class Overview:
         for member in self.members:
             by_verdict.setdefault(member.verdict or "not known", []).append(member.name)
         if by_verdict.keys() == {"not known"}:
-            return "No site has told how the model compares with training alone, which `trains_baseline = true` measures."
+            return (
+                "No site has told how the model compares with training alone. With `trains_baseline = true`, a site "
+                "measures that after the run."
+            )
         parts = [f"{verdict}: {', '.join(names)}" for verdict, names in sorted(by_verdict.items())]
         return f"Against training alone, {'; '.join(parts)}."
+
+    @property
+    def common_model(self) -> str:
+        """Which members have ended with one global model, in a sentence; empty unless several have, and none differs."""
+        by_digest = _by_digest(self.members)
+        if len(by_digest) != 1:
+            return ""
+        ((digest, names),) = by_digest.items()
+        return f"Ended with the same global model, {digest}: {', '.join(names)}." if len(names) > 1 else ""
 
     @property
     def own_gain(self) -> str:
@@ -213,7 +225,15 @@ def _seen(state: SiteState, name: str) -> str:
     return "connected" if name in state.connected_peers else "not connected"
 
 
-def _problems(state: SiteState, members: Iterable[Member]) -> Iterable[str]:
+def _by_digest(members: Iterable[Member]) -> dict[str, list[str]]:
+    names: dict[str, list[str]] = {}
+    for member in members:
+        if member.card and member.card.progress and member.card.progress.digest:
+            names.setdefault(printable(member.card.progress.digest), []).append(member.name)
+    return names
+
+
+def _problems(state: SiteState, members: Sequence[Member]) -> Iterable[str]:
     site = state.site
     yield from (f"{site} has finished, but {shortfall}" for shortfall in ending_of(state).shortfalls)
     yield from (f"{site} warns: {warning}" for warning in state.warnings)
@@ -223,13 +243,10 @@ def _problems(state: SiteState, members: Iterable[Member]) -> Iterable[str]:
         yield f"{site} could not publish {state.unpublished}"
     if state.refusals.last_open:
         yield f"the last refusal at {site}: {state.refusals.last_open}"
-    digests: dict[str, list[str]] = {}
     for member in members:
-        if progress := member.card and member.card.progress:
-            if progress.state in ("failed", "killed", "stopping", "stopped"):
-                yield f"{member.name} has not finished: {progress.state} at step {progress.step}"
-            if progress.digest:
-                digests.setdefault(printable(progress.digest), []).append(member.name)
-    if len(digests) > 1:
+        progress = member.card and member.card.progress
+        if progress and progress.state in ("failed", "killed", "stopping", "stopped"):
+            yield f"{member.name} has not finished: {progress.state} at step {progress.step}"
+    if len(digests := _by_digest(members)) > 1:
         models = "; ".join(f"{digest} at {', '.join(names)}" for digest, names in digests.items())
         yield f"members have ended with different global models: {models}"

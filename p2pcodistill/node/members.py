@@ -58,6 +58,8 @@ class MemberWatch:
             ):
                 self._disagreements.setdefault(event.peer, (time.monotonic(), event))
                 return
+            if event.reason == UnknownPeerError.reason and event.peer is None:
+                event = replace(event, why=f"{event.why}. It may be a site that waits to be admitted")
             if is_key_unknown(event.reason, event.why):
                 why = f"{event.peer} does not know our key: it has not got the newest list of members, or this site has not"
                 event = replace(event, why=why)

@@ -216,6 +216,7 @@ class Node:
                         students=list(self._plan.students),
                         burn_in_steps=self._config.codistillation.burn_in_steps,
                         only_relays=self._config.only_relays,
+                        has_global_model=self._config.global_model is not None,
                     )
                 )
                 if self._awaited is not None:

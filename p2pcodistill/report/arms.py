@@ -32,7 +32,7 @@ class ArmResult:
     @property
     def has_global_model(self) -> bool:
         """Whether its sites train one model together. Its kind is `codistilled` all the same."""
-        return any(history.state.global_model is not None for history in self.sites.values())
+        return any(history.state.has_global_model for history in self.sites.values())
 
     @property
     def num_sites(self) -> int:

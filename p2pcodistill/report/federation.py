@@ -47,6 +47,8 @@ def overview_lines(overview: Overview) -> Iterator[str]:
             "links": ", ".join(linked),
         }
         yield from (f"  {heading:<9}{fact}" for heading, fact in facts.items() if fact)
+    if overview.common_model:
+        yield overview.common_model
     yield overview.gains
     if overview.contributions:
         shares = (f"{of.name} {of.share:.0%} ({of.num_steps} steps)" for of in overview.contributions)

@@ -66,10 +66,11 @@ def _on_training(history: SiteHistory, num_steps: int) -> Iterator[str]:
 
 
 def _on_exchange(history: SiteHistory) -> Iterator[str]:
+    whom, what = ("", "contributions") if history.state.has_global_model else ("its teacher ", "checkpoints")
     for teacher, relay in history.relays.items():
-        yield f"could not connect to its teacher {teacher}: {relay} relayed its checkpoints."
+        yield f"could not connect to {whom}{teacher}: {relay} relayed its {what}."
     for origin, num_bytes in history.num_bytes_relayed.items():
-        yield f"fetched {decimal(num_bytes)} of checkpoints of {origin} only to relay them to others."
+        yield f"fetched {decimal(num_bytes)} of {what} of {origin} only to relay them to others."
     for teacher, known in history.state.learning.teachers.items():
         if told := averaging_in_words(teacher, known):
             yield f"{told}."

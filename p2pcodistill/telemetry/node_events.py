@@ -26,6 +26,7 @@ class NodeStarted(Event):
     students: list[str] = field(default_factory=list)
     burn_in_steps: int = 0
     only_relays: bool = False
+    has_global_model: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,9 @@ from p2pcodistill.consortium.standing import Standing
 from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.errors import ConfigError, MalformedError, NotAgreedError
 from p2pcodistill.identity import Identity
+from p2pcodistill.node.members import MemberWatch
 from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.telemetry.node_events import Refused
 
 
 @pytest.fixture(autouse=True)
@@ -291,6 +293,14 @@ def test_the_lead_is_warned_when_all_depend_on_one_address(desks: Any) -> None:
     assert warning in desks.admit(desks.accept("lima")).err
     assert warning not in desks.admit(desks.accept("oslo", "--data notes.csv --address 127.0.0.1:2")).err
     assert warning in desks.do("berlin", "revoke berlin.toml oslo").err
+
+
+def test_a_stranger_may_be_a_site_that_waits_to_be_admitted(desks: Any) -> None:
+    desks.lead()
+    desks.admit(desks.accept("tokyo"))
+    events: list[Any] = []
+    MemberWatch(standing_of(desks, "berlin"), events.append).report(Refused(None, "unknown-peer", "somebody"))
+    assert "waits to be admitted" in events[0].why
 
 
 def test_a_lead_without_data_relays_for_sites_that_only_dial_out(desks: Any) -> None:

@@ -112,7 +112,7 @@ def test_from_an_empty_folder_to_a_prediction(
     reader.follow("See all sites")
     seen = capsys.readouterr().out
     assert seen.count("finished, step 500/500") == 3 and seen.count("  gain  ") == 2
-    assert "not known: lima." in seen
+    assert "not known: lima." in seen and "Ended with the same global model" in seen
 
     reader.follow("Evaluate and predict")
     with (reader.root / "tokyo/predictions.csv").open(encoding="utf-8-sig", newline="") as file:

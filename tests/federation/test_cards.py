@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import math
 import random
@@ -40,12 +41,13 @@ from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.table import headline
+from p2pcodistill.report.terminal.plain import PlainView
 from p2pcodistill.report.terminal.progress import describe
-from p2pcodistill.report.terminal.screen import _lay_out
+from p2pcodistill.report.terminal.screen import _lay_out, screen
 from p2pcodistill.telemetry.node_events import NodeStarted
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.state.scores import MAX_CURVE_POINTS
-from p2pcodistill.telemetry.training_events import Evaluated, TeacherSwapped
+from p2pcodistill.telemetry.training_events import Evaluated, TaskDescribed, TeacherSwapped
 
 ALL = CardsConfig(fields=tuple(FIELDS))
 
@@ -223,3 +225,15 @@ def test_views_of_a_global_model_speak_of_members_and_contributions() -> None:
     assert "accuracy" in headings[1].plain and "0.864 (12 rows)" in row.plain
     told = headline(summarise("run", [ArmResult("together", "codistilled", 0, {"tokyo": history})], 200))
     assert "86.4% for the global model" in told and "codistil" not in told
+
+
+def test_the_live_view_ends_with_the_verdict() -> None:
+    lines = screen("run", {"run": {"tokyo": state_of("tokyo", training_events())}}, 160, 20)
+    assert any("against training alone: gained: accuracy +0.068" in line.plain for line in lines)
+
+
+def test_a_log_has_each_fact_of_the_data_once_and_on_a_line_of_its_own() -> None:
+    view = PlainView("run", stream := io.StringIO())
+    for site in ("tokyo", "tokyo", "lima"):
+        view.update("run", site, to_record(TaskDescribed(["9 rows", "2 columns"])))
+    assert stream.getvalue() == "run tokyo: 9 rows\nrun tokyo: 2 columns\nrun lima: 9 rows\n"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -181,3 +182,11 @@ def test_a_peer_that_has_finished_is_not_lost(tmp_path, has_finished):
 def test_a_node_that_has_ended_says_who_was_connected_until_then(tmp_path):
     text = shown(write(tmp_path / "berlin", *TRAINING, NodeStopped("berlin", "finished")))
     assert "tokyo: connected until this node ended" in text and "lima: not connected" in text
+
+
+def test_a_global_model_has_no_teachers_even_before_the_workers_have_joined(tmp_path: Path) -> None:
+    write(tmp_path, replace(STARTED, has_global_model=True))
+    show_status(tmp_path, as_json=False, stream=(stream := io.StringIO()))
+    told = stream.getvalue()
+    assert "member    tokyo: nothing has arrived yet" in told and "0 contributions" in told
+    assert "teacher" not in told and "checkpoint" not in told

@@ -5,18 +5,18 @@ from __future__ import annotations
 import select
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from types import TracebackType
 from typing import Self, TextIO
 
-from p2pcodistill.federation.card import full_card
-from p2pcodistill.federation.overview import Member
 from p2pcodistill.report.terminal.averaging import final_mean_in_words, wait_in_words
 from p2pcodistill.report.terminal.progress import (
     describe,
     duration,
+    gain_in_words,
+    published_in_words,
     refusals_in_words,
     reload_in_words,
     stall_in_words,
@@ -94,6 +94,7 @@ class PlainView:
         self._jobs: RunProgress | None = None
         self._jobs_line_s = 0.0
         self._told_jobs: set[int] = set()
+        self._told_facts: set[tuple[str, str]] = set()
 
     def __enter__(self) -> Self:
         self._print(self._title)
@@ -113,6 +114,8 @@ class PlainView:
         now_s = self._clock()
         if unpublished_before is None and shown.progress.unpublished is not None:
             self._print(f"{group} {site}: could not publish {shown.progress.unpublished}")
+        if isinstance(event, TaskDescribed):
+            self._print_facts(f"{group} {site}", event.facts)
         if event is not None and (news := _news(event, shown.progress)) is not None:
             self._print(f"{group} {site}: {printable(news, max_characters=MAX_NEWS_CHARACTERS)}")
             if isinstance(event, Refused):
@@ -143,6 +146,13 @@ class PlainView:
         for index in finished.keys() - self._told_jobs:
             self._told_jobs.add(index)
             self._print_jobs(f"{finished[index].title} is done; {jobs.describe()}")
+
+    def _print_facts(self, who: str, facts: Sequence[str]) -> None:
+        """The first once for each site, the others once in all: workers start again, and simulated sites are much alike."""
+        for index, fact in enumerate(facts):
+            if (key := ("" if index else who, fact)) not in self._told_facts:
+                self._told_facts.add(key)
+                self._print(f"{who}: {printable(fact, max_characters=MAX_NEWS_CHARACTERS)}")
 
     def _print_jobs(self, line: str) -> None:
         self._jobs_line_s = self._clock()
@@ -208,14 +218,7 @@ def _news(event: Event, progress: SiteState) -> str | None:
         case PrivacySpent() if event.num_charged in (0, event.num_steps):
             return f"privacy: {event.in_words}"
         case BaselineCompared():
-            here = Member(progress.site, True, full_card(progress, 0), "", 0)
-            return (
-                f"against training alone: {here.verdict}: {here.evidence}"
-                if here.verdict
-                else "its baseline has diverged"
-            )
-        case TaskDescribed():
-            return "; ".join(event.facts)
+            return gain_in_words(progress)
         case EvaluatingStarted():
             return f"publishes what its teachers predict, until they have finished: {', '.join(progress.teachers)}"
         case WorkerWarned():
@@ -241,9 +244,11 @@ def _news(event: Event, progress: SiteState) -> str | None:
         case MemberTrustChanged():
             return f"{'trusts' if event.is_trusted else 'no longer trusts'} {event.member}: {event.why}"
         case TeacherRelayed(teacher=teacher, relay=relay):
-            return f"cannot connect to {teacher}: {relay or 'nobody'} relays its checkpoints"
+            return (
+                f"cannot connect to {teacher}: {relay or 'nobody'} relays its {published_in_words(progress)}s"
+            )
         case RelayStarted():
-            return f"relays checkpoints of {event.origin} to {event.student}"
+            return f"relays {published_in_words(progress)}s of {event.origin} to {event.student}"
         case RelayStopped():
-            return f"no longer relays checkpoints of {event.origin}"
+            return f"no longer relays {published_in_words(progress)}s of {event.origin}"
     return None

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from p2pcodistill.federation.overview import metric_in_words
+from p2pcodistill.federation.card import full_card
+from p2pcodistill.federation.overview import Member, metric_in_words
 from p2pcodistill.metrics.scores import few_rows_caveat, show
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
 from p2pcodistill.report.notes import reasons_in_words
@@ -26,10 +27,26 @@ def main_metric_in_words(progress: SiteState) -> str | None:
     return f"{metric_in_words(scores.metric)} {show(scores.figures[scores.metric])}{f' ({caveat})' if caveat else ''}"
 
 
+def gain_in_words(progress: SiteState) -> str | None:
+    """How the model compares with one that the site has trained alone; None if there is no such one."""
+    if progress.scores.baseline is None:
+        return None
+    here = Member(progress.site, True, full_card(progress, 0), "", 0)
+    if not here.verdict:
+        return "its baseline has diverged"
+    return f"against training alone: {here.verdict}: {here.evidence}"
+
+
+def published_in_words(progress: SiteState) -> str:
+    """What the sites of this run send each other, in the singular."""
+    return "contribution" if progress.has_global_model else "checkpoint"
+
+
 def _others_in_words(progress: SiteState) -> list[str]:
-    if progress.global_model is not None:
+    if progress.has_global_model:
         held = [name for name, of in progress.learning.teachers.items() if of.in_use]
-        told = " and ".join(held) if len(held) <= _MAX_NAMED_PEERS else f"{len(held)} members"
+        named = " and ".join(filter(None, [", ".join(held[:-1]), *held[-1:]]))
+        told = named if len(held) <= _MAX_NAMED_PEERS else f"{len(held)} members"
         return [f"with the contributions of {told}"] if held else []
     resting = progress.resting_teachers
     return [

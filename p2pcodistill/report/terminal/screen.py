@@ -17,6 +17,7 @@ from p2pcodistill.report.terminal.progress import (
     connected_in_words,
     describe_synthetic,
     duration,
+    gain_in_words,
     refusals_in_words,
     reload_in_words,
     stall_in_words,
@@ -78,6 +79,7 @@ def screen(
         for lines_of in (
             _synthetic_lines,
             _fact_lines,
+            _result_lines,
             _fault_lines,
             _warning_lines,
             _peer_lines,
@@ -166,7 +168,7 @@ def _lay_out(sites: Sequence[tuple[str, SiteState]], num_columns: int) -> tuple[
         words["metric"] = first, last
     else:
         words.pop("metric", None)
-    if any(progress.global_model for _, progress in sites):
+    if any(progress.has_global_model for _, progress in sites):
         words["stale"] = "steps", "to fetch"
     widths = {
         name: max([len(word) for word in heading] + [len(row[name]) for row in rows])
@@ -299,6 +301,18 @@ def _fact_lines(groups: Groups) -> list[Text]:
     return [Text(fact) for progress in progresses for fact in progress.facts if len(progresses) == 1]
 
 
+def _result_lines(groups: Groups) -> list[Text]:
+    """With which global model sites have ended, and whether they have gained."""
+    lines = []
+    for group, sites in groups.items():
+        for site, progress in sites.items():
+            if (model := progress.global_model) is not None and model.finished is not None:
+                lines += [f"{site} ({group}) {told}" for told in state_in_words(model, site)]
+            if gain := gain_in_words(progress):
+                lines.append(f"{site} ({group}): {gain}")
+    return [Text(printable(line), style="bold") for line in lines[-MAX_WARNING_LINES:]]
+
+
 def _fault_lines(groups: Groups) -> list[Text]:
     lines = [
         f"* {site} ({group}) had {progress.num_faults} fault(s), the last: {progress.last_fault}"
@@ -358,7 +372,7 @@ def _warning_lines(groups: Groups) -> list[Text]:
         printable(f"! {site} ({group}) {told}")
         for group, sites in groups.items()
         for site, progress in sites.items()
-        if progress.global_model is not None
+        if progress.global_model is not None and progress.global_model.finished is None
         for told in state_in_words(progress.global_model, site)
     ]
     lines += [

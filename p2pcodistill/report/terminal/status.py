@@ -20,7 +20,9 @@ from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mea
 from p2pcodistill.report.terminal.progress import (
     describe,
     duration,
+    gain_in_words,
     main_metric_in_words,
+    published_in_words,
     refusals_in_words,
     reload_in_words,
     stall_in_words,
@@ -167,9 +169,11 @@ class SiteStatus:
         yield "loss", f"{number(state.loss, 3)}, held-out {number(state.val_loss, 3)}"
         if metric := main_metric_in_words(state):
             yield "metric", metric
+        if gain := gain_in_words(state):
+            yield "gain", gain
         for name, teacher in self.teachers.items():
             yield (
-                "member" if state.global_model else "teacher",
+                "member" if state.has_global_model else "teacher",
                 f"{name}: {self._teacher_in_words(name, teacher)}",
             )
             if told := averaging_in_words(name, teacher):
@@ -188,7 +192,7 @@ class SiteStatus:
             last = "" if age_s is None else f", the last {duration(age_s)} ago"
             yield (
                 "published",
-                f"{state.num_published} checkpoint{'' if state.num_published == 1 else 's'}{last}",
+                f"{state.num_published} {published_in_words(state)}{'' if state.num_published == 1 else 's'}{last}",
             )
         if state.unpublished is not None:
             yield "warning", f"could not publish {state.unpublished}"

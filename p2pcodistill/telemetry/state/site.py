@@ -154,6 +154,8 @@ class SiteState:
     final_mean: FinalMeanTried | None = None
     """Whether the site ended with the mean of its own and its teachers' weights."""
     global_model: GlobalModelState | None = None
+    expects_global_model: bool = False
+    """Whether the site's file asks for one, which is known before the workers have joined."""
     privacy: PrivacySpent | None = None
     """None unless the site trains one."""
     num_published: int = 0
@@ -236,6 +238,7 @@ class SiteState:
                     self.finished_peers.clear()
                 self.state = "relaying" if event.only_relays else "starting"
                 self.site, self.pid = event.site, event.pid
+                self.expects_global_model = event.has_global_model
                 self.neighbours = tuple(event.neighbours)
                 self.teachers, self.students = tuple(event.teachers), tuple(event.students)
                 self.connected_peers.clear()
@@ -368,6 +371,11 @@ class SiteState:
         """Whether this only says that a peer which has finished is no longer there."""
         is_absence = refused.reason in (UnansweredError.reason, UnresolvedError.reason)
         return is_absence and refused.peer in self.finished_peers
+
+    @property
+    def has_global_model(self) -> bool:
+        """Whether the site trains one, or is about to."""
+        return self.expects_global_model or self.global_model is not None
 
     @property
     def missing_neighbours(self) -> tuple[str, ...]:
