@@ -5,7 +5,7 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1] / "p2pcodistill"
 FOLDERS = [path.parent for path in PACKAGE.rglob("__init__.py")]
-MAX_LINES, MAX_MODULES, MAX_TOP_MODULES = 650, 18, 7
+MAX_LINES, MAX_MODULES, MAX_TOP_MODULES = 600, 18, 7
 
 
 def modules_in(folder: Path) -> list[Path]:

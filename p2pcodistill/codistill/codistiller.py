@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from types import MappingProxyType
@@ -27,13 +27,19 @@ from torch import Tensor, nn
 from p2pcodistill.checkpoint.ages import AgeClock
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.shards import whole
+from p2pcodistill.codistill.checks import (
+    check_for_shards,
+    check_resumed_steps,
+    check_schedule,
+    check_teacher_models,
+)
 from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.codistill.exchanger import NO_STATE, Exchanger
 from p2pcodistill.codistill.selection import Predictions, select_strategies
 from p2pcodistill.codistill.training_log import Number, TrainingLog, to_float
 from p2pcodistill.config.site import CodistillationConfig
-from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.privacy.wrapped import refuse_opacus
 from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, Strategy, Teaching, unmeasured
 from p2pcodistill.teachers.bank import Forward, TeacherBank, forward_stateless
@@ -114,11 +120,10 @@ class Codistiller:
         self._sleep = sleep
         self._finishing: Evaluate | None = None
         schedule = [dict(table) for table in teachers] if exchange and not self._exchanging else []
-        if not all(0 < weight < float("inf") for table in schedule for weight in table.values()):
-            raise ValueError("the weights of teachers must be positive and finite")
+        check_schedule(schedule)
         names = list(dict.fromkeys(name for table in schedule for name in table))
         if exchange is not None:
-            _check_teacher_models(teacher_models, names, has_predictions=stand_in is not None)
+            check_teacher_models(teacher_models, names, has_predictions=stand_in is not None)
         tries_means = bool(names) and mixes_weights
         self._agreement = Agreement(
             names, process_group, num_columns=NUM_COLUMNS, num_rows=len(names) + tries_means
@@ -130,7 +135,7 @@ class Codistiller:
         part = part.with_digest_of(self._agreement.repeat)
         self._model = part.module if stand_in is None else stand_in.student
         if exchange is not None and has_shards(self._model):
-            _check_for_shards(config, has_predictions=stand_in is not None)
+            check_for_shards(config, has_predictions=stand_in is not None)
         self._config = config
         self._run, self._clock = run, clock
         self._exchange = exchange
@@ -544,18 +549,8 @@ class Codistiller:
         ever. Raises ValueError if a later step has already been published: students accept nothing older than what they
         have.
         """
-        lowest, highest = self._agreement.range_of(state["num_steps"])
-        if lowest != highest:
-            raise GroupError(
-                f"the ranks resume from different steps, {lowest} and {highest}: let all load states of the same step, from "
-                "a folder that all their machines see"
-            )
         published_step = 0 if self._exchanger is None else self._exchanger.published_step
-        if published_step > highest:
-            raise ValueError(
-                f"step {published_step} has been published, and students accept nothing older: to go back to step "
-                f"{highest}, end the script with an error; the node restarts it, and it can load that step"
-            )
+        check_resumed_steps(*self._agreement.range_of(state["num_steps"]), published_step=published_step)
         self.exchange_s = state["exchange_s"]
         self._count_from(state["num_steps"])
         # In another run, the versions of other sites start again.
@@ -587,30 +582,3 @@ class Codistiller:
             is_finished = not self.stop_requested and sys.exception() is None
             self._log.end(self._num_steps, is_finished=is_finished, exchange_s=self.exchange_s)
             self._exchange.close()
-
-
-def _check_for_shards(config: CodistillationConfig, *, has_predictions: bool) -> None:
-    """Raise ConfigError for what only works if every rank has the whole model."""
-    if has_predictions:
-        raise ConfigError(
-            "shared= needs the whole model on every rank: use DistributedDataParallel, or exchange weights"
-        )
-    if config.published_average_decay > 0:
-        raise ConfigError(
-            "codistillation.published_average_decay needs the whole model on every rank: remove the key"
-        )
-
-
-def _check_teacher_models(models: Collection[str], teachers: Sequence[str], *, has_predictions: bool) -> None:
-    """Raise ConfigError if there are models for others than the `teachers`, or for neighbours that only send predictions."""
-    if models and has_predictions:
-        raise ConfigError(
-            "teacher_models= is for checkpoints, but with shared examples, neighbours only send predictions: leave it out, "
-            "as models may differ anyway"
-        )
-    for name in models:
-        if name not in teachers:
-            listed = ", ".join(teachers) or "it has none"
-            raise ConfigError(
-                f"teacher_models= names {name!r}, who does not teach this site ({listed}): correct it"
-            )
