@@ -11,13 +11,11 @@ and `relaying` who is told of frames.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Mapping
 
 from p2pcodistill.checkpoint.manifest import (
     MAX_CHUNK_BYTES,
     MAX_CREDIBLE_INCARNATION,
-    SignedManifest,
-    Version,
     claimed_origin,
     verify_manifest,
 )
@@ -39,10 +37,10 @@ from p2pcodistill.gossip.membership import Membership
 from p2pcodistill.gossip.messages import Announce, Hello
 from p2pcodistill.gossip.publishing import Publishing
 from p2pcodistill.gossip.relaying import Sharing
+from p2pcodistill.gossip.role import Remembered, Role
 from p2pcodistill.gossip.serving import Serving
 from p2pcodistill.gossip.sessions import BLAMED, SessionHooks, Sessions
 from p2pcodistill.gossip.statements import Statements, Topic
-from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.telemetry import node_events
 from p2pcodistill.transport.bandwidth import LinkEstimate
 
@@ -56,71 +54,49 @@ DEFAULT_PING_INTERVAL_S = 5.0
 class Gossip:
     """What one site knows and says.
 
-    `members` maps all sites of the run to their public identities, in the order that all agree on. `teachers` and `students`
-    are this site's neighbours in the teacher graph. The rest is what the store remembers: `held` maps each teacher that has
-    a chain there to the version it leads to, `own_frames` are all complete frames of this site, and `incarnation` and
-    `pinned_schemas` are as last saved.
+    It begins with its `role`, and with what its store has `remembered`. It exchanges statements on the `topics`.
 
-    Announced frames of more than `max_frame_bytes` are refused. At most `window_bytes` are asked of a peer and not yet
-    received, and nobody may ask this site for more in one message. Requests to a peer that is silent for `stall_timeout_s`
-    are made again.
-
-    `students_of` names for every member those that may ever learn from it (it is not copied, and never changed). `chains`
-    holds the frames of other origins that are in the store and were signed by the origin itself. With these, students of one
-    origin help each other. A teacher without a session for `relay_after_s` is asked for through others; `relay` says whether
-    this site does the same for them. A peer that is silent for `ping_interval_s` is pinged. `sign` signs with this site's
-    identity, `verify` checks every manifest. `model_digest` is what peers are told of this site's model (see `Terms`).
-    `topics` are those on which it exchanges statements, and `statements` the ones that the store holds.
-    With `neighbours_of` each member, the frames of all teachers are flooded (see `Sharing`).
+    At most `window_bytes` are asked of a peer and not yet received, and nobody may ask this site for more in one message.
+    Requests to a peer that is silent for `stall_timeout_s` are made again. A teacher without a session for `relay_after_s`
+    is asked for through others. A peer that is silent for `ping_interval_s` is pinged. `verify` checks every manifest.
     """
 
     def __init__(
         self,
-        site: str,
-        run: str,
-        members: Mapping[str, PublicIdentity],
-        teachers: Collection[str],
-        students: Collection[str],
-        topology_digest: bytes,
-        incarnation: int,
-        held: Mapping[str, Version],
-        own_frames: Sequence[SignedManifest],
-        pinned_schemas: Mapping[str, bytes],
+        role: Role,
+        remembered: Remembered,
         *,
-        max_frame_bytes: int,
-        sign: Callable[[bytes], bytes],
+        topics: Mapping[str, Topic] | None = None,
         window_bytes: int = DEFAULT_WINDOW_BYTES,
         stall_timeout_s: float = DEFAULT_STALL_TIMEOUT_S,
-        students_of: Mapping[str, Collection[str]] | None = None,
-        chains: Mapping[str, Sequence[SignedManifest]] | None = None,
-        relay: bool = True,
         relay_after_s: float = DEFAULT_RELAY_AFTER_S,
         ping_interval_s: float = DEFAULT_PING_INTERVAL_S,
         verify: Verify = verify_manifest,
-        model_digest: bytes = bytes(messages.MODEL_DIGEST_BYTES),
-        topics: Mapping[str, Topic] | None = None,
-        statements: Collection[messages.Statement] = (),
-        neighbours_of: Mapping[str, Collection[str]] | None = None,
     ) -> None:
-        neighbours = (*teachers, *students)
-        if site not in members or site in neighbours or any(peer not in members for peer in neighbours):
+        site, run, teachers, held = role.name, role.run, role.teachers, remembered.held
+        neighbours = (*teachers, *role.students)
+        if (
+            site not in role.members
+            or site in neighbours
+            or any(peer not in role.members for peer in neighbours)
+        ):
             raise ValueError("a site and its neighbours must be different members of the run")
         self._site, self._teachers = site, tuple(teachers)
-        self._members = members = dict(members)  # shared by all parts, because keys may be replaced
+        self._members = members = dict(role.members)  # shared by all parts, because keys may be replaced
         self._membership = Membership(
             run=run,
             members=members,
-            topology_digest=topology_digest,
-            model_digest=model_digest,
+            topology_digest=role.topology_digest,
+            model_digest=role.model_digest,
             has_lead=any(topic.precedes_agreement for topic in (topics or {}).values()),
         )
         self._announcements = Announcements(
             run=run,
             teachers={teacher: members[teacher] for teacher in teachers},
             held=held,
-            pinned_schemas=pinned_schemas,
+            pinned_schemas=remembered.pinned_schemas,
             max_chunk_bytes=window_bytes,
-            max_frame_bytes=max_frame_bytes,
+            max_frame_bytes=role.max_frame_bytes,
             verify=verify,
         )
         self._finishing = Finishing(site, run, members, self._announcements.versions)
@@ -130,39 +106,37 @@ class Gossip:
             window_bytes=window_bytes,
             stall_timeout_s=stall_timeout_s,
         )
-        self.statements = Statements(site, run, members, topics or {}, statements, sign=sign)
+        self.statements = Statements(
+            site, run, members, topics or {}, remembered.statements, sign=role.identity.sign
+        )
         """To be read only: events change it."""
         hooks = SessionHooks(self._hello_to, self._enter, self._obey, self._leave)
         self._sessions = Sessions(
             self._membership, self._transfers, self.statements, hooks, ping_interval_s=ping_interval_s
         )
         self._ready, self._revoked = self._sessions.ready, self._sessions.revoked
-        is_student = frozenset(students)
+        is_student = frozenset(role.students)
         students = [member for member in members if member in is_student]
         self._publishing = Publishing(
             site,
             run,
             students,
-            own_frames,
-            incarnation=incarnation,
-            sign=sign,
-            keeps_chain=neighbours_of is not None,
+            remembered.own_frames,
+            incarnation=remembered.incarnation,
+            sign=role.identity.sign,
+            keeps_chain=role.neighbours_of is not None,
         )
-        self._serving = Serving(self._transfers.downloads, chains or {}, window_bytes=window_bytes)
+        self._serving = Serving(self._transfers.downloads, remembered.chains, window_bytes=window_bytes)
         self._serving.hold(site, self._publishing.kept, now_s=0.0)
         self._sharing = Sharing(
-            site,
+            role,
             members,
-            teachers,
-            {} if students_of is None else students_of,
             ready=self._ready,
             announcements=self._announcements,
             transfers=self._transfers,
             serving=self._serving,
             finishing=self._finishing,
-            relays=relay,
             relay_after_s=relay_after_s,
-            neighbours_of=neighbours_of,
         )
 
     @property

@@ -31,6 +31,7 @@ from p2pcodistill.gossip.messages import (
 )
 from p2pcodistill.gossip.publishing import MAX_ANSWERS, MAX_FOLLOWERS, announce_path
 from p2pcodistill.gossip.relay_search import RelaySearch
+from p2pcodistill.gossip.role import Role
 from p2pcodistill.gossip.serving import Serving
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.telemetry import node_events
@@ -86,27 +87,23 @@ class Sharing:
 
     def __init__(
         self,
-        site: str,
+        role: Role,
         members: Mapping[str, PublicIdentity],
-        teachers: Collection[str],
-        students_of: Mapping[str, Collection[str]],
         *,
         ready: Collection[str],
         announcements: Announcements,
         transfers: Transfers,
         serving: Serving,
         finishing: Finishing,
-        relays: bool,
         relay_after_s: float,
-        neighbours_of: Mapping[str, Collection[str]] | None = None,
     ) -> None:
-        """`ready` are the ready peers, and change outside. The rest is as in `Gossip`."""
-        self._site, self._members, self._ready = site, members, ready
-        self._teachers, self._students_of, self._relays = dict.fromkeys(teachers), students_of, relays
+        """The keys of the `members` and the `ready` peers change outside. The rest is as in `Gossip`."""
+        self._site, self._members, self._ready = role.name, members, ready
+        self._teachers, self._students_of = dict.fromkeys(role.teachers), role.students_of
         self._announcements, self._transfers = announcements, transfers
         self._serving, self._finishing = serving, finishing
-        self._neighbours_of = neighbours_of
-        self._relay_search = RelaySearch(teachers, relay_after_s=relay_after_s)
+        self._relays, self._neighbours_of = role.is_relay, role.neighbours_of
+        self._relay_search = RelaySearch(role.teachers, relay_after_s=relay_after_s)
         self._chains = serving.chains
         self.relayed: dict[str, _Relayed] = {}
         """The origins whose frames are fetched only for others."""

@@ -16,6 +16,7 @@ from p2pcodistill.consortium.standing import Standing
 from p2pcodistill.errors import HelloMismatchError, ReplayedError, UnknownPeerError, UserError
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.protocol import Gossip
+from p2pcodistill.gossip.role import Remembered, Role
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.site import Site
 from p2pcodistill.telemetry.event import Event
@@ -114,22 +115,18 @@ async def deliver(
     """Send the list of `standing` to the members that can be reached now, and return those of the `wanted` that were sent
     it, or had it. No session begins, so they train on undisturbed. Raises AddressError if the site cannot listen."""
     statement = standing.statement
-    protocol = Gossip(
-        site=config.name,
-        run=config.run,
-        members=plan.keys,
+    role = Role(
+        config.name,
+        config.run,
+        plan.identity,
+        plan.keys,
         teachers=(),
         students=(),
+        students_of={},
         topology_digest=bytes(32),  # that of no site
-        incarnation=0,
-        held={},
-        own_frames=(),
-        pinned_schemas={},
         max_frame_bytes=0,
-        sign=plan.identity.sign,
-        topics={TOPIC: standing.topic},
-        statements=[statement],
     )
+    protocol = Gossip(role, Remembered(statements=[statement]), topics={TOPIC: standing.topic})
     endpoints = {peer.name: PeerEndpoint(plan.keys[peer.name], peer.address) for peer in config.peers}
     transport = ZeroMQTransport(
         plan.identity, config.listen, endpoints, denied=config.distrusted, run=CHECK_RUN, proxy=plan.proxy

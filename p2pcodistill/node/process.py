@@ -30,6 +30,7 @@ from p2pcodistill.errors import MachineError, RunFolderError, UnansweredError, U
 from p2pcodistill.federation import card
 from p2pcodistill.files import limits as open_files
 from p2pcodistill.gossip import events as gossip
+from p2pcodistill.gossip.role import Role
 from p2pcodistill.gossip.statements import Topic
 from p2pcodistill.group.link_messages import (
     ChainBroken,
@@ -50,7 +51,7 @@ from p2pcodistill.node.site import TICK_S, Site
 from p2pcodistill.node.workers import NodeHooks, RankNews, Workers, workers_of
 from p2pcodistill.node.workers.absent import NoWorkers
 from p2pcodistill.node.workers.supervise import StopSwitch, first_of
-from p2pcodistill.node.world import Role, World
+from p2pcodistill.node.world import World
 from p2pcodistill.runfolder import is_full_disk
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import (

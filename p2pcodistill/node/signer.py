@@ -25,8 +25,9 @@ from p2pcodistill.checkpoint.manifest import (
     digest_chunks,
 )
 from p2pcodistill.errors import MalformedError, OversizedError, RefusedError
+from p2pcodistill.gossip.role import Role
 from p2pcodistill.group.link_messages import FrameReady, FrameTaken, ReferenceReady
-from p2pcodistill.node.world import Role, World
+from p2pcodistill.node.world import World
 from p2pcodistill.runfolder import is_full_disk
 from p2pcodistill.telemetry.node_events import FramePublished, Refused
 

@@ -22,6 +22,7 @@ from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.errors import NoRoomError, RefusedError
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.protocol import Gossip
+from p2pcodistill.gossip.role import Remembered, Role
 from p2pcodistill.gossip.statements import Topic
 from p2pcodistill.group.link_messages import (
     ChainBroken,
@@ -36,7 +37,7 @@ from p2pcodistill.node.measuring import Measurements
 from p2pcodistill.node.offers import Offers
 from p2pcodistill.node.signer import Signer
 from p2pcodistill.node.uploads import Uploads
-from p2pcodistill.node.world import Role, Work, World
+from p2pcodistill.node.world import Work, World
 from p2pcodistill.runfolder import FULL_DISK, is_full_disk
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import PeerDisconnected, Refused, VersionAnnounced
@@ -69,31 +70,19 @@ class Site:
         """The site exchanges signed statements on these `topics`, and the newest ones are `kept` there."""
         self._role, self._world, self._kept = role, world, kept
         self._store = store = world.store
-        self.gossip = Gossip(
-            site=role.name,
-            run=role.run,
-            members=role.members,
-            teachers=role.teachers,
-            students=role.students,
-            topology_digest=role.topology_digest,
+        remembered = Remembered(
             incarnation=store.incarnation,
-            held={name: chain[-1].version for name in role.teachers if (chain := store.chain(name))},
             own_frames=[stored.signed for stored in store.frames(role.name)],
-            pinned_schemas=store.pinned_schemas,
-            max_frame_bytes=role.max_frame_bytes,
-            sign=role.identity.sign,
-            window_bytes=world.window_bytes,
-            students_of=role.students_of,
+            held={name: chain[-1].version for name in role.teachers if (chain := store.chain(name))},
             chains={
                 name: [stored.signed for stored in store.frames(name) if not stored.is_local]
                 for name in role.teachers
             },
-            relay=role.is_relay,
-            verify=world.verify,
-            model_digest=role.model_digest,
-            topics=topics,
+            pinned_schemas=store.pinned_schemas,
             statements=kept.load() if kept and topics else (),
-            neighbours_of=role.neighbours_of,
+        )
+        self.gossip = Gossip(
+            role, remembered, topics=topics, window_bytes=world.window_bytes, verify=world.verify
         )
         self._lock = asyncio.Lock()  # held while gossip is fed, and while frames become complete or go
         self.moved = asyncio.Event()

@@ -1,53 +1,30 @@
-"""All that differs between sites: who a site is, and the world that it runs in, which is real or simulated."""
+"""The world that a site runs in, which is real or simulated. All else that differs between sites is their `Role`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, ParamSpec, Protocol, TypeVar
 
 from p2pcodistill.checkpoint.manifest import (
     DEFAULT_CHUNK_BYTES,
-    MAX_FRAME_BYTES,
     Manifest,
     SignedManifest,
     sign_manifest,
     verify_manifest,
 )
 from p2pcodistill.checkpoint.store.store import AnyStore
-from p2pcodistill.gossip.messages import MODEL_DIGEST_BYTES
 from p2pcodistill.gossip.protocol import DEFAULT_WINDOW_BYTES
 from p2pcodistill.group.link_messages import NodeOrder
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import Traffic
-from p2pcodistill.transport.shaper import UploadCaps
 
 MEASURE_INTERVAL_S = 5.0
 
 P = ParamSpec("P")
 T_co = TypeVar("T_co", covariant=True)
-
-
-@dataclass(frozen=True, slots=True)
-class Role:
-    """Who a site is in its run. See `Gossip` for the fields that it has too."""
-
-    name: str
-    run: str
-    identity: Identity
-    members: Mapping[str, PublicIdentity]
-    teachers: Sequence[str]
-    students: Sequence[str]
-    students_of: Mapping[str, Collection[str]]
-    topology_digest: bytes
-    caps: UploadCaps = field(default_factory=UploadCaps)
-    max_frame_bytes: int = MAX_FRAME_BYTES
-    is_relay: bool = True
-    model_digest: bytes = bytes(MODEL_DIGEST_BYTES)
-    neighbours_of: Mapping[str, Collection[str]] | None = None
-    """Given for a global model. Then the ranks are also offered the site's own frames."""
 
 
 class Work(Protocol[T_co]):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 import pytest
@@ -50,6 +50,7 @@ from p2pcodistill.gossip.events import (
 )
 from p2pcodistill.gossip.messages import HELLO_VERSION, Chunk, Finished, Gone, Hello, Message, Terms, Want
 from p2pcodistill.gossip.protocol import Gossip
+from p2pcodistill.gossip.role import Remembered, Role
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.telemetry import node_events
 from p2pcodistill.telemetry.event import Event as TelemetryEvent
@@ -230,7 +231,7 @@ class Node:
         self.refuses: str | None = None
         self._reached: dict[str, Version] = {}
         settings: dict[str, Any] = {
-            "site": name,
+            "name": name,
             "run": RUN,
             "members": sites.members,
             "teachers": teachers,
@@ -246,11 +247,17 @@ class Node:
                 if origin != name and (frames := self.store.frames_of(origin))
             },
             "max_frame_bytes": MAX_FRAME_BYTES,
-            "sign": sites.identities[name].sign,
+            "identity": sites.identities[name],
+            "students_of": {},
             "window_bytes": window_bytes,
             "ping_interval_s": float("inf"),
         }
-        self.gossip = Gossip(**(settings | changes))
+        settings |= changes
+        role, remembered = (
+            kind(**{each.name: settings.pop(each.name) for each in fields(kind) if each.name in settings})
+            for kind in (Role, Remembered)
+        )
+        self.gossip = Gossip(role, remembered, **settings)
 
     def publish(self, frame: Frame) -> list[Action]:
         """Adopt a frame of this site."""

@@ -738,7 +738,7 @@ def test_the_same_events_give_the_same_actions(sites: Any) -> None:
 
 @pytest.mark.parametrize(
     "change",
-    [{"site": "rome"}, {"teachers": ("rome",)}, {"students": ("berlin",)}, {"teachers": ("berlin",)}],
+    [{"members": {}}, {"teachers": ("rome",)}, {"students": ("berlin",)}, {"teachers": ("berlin",)}],
 )
 def test_a_site_and_its_neighbours_must_be_members(sites: Any, change: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="members of the run"):

@@ -47,6 +47,7 @@ from p2pcodistill.gossip.messages import (
     Gone,
     Have,
     Lane,
+    NoPath,
     Payload,
     Unfollow,
     Want,
@@ -113,7 +114,7 @@ class Network(RuleBasedStateMachine):
             store=store,
             window_bytes=3 * MIN_CHUNK_BYTES,
             students_of=STUDENTS,
-            relay=True,
+            is_relay=True,
         )
 
     def raise_incarnations(self, *sites: str) -> None:
@@ -205,7 +206,7 @@ class Network(RuleBasedStateMachine):
             while busy := [(link, lane) for link in LINKS for lane in Lane if self.queues[link][lane]]:
                 for link, lane in busy:
                     message = decode_message(self.queues[link][lane][0])
-                    if not isinstance(message, Follow | Unfollow):  # a site never stops looking for a relay
+                    if not self.looks_for_relay(message):
                         num_quiet = 0
                     self.deliver_one(link, lane)
                 num_turns += 1
@@ -213,6 +214,12 @@ class Network(RuleBasedStateMachine):
             self.now_s += 1e6  # beyond any patience
             for site in NODES:
                 self.feed(site, Ticked())
+
+    def looks_for_relay(self, message: Any) -> bool:
+        """A site never stops that. While its teacher has nothing to make a keyframe from, each relay may have no path."""
+        if self.is_blocked and self.bases[BLOCKABLE[0]] is None:
+            return isinstance(message, Follow | Unfollow | Announce | CatchUp | NoPath)
+        return isinstance(message, Follow | Unfollow)
 
     def frames_match(self) -> bool:
         """Whether every student holds a chain to the newest version of each of its teachers, and has handed it on."""
@@ -464,6 +471,18 @@ class Network(RuleBasedStateMachine):
             node.prune()
             # Half a frame from a life that its origin has forgotten may stay until that life's version is passed.
             assert was_memory_lost or not node.store.partials
+
+
+def test_a_student_whose_relays_have_no_path_catches_up_once_its_teacher_publishes_again(sites: Any) -> None:
+    network = type("Network", (Network,), {"sites": sites, "faults": Counter()})()
+    network.lose_the_disk("lima")
+    network.publish("tokyo", num_chunks=1, steps=1)
+    store = network.nodes["tokyo"].store
+    del store.frames[store.frames_of("tokyo")[0].frame_id]
+    network.needs_new_sessions = True
+    network.finish_and_begin_again("tokyo", num_control=8)
+    network.block(True)
+    network.teardown()
 
 
 @pytest.fixture

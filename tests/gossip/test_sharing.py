@@ -127,7 +127,7 @@ def test_what_students_have_is_told_at_once_when_the_origin_cannot_be_reached(si
 def test_who_cannot_reach_the_origin_follows_a_student_even_one_that_relays_nobody(sites: Any) -> None:
     for relay in (True, False):
         tokyo, lima = teacher(sites), student(sites, "lima")
-        net = sites.net(tokyo, student(sites, "berlin", relay=relay), lima, apart=[("tokyo", "lima")])
+        net = sites.net(tokyo, student(sites, "berlin", is_relay=relay), lima, apart=[("tokyo", "lima")])
         net.settle()
         net.wait(0.0)
         tokyo.publish(sites.frame("tokyo", 1, num_chunks=1))
@@ -498,7 +498,7 @@ def test_a_teacher_that_publishes_rarely_is_not_taken_for_lost(sites: Any) -> No
     assert {event.relay for event in told} == {"berlin", "oslo"}, "each was asked, and none was missed"
 
 
-@pytest.mark.parametrize("settings", [{"relay": False}, {}])
+@pytest.mark.parametrize("settings", [{"is_relay": False}, {}])
 def test_who_cannot_or_will_not_relay_says_so(sites: Any, settings: dict[str, Any]) -> None:
     oslo = sites.node("oslo", students_of={"tokyo": ("lima",)}, **settings)
     sites.net(oslo, student(sites, "lima")).settle()  # without tokyo
@@ -537,7 +537,7 @@ def test_nobody_follows_who_does_not_teach_it(sites: Any) -> None:
 def test_one_after_the_other_is_asked_until_one_relays(sites: Any) -> None:
     edges = {"tokyo": ("lima",)}
     tokyo, lima = teacher(sites, ("lima",)), student(sites, "lima", students_of=edges)
-    nodes = [sites.node(name, students_of=edges, relay=name == "oslo") for name in ("berlin", "oslo")]
+    nodes = [sites.node(name, students_of=edges, is_relay=name == "oslo") for name in ("berlin", "oslo")]
     net = sites.net(tokyo, *nodes, lima, apart=[("tokyo", "lima")])
     tokyo.publish(sites.frame("tokyo", 1))
     net.settle()

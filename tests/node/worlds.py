@@ -3,9 +3,10 @@
 from collections import Counter, defaultdict, deque
 
 from p2pcodistill.checkpoint.store.store import FrameStore
+from p2pcodistill.gossip.role import Role
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.process import on_thread
-from p2pcodistill.node.world import Role, World
+from p2pcodistill.node.world import World
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.transport.base import Traffic
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -28,6 +29,7 @@ from p2pcodistill.gossip.codec import decode_message
 from p2pcodistill.gossip.membership import members_digest
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello, Payload, Refusal
 from p2pcodistill.gossip.protocol import Gossip
+from p2pcodistill.gossip.role import Remembered, Role
 from p2pcodistill.simulation.hostile import FLOOD_PER_TICK, TICK_S, Deed, HostileSite, Spoken
 from p2pcodistill.simulation.virtual.run import seeded_identity
 from p2pcodistill.telemetry.node_events import PeerQuarantined, Refused, VersionAnnounced
@@ -69,10 +71,8 @@ class Encounter:
             others=["berlin", "lima"],
             seed=seed,
         )
-        self.berlin = Gossip(
-            "berlin", "run", PUBLIC, ["tokyo", "lima"], ["lima"], bytes(32), 1, {}, [], {},
-            max_frame_bytes=1 << 20, sign=IDENTITIES["berlin"].sign,
-        )  # fmt: skip
+        role = Role("berlin", "run", IDENTITIES["berlin"], PUBLIC, ["tokyo", "lima"], ["lima"], {}, bytes(32))
+        self.berlin = Gossip(replace(role, max_frame_bytes=1 << 20), Remembered(incarnation=1))
         self.now_s = 0.0
         self.actions: list[gossip.Action] = []
         self.said: list[Payload] = []

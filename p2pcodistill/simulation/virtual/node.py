@@ -14,6 +14,7 @@ from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
 
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.messages import Payload
+from p2pcodistill.gossip.role import Role
 from p2pcodistill.group.link_messages import (
     ChainBroken,
     FrameReady,
@@ -22,7 +23,7 @@ from p2pcodistill.group.link_messages import (
     ReferenceReady,
 )
 from p2pcodistill.node.site import TICK_S, Site
-from p2pcodistill.node.world import Role, World
+from p2pcodistill.node.world import World
 from p2pcodistill.simulation.virtual.disk import empty_store
 from p2pcodistill.simulation.virtual.ranks import Ranks
 from p2pcodistill.simulation.virtual.surroundings import Surroundings

@@ -14,8 +14,8 @@ from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest, sign_mani
 from p2pcodistill.errors import GroupError
 from p2pcodistill.gossip.membership import members_digest
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
+from p2pcodistill.gossip.role import Role
 from p2pcodistill.identity import Identity, PublicIdentity
-from p2pcodistill.node.world import Role
 from p2pcodistill.simulation.faults import FaultSchedule, Partitions, joiners
 from p2pcodistill.simulation.hostile import HostileSite
 from p2pcodistill.simulation.link_shape import LinkShape
