@@ -32,7 +32,7 @@ _logger = logging.getLogger("p2pcodistill")
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """What a rank has of its node. Only rank 0 has the `link`. `group` is for the courier alone; None for a single rank."""
+    """What a rank has of its node. Only rank 0 has the `link`. `group` is only for broadcasts; None for a single rank."""
 
     spec: ExchangeSpec
     link: JobLink | None
