@@ -27,7 +27,8 @@ class GlobalModelConfig(StrictModel):
     With 0, all train in lockstep. More hides slow links, and costs accuracy."""
     corrects_label_shift: bool = True
     """Whether a classifier trains for the class frequencies of all members instead of this site's. To this end, the site
-    tells the others roughly how frequent each class is in its data."""
+    tells the others roughly how frequent each class is in its data. The tasks `table` and `token-classification` have
+    `false` as their default."""
     uses_importance: bool = True
     """Whether a site's share in each weight also depends on how large its gradients for that weight are. Otherwise, shares
     go by `weight` alone, as in FedAvg."""

@@ -6,11 +6,13 @@ import json
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
 
 from p2pcodistill.cli import main
+from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.errors import UserError
@@ -18,6 +20,7 @@ from p2pcodistill.simulation.comparison.dealing import Dealing, SiteRows, Unit, 
 from p2pcodistill.simulation.comparison.run import Comparison, compare
 from p2pcodistill.simulation.comparison.units import Columns, read_units
 from p2pcodistill.simulation.scenario.arms import ArmConfig
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
 
 UNITS = [Unit([{"id": index, "label": index % 10}], label=str(index % 10)) for index in range(1000)]
 
@@ -134,3 +137,28 @@ def test_test_data_without_a_column_are_refused_before_anything_trains(
     assert main(["compare", *files, "--sizes", "100", "50", "--runs", str(tmp_path / "runs")]) == 2
     assert "no column 'label'" in capsys.readouterr().err
     assert not (tmp_path / "runs").exists()
+
+
+@pytest.mark.parametrize(
+    ("task", "corrects"),
+    [
+        ({"name": "table", "data": ["a.csv"], "classes": [0, 1]}, False),
+        ({"name": "token-classification", "pretrained": "some/model", "entities": ["DRUG"]}, False),
+        ({"name": "text-classification", "pretrained": "some/model", "classes": ["a", "b"]}, True),
+    ],
+)
+def test_the_task_decides_on_the_correction_for_label_shift_alike_at_sites_and_in_arms(
+    task: dict[str, Any], corrects: bool
+) -> None:
+    site = {"name": "a", "task": task}
+    assert parse_model(NodeConfig, site, source="test").global_model is None
+    for table, expected in (({}, corrects), ({"corrects_label_shift": not corrects}, not corrects)):
+        config = parse_model(NodeConfig, site | {"global_model": table}, source="test")
+        arm = {"name": "ours", "kind": "global-model", "global_model": table}
+        scenario = parse_model(
+            ScenarioConfig,
+            {"name": "s", "sites": [{"name": "a"}, {"name": "b"}], "task": task, "arms": [arm]},
+            source="test",
+        )
+        for found in (config.global_model, scenario.of_arm(scenario.arms[0]).global_model):
+            assert found is not None and found.corrects_label_shift == expected

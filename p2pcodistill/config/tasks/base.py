@@ -189,7 +189,10 @@ def take_suggestions(tables: Model) -> Model:
     """A validator for models with a `task`: let it choose the keys of their other tables that the user has left out. Raises
     ConfigError if the others do not fit it."""
     for name, defaults in tables.task.suggested().items():  # type: ignore[attr-defined]
-        tables.__dict__[name] = with_defaults(getattr(tables, name), defaults)
+        if (
+            table := getattr(tables, name, None)
+        ) is not None:  # a default does not switch the global model on
+            tables.__dict__[name] = with_defaults(table, defaults)
     if tables.task.exchanges_predictions:  # type: ignore[attr-defined]
         tables.codistillation.require_no_weights()  # type: ignore[attr-defined]
     return tables

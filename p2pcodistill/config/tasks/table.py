@@ -92,6 +92,8 @@ class TableConfig(DataSource):
                 "precision": "float32",
             },
             "codistillation": {"burn_in_steps": 50, "weight": 0.3, "exchange_interval_steps": 25},
+            # Where a disease is more frequent, the measurements differ too, and the correction would hide that link.
+            "global_model": {"corrects_label_shift": False},
         }
 
     @model_validator(mode="after")

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Literal, Self
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -40,6 +41,11 @@ class TokenClassificationConfig(SequenceTaskConfig):
     def tags(self) -> tuple[str, ...]:
         """The model's classes: `O`, and then `B-` and `I-` of each kind of entity."""
         return (OUTSIDE, *(f"{prefix}-{kind}" for kind in self.entities for prefix in "BI"))
+
+    def suggested(self) -> Mapping[str, Mapping[str, Any]]:
+        """See `DataSource`. A site lacks kinds of entities because its texts are about other things. The model should learn
+        that from the texts, so it is not corrected for as label shift."""
+        return {**super().suggested(), "global_model": {"corrects_label_shift": False}}
 
     @model_validator(mode="after")
     def _check_entities(self) -> Self:

@@ -14,7 +14,7 @@ from pydantic import Field, model_validator
 
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupConfig, TrainingConfig
-from p2pcodistill.config.strict import NonNegativeInt, StrictModel, parse_model
+from p2pcodistill.config.strict import NonNegativeInt, StrictModel, parse_model, with_defaults
 from p2pcodistill.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.arms.kinds import KINDS, OF_GROUPS, POOLED_SITE
@@ -144,7 +144,8 @@ class ScenarioConfig(StrictModel):
             return self.global_model if arm.kind == "codistilled" else None
         common = {} if self.global_model is None else self.global_model.model_dump(exclude_unset=True)
         source = f"global_model of the arm {arm.name!r}"
-        return parse_model(GlobalModelConfig, common | arm.global_model, source=source)
+        table = parse_model(GlobalModelConfig, common | arm.global_model, source=source)
+        return with_defaults(table, self.task.suggested().get("global_model", {}))
 
     def of_site(self, arm: ArmConfig, site: str) -> ScenarioConfig:
         """The scenario as this site runs it in the arm."""

@@ -68,7 +68,7 @@ class TokenClassificationTask(SequenceTask):
         self.class_counts: list[int] = np.bincount(
             train.sequences.labels, minlength=len(config.tags)
         ).tolist()
-        """Words by their tag. With these, the global model corrects for the kinds that this site lacks."""
+        """Words by their tag. With these, the global model can correct for label shift."""
 
     def make_model(self, config: TokenClassificationConfig | None = None) -> nn.Module:
         """The pretrained model on the task's device. Its new head is initialised from torch's random state; see
