@@ -142,7 +142,7 @@ def test_test_data_without_a_column_are_refused_before_anything_trains(
 @pytest.mark.parametrize(
     ("task", "corrects"),
     [
-        ({"name": "table", "data": ["a.csv"], "classes": [0, 1]}, False),
+        ({"name": "table", "classes": [0, 1]}, False),
         ({"name": "token-classification", "pretrained": "some/model", "entities": ["DRUG"]}, False),
         ({"name": "text-classification", "pretrained": "some/model", "classes": ["a", "b"]}, True),
     ],
