@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import io
-import multiprocessing
 import random
-import resource
 import sys
 import tempfile
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import torch
 
+from benchmarks.growth import measure
 from p2pcodistill.cli import main as command
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import parse_model
@@ -65,26 +62,15 @@ def predict(path: Path) -> None:
         )
 
 
-def _measure(work: Callable[[Path], None], path: Path) -> tuple[float, int]:
-    """Processor seconds, and by how many bytes the peak of memory rises, once the libraries have been used."""
-    work(path.with_name("few.csv"))
-    peak_bytes, start_s = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10, time.process_time()
-    work(path)
-    return time.process_time() - start_s, (
-        resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
-    ) - peak_bytes
-
-
 def main(num_rows: int) -> None:
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:
-        write_table(Path(folder, "few.csv"), _BLOCK_ROWS)
+        few = write_table(Path(folder, "few.csv"), _BLOCK_ROWS)
         for work, most_rows in ((read, num_rows), (predict, min(num_rows, _MAX_PREDICTED_ROWS))):
             times_s = []
             for rows in (most_rows // 10, most_rows):
                 path = write_table(Path(folder, "table.csv"), rows)
-                with multiprocessing.get_context("fork").Pool(1) as pool:
-                    time_s, num_bytes = pool.apply(_measure, (work, path))
+                time_s, num_bytes = measure(work, path, warm_up=few)
                 times_s.append(time_s)
                 print(
                     f"{work.__name__} {rows:,} rows: {time_s:.1f} s, {num_bytes / 1e6:.0f} MB more memory, which is "
