@@ -136,7 +136,7 @@ class Script:
     def save_and_load(self):
         """As users do who let `torch.load` put everything on their GPU."""
         torch.save(self.codistiller.state_dict(), file := io.BytesIO())
-        state = torch.load(io.BytesIO(file.getvalue()))
+        state = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
         self.codistiller.load_state_dict(map_tensors(lambda tensor: tensor.to("cuda"), state))
 
 

@@ -26,7 +26,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
 codistiller = p2pcodistill.join(model)
 parts = {"model": model, "codistiller": codistiller}
 if (checkpoint := folder / "checkpoint.pt").exists():
-    for name, state in torch.load(checkpoint).items():
+    for name, state in torch.load(checkpoint, weights_only=True).items():
         parts[name].load_state_dict(state)
 
 is_over = torch.zeros(1)

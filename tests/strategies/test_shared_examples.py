@@ -380,7 +380,7 @@ def rank_main(rank: int, folder: Path) -> None:
 def test_two_ranks_share_the_work_and_stay_equal(tmp_path: Path) -> None:
     run_ranks(__file__, tmp_path)
     (first, own, weight, rows), (second, others, same_weight, other_rows) = (
-        torch.load(tmp_path / f"{rank}.pt") for rank in range(2)
+        torch.load(tmp_path / f"{rank}.pt", weights_only=True) for rank in range(2)
     )
     assert torch.equal(first, second) and torch.equal(weight, same_weight)
     torch.testing.assert_close(first[::2], own[::2])

@@ -258,7 +258,7 @@ def test_lightning_ends_with_the_global_model_in_the_module_and_its_last_checkpo
     early, late, again = models
     assert are_equal(late, again) and not are_equal(early, again)
     for site in ("berlin", "tokyo"):
-        assert are_equal(torch.load(tmp_path / site / "last.ckpt")["state_dict"], again)
+        assert are_equal(torch.load(tmp_path / site / "last.ckpt", weights_only=True)["state_dict"], again)
     notes = [members.note_of(site) for site in ("berlin", "tokyo")]
     assert [(note.weight, note.step, note.num_steps, note.has_importance) for note in notes] == [
         (20, 10, 10, True),
