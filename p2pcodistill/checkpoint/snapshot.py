@@ -210,7 +210,7 @@ def _wrapped_by(model: nn.Module) -> tuple[str, nn.Module] | None:
     if isinstance(model, DistributedDataParallel):
         return "module", model.module
     # Not `getattr`: some modules, such as those of `peft`, pass on what the module inside of them has.
-    inner = dict(model.named_children()).get("_orig_mod", vars(model).get("_orig_mod"))
+    inner = model._modules.get("_orig_mod", vars(model).get("_orig_mod"))
     return ("_orig_mod", inner) if isinstance(inner, nn.Module) else None
 
 

@@ -193,3 +193,22 @@ def test_lossless_differences_of_neighbours_are_small():
     up = torch.nextafter(target, torch.full_like(target, 9.0))
     assert encode_lossless(up, target).tolist() == [2, 2, 2]
     assert encode_lossless(target, up).tolist() == [1, 1, 1]
+
+
+@pytest.mark.parametrize("name", ALPHABETS)
+def test_joined_tensors_get_the_codes_that_each_would_get_alone(name: str) -> None:
+    torch.manual_seed(0)
+    steps = {7: 1e-2, 2 * BLOCK_ELEMENTS: 1e-6, CHUNK_ELEMENTS - 5: 3e-3, 5000: 0.0}  # some need rounding
+    held = [torch.randn(size).half() for size in steps]
+    runs = [
+        (each + step * torch.randn(len(each)), each, step, 5.0)
+        for each, step in zip(held, steps.values(), strict=True)
+    ]
+    alone, quantizer = [each.clone() for each in held], Quantizer(CPU)
+    coded = [
+        quantizer.encode(weights, each, ALPHABETS[name], step, largest=largest)
+        for (weights, _, step, largest), each in zip(runs, alone, strict=True)
+    ]
+    expected = [*map(torch.cat, zip(*coded, strict=True)), *alone]
+    found = [*quantizer.encode_joined(runs, ALPHABETS[name]), *held]
+    assert all(torch.equal(one, other) for one, other in zip(found, expected, strict=True))

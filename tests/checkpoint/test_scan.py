@@ -108,3 +108,13 @@ def test_a_view_of_odd_bytes_is_summed_up_but_not_filled() -> None:
     assert scan_tensor(view).checksum == checksum_tensor(torch.arange(3000).half())
     with pytest.raises(AssertionError, match="must be aligned"):
         scan_tensor(view, torch.ones(3000))
+
+
+def test_small_tensors_that_are_summed_together_have_the_checksums_of_the_format(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(module, "_SMALL_BYTES", 4096)
+    monkeypatch.setattr(module, "_CHUNK_BYTES", 8192)
+    tensors = [torch.randn(length).half() for length in (3, 0, 2048, 513, 2049, 0, 1500, 2000, 1999, 512, 1)]
+    expected = [checksum_of([tensor.numpy().tobytes()]) for tensor in tensors]
+    assert [*module.checksum_each(tensors)] == expected

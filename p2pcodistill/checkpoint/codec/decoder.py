@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import threading
 from collections.abc import Iterator, Sequence
 
 import numpy as np
@@ -32,12 +34,32 @@ from p2pcodistill.checkpoint.codec.quantize import (
     Quantizer,
     decode_int8,
     decode_lossless,
+    joined_in_blocks,
     num_blocks,
 )
 from p2pcodistill.checkpoint.codec.reference import Reference, checksum_tensors, combine_checksums, raw_bytes
-from p2pcodistill.checkpoint.codec.scan import check_finite, empty_tensor, largest_magnitude, scan_tensor
+from p2pcodistill.checkpoint.codec.scan import (
+    check_finite,
+    empty_tensor,
+    find_largest,
+    largest_magnitude,
+    scan_tensor,
+)
 from p2pcodistill.checkpoint.snapshot import Schema
 from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError
+
+_BF16_EXPONENT = 0x7F80
+"""All of these bits are set in NaN and infinity."""
+
+
+class _OfThread(threading.local):
+    """Making a quantizer's buffers takes as long as decoding a frame of adapters, so each thread keeps its own."""
+
+    def __init__(self) -> None:
+        self.quantizer = Quantizer(torch.device("cpu"))
+
+
+_OF_THREAD = _OfThread()
 
 
 def decode_frame(
@@ -117,7 +139,6 @@ def _check_base(header: FrameHeader, base: Reference | None) -> Reference:
 
 
 def _apply_delta(view: memoryview, header: FrameHeader, reference: Reference) -> None:
-    quantizer = Quantizer(torch.device("cpu"))
     for bundle, pieces in read_pieces(view, header):
         if bundle.encoding == SAME:
             continue
@@ -126,7 +147,7 @@ def _apply_delta(view: memoryview, header: FrameHeader, reference: Reference) ->
         elif bundle.encoding == LOSSLESS:
             _move_lossless(bundle, pieces, reference)
         else:
-            _move_by_codes(bundle, pieces, reference, quantizer)
+            _move_by_codes(bundle, pieces, reference, _OF_THREAD.quantizer)
 
 
 def _replace_exact(bundle: Bundle, pieces: Sequence[memoryview], reference: Reference) -> None:
@@ -146,12 +167,12 @@ def _move_lossless(bundle: Bundle, pieces: Sequence[memoryview], reference: Refe
     held = [reference.tensors[entry.name].view(-1) for entry in bundle.members]
     whole = held[0] if len(held) == 1 else torch.cat(held)
     _read_lossless(pieces, whole)
-    for entry, tensor, part in zip(
-        bundle.members, held, whole.split_with_sizes([*map(len, held)]), strict=True
-    ):
-        if len(held) > 1:
+    if len(held) > 1:
+        for tensor, part in zip(held, whole.split_with_sizes([*map(len, held)]), strict=True):
             tensor.copy_(part)
-        largest_magnitude(entry.name, tensor)
+    if not math.isfinite(find_largest(whole)):
+        for entry, tensor in zip(bundle.members, held, strict=True):
+            largest_magnitude(entry.name, tensor)
 
 
 def _move_by_codes(
@@ -166,10 +187,8 @@ def _move_by_codes(
             quantizer.decode(symbols, scales, held[segment], alphabet)
         return
     ((scales, symbols),) = segments
-    for entry, blocks in _split_blocks(bundle):
-        held = reference.tensors[entry.name].view(-1)
-        own = symbols.view(-1, alphabet.block_symbols)[blocks].view(-1)
-        quantizer.decode(own, scales[blocks], held, alphabet)
+    with joined_in_blocks([reference.tensors[entry.name].view(-1) for entry in bundle.members]) as joined:
+        quantizer.decode(symbols, scales, joined, alphabet)
 
 
 def _split_blocks(bundle: Bundle) -> Iterator[tuple[TensorEntry, slice]]:
@@ -228,7 +247,6 @@ def _read_segments(
 def _read_scales(entry: TensorEntry, piece: memoryview, num_scales: int) -> Tensor:
     bits = np.empty(num_scales, np.uint16)
     decompress_symbols(piece, bits)
-    scales = torch.from_numpy(bits.view(np.int16)).view(torch.bfloat16)
-    if not bool(torch.isfinite(scales).all()):
+    if (bits & _BF16_EXPONENT == _BF16_EXPONENT).any():
         raise NonFiniteError(f"a frame's tensor {entry.name!r} has scales that are NaN or infinite")
-    return scales
+    return torch.from_numpy(bits.view(np.int16)).view(torch.bfloat16)

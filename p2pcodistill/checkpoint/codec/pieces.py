@@ -72,10 +72,13 @@ class CodeWriter:
             ]
             segments = [[(weights[part], held[part], step, largest)] for part in slices]
         for parts in segments:
-            coded = [
-                self._quantizer(weights.device).encode(weights, held, alphabet, step, largest=largest)
-                for weights, held, step, largest in parts
-            ]
+            if len(parts) > 1 and all(weights.device.type == "cpu" for weights, _, _, _ in parts):
+                coded = [self._quantizer(parts[0][0].device).encode_joined(parts, alphabet)]
+            else:
+                coded = [
+                    self._quantizer(weights.device).encode(weights, held, alphabet, step, largest=largest)
+                    for weights, held, step, largest in parts
+                ]
             scales, symbols = (join_flat(arrays) for arrays in zip(*coded, strict=True))
             mask, others = split_zeros(symbols.cpu().numpy(), alphabet.zero_symbol)
             for array in (_unsigned(scales), mask, others):

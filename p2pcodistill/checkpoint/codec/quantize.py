@@ -14,7 +14,9 @@ Speed is limited by memory, so the work is done in chunks that stay in the proce
 
 from __future__ import annotations
 
+import contextlib
 import math
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -85,6 +87,25 @@ def num_blocks(num_elements: int) -> int:
     return -(-num_elements // BLOCK_ELEMENTS)
 
 
+def join_in_blocks(tensors: Sequence[Tensor]) -> Tensor:
+    """Flat tensors of one dtype and device as one, each padded with zeros to whole blocks."""
+    zeros, parts = tensors[0].new_zeros(BLOCK_ELEMENTS), []
+    for tensor in tensors:
+        num_padded = -tensor.numel() % BLOCK_ELEMENTS
+        parts += [tensor, zeros[:num_padded]] if num_padded else [tensor]
+    return torch.cat(parts)
+
+
+@contextlib.contextmanager
+def joined_in_blocks(tensors: Sequence[Tensor]) -> Iterator[Tensor]:
+    """`join_in_blocks`, whose changes are copied back. For a small tensor, calling an operation costs more than its work."""
+    joined = join_in_blocks(tensors)
+    yield joined
+    parts = joined.split_with_sizes([num_blocks(tensor.numel()) * BLOCK_ELEMENTS for tensor in tensors])
+    for tensor, part in zip(tensors, parts, strict=True):
+        tensor.copy_(part[: tensor.numel()] if tensor.numel() % BLOCK_ELEMENTS else part)
+
+
 class _Buffers:
     """Buffers for one chunk, with all the views that are needed: creating a view costs as much as processing thousands of
     numbers.
@@ -92,6 +113,7 @@ class _Buffers:
     There are few buffers, so that all stay in the cache. Each result overwrites what it was computed from.
     """
 
+    @torch.inference_mode(False)  # they are kept, and later calls may be made outside of that mode
     def __init__(self, num_elements: int, device: torch.device) -> None:
         num_padded = num_blocks(num_elements) * BLOCK_ELEMENTS
         # The padding of the last block is zero, and stays zero.
@@ -120,13 +142,14 @@ class Quantizer:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._whole: _Buffers | None = None
+        self._short: _Buffers | None = None
 
     def encode(
         self,
         weights: Tensor,
         reference: Tensor,
         alphabet: Alphabet,
-        step: float,
+        step: float | Tensor,
         *,
         largest: float = math.inf,
     ) -> tuple[Tensor, Tensor]:
@@ -136,15 +159,23 @@ class Quantizer:
         that differs from the reference only because that is rounded to its dtype has not moved. If the dead zone does not
         take care of this, given that no weight exceeds `largest`, the weights are rounded first. Returns the bf16 scales,
         one per block, and the uint8 symbols; the last block is padded with zeros.
+
+        A tensor has a `step` for each block, and the weights are then taken as they are.
         """
         num_scales = num_blocks(weights.numel())
         scales = torch.empty(num_scales, dtype=torch.bfloat16, device=weights.device)
         symbols = torch.empty((num_scales, alphabet.block_symbols), dtype=torch.uint8, device=weights.device)
-        threshold = step if alphabet.num_levels == 1 else step / 2
-        is_hidden = threshold >= _rounding_error(reference.dtype, largest)
-        is_rounding = weights.dtype != reference.dtype and not is_hidden
+        is_rounding = not isinstance(step, Tensor) and _must_round(
+            weights, reference, alphabet, step, largest
+        )
+        steps = (
+            step.split(_CHUNK_BLOCKS)
+            if isinstance(step, Tensor)
+            else [step] * -(-num_scales // _CHUNK_BLOCKS)
+        )
         quantize = _quantize_ternary if alphabet.num_levels == 1 else _quantize_uniform
-        for target, held, chunk_scales, chunk_symbols in zip(
+        for chunk_step, target, held, chunk_scales, chunk_symbols in zip(
+            steps or [step],
             torch.split(weights, CHUNK_ELEMENTS),
             torch.split(reference, CHUNK_ELEMENTS),
             torch.split(scales, _CHUNK_BLOCKS),
@@ -159,10 +190,25 @@ class Quantizer:
                 torch.sub(target, buffers.held, out=buffers.moved)
             else:
                 buffers.moved.copy_(target).sub_(buffers.held)
-            quantize(buffers, alphabet, step, chunk_scales)
+            quantize(buffers, alphabet, chunk_step, chunk_scales)
             _move(buffers, chunk_scales, held)
             _pack(buffers.int8, alphabet, chunk_symbols.view(-1))
         return scales, symbols.view(-1)
+
+    def encode_joined(
+        self, tensors: Sequence[tuple[Tensor, Tensor, float, float]], alphabet: Alphabet
+    ) -> tuple[Tensor, Tensor]:
+        """What `encode` returns for each (weights, reference, step, largest), one after the other, in a single pass."""
+        targets = [
+            (weights.to(held.dtype) if _must_round(weights, held, alphabet, step, largest) else weights)
+            for weights, held, step, largest in tensors
+        ]
+        if any(target.dtype != targets[0].dtype for target in targets):
+            targets = [target.float() for target in targets]
+        steps = [step for _, held, step, _ in tensors for _ in range(num_blocks(held.numel()))]
+        with joined_in_blocks([held for _, held, _, _ in tensors]) as reference:
+            by_block = torch.tensor(steps, dtype=torch.float32, device=self._device)
+            return self.encode(join_in_blocks(targets), reference, alphabet, by_block)
 
     def decode(self, symbols: Tensor, scales: Tensor, reference: Tensor, alphabet: Alphabet) -> None:
         """The inverse of `encode`: moves `reference` (flat, one segment) in place. Raises MalformedError."""
@@ -180,12 +226,22 @@ class Quantizer:
             _move(buffers, chunk_scales, held)
 
     def _buffers(self, num_elements: int) -> _Buffers:
-        """Buffers for chunks of full size are reused."""
-        if num_elements < CHUNK_ELEMENTS:
+        """Buffers are reused for chunks of full size, and for shorter ones of the same whole blocks as the last."""
+        if num_elements % BLOCK_ELEMENTS or not num_elements:
             return _Buffers(num_elements, self._device)
+        if num_elements < CHUNK_ELEMENTS:
+            if self._short is None or self._short.held.numel() != num_elements:
+                self._short = _Buffers(num_elements, self._device)
+            return self._short
         if self._whole is None:
             self._whole = _Buffers(num_elements, self._device)
         return self._whole
+
+
+def _must_round(weights: Tensor, reference: Tensor, alphabet: Alphabet, step: float, largest: float) -> bool:
+    """Whether the dead zone is too narrow to hide that the reference is rounded."""
+    threshold = step if alphabet.num_levels == 1 else step / 2
+    return weights.dtype != reference.dtype and threshold < _rounding_error(reference.dtype, largest)
 
 
 def _rounding_error(dtype: torch.dtype, largest: float) -> float:
@@ -194,10 +250,16 @@ def _rounding_error(dtype: torch.dtype, largest: float) -> float:
     return max(largest, limits.smallest_normal) * limits.eps / 2
 
 
-def _quantize_ternary(buffers: _Buffers, alphabet: Alphabet, threshold: float, scales: Tensor) -> None:
+def _quantize_ternary(
+    buffers: _Buffers, alphabet: Alphabet, threshold: float | Tensor, scales: Tensor
+) -> None:
     """Use the signs of differences above the threshold as codes. A block's scale is the mean magnitude of these
     differences."""
-    torch.ops.aten.hardshrink.out(buffers.delta, threshold, out=buffers.codes)
+    if isinstance(threshold, Tensor):
+        blocks = buffers.delta_blocks
+        buffers.code_blocks.copy_(blocks).masked_fill_(blocks.abs() <= threshold[:, None], 0.0)
+    else:
+        torch.ops.aten.hardshrink.out(buffers.delta, threshold, out=buffers.codes)
     buffers.int8.copy_(buffers.codes.sign_())
     buffers.delta.mul_(buffers.codes)
     sums = buffers.delta_blocks.sum(1)
@@ -206,7 +268,7 @@ def _quantize_ternary(buffers: _Buffers, alphabet: Alphabet, threshold: float, s
     scales.copy_(sums.div_(counts.clamp_(min=1)))
 
 
-def _quantize_uniform(buffers: _Buffers, alphabet: Alphabet, step: float, scales: Tensor) -> None:
+def _quantize_uniform(buffers: _Buffers, alphabet: Alphabet, step: float | Tensor, scales: Tensor) -> None:
     """Use codes with several levels. What lies beyond the last level is left to later frames, like what is too small.
 
     So that this does not take long, levels are further apart in a block whose largest difference is far beyond the last one.
@@ -308,14 +370,13 @@ def encode_lossless(target: Tensor, reference: Tensor) -> Tensor:
 
 
 def decode_lossless(zigzag: Tensor, reference: Tensor) -> None:
-    """The inverse of `encode_lossless`: moves `reference` in place."""
-    num_bits = 8 * zigzag.element_size()
-    steps = ((zigzag >> 1) & (2 ** (num_bits - 1) - 1)) ^ -(zigzag & 1)
-    ordinals = _ordinal(reference) + steps
+    """The inverse of `encode_lossless`: moves `reference`, which is on the CPU, in place."""
+    symbols, bits = zigzag.numpy(), reference.view(zigzag.dtype).numpy()
+    sign = 8 * symbols.itemsize - 1
+    mask = 2**sign - 1
+    ordinals = (bits ^ (bits >> sign & mask)) + ((symbols >> 1 & mask) ^ -(symbols & 1))
     # The ordinals of negative numbers count down from -1, so the mapping is its own inverse, except for the sign bit.
-    reference.view(ordinals.dtype).copy_(
-        torch.where(ordinals < 0, ordinals ^ (2 ** (num_bits - 1) - 1), ordinals)
-    )
+    np.bitwise_xor(ordinals, ordinals >> sign & mask, out=bits)
 
 
 def _ordinal(numbers: Tensor) -> Tensor:

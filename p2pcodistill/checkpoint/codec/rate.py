@@ -7,10 +7,12 @@ the byte budget or the links. The real sizes of frames correct later estimates.
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -65,7 +67,7 @@ class LinkBudget:
         return int(_LINK_SHARE * self.rate_bytes_per_s * max(interval_s, _MIN_INTERVAL_S))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Sample:
     """Some of a tensor's differences, the rms of the weights at the same places, and the tensor's total number of
     elements. `tolerance` is the rms error that receivers may have, besides the target; None: any."""
@@ -75,7 +77,7 @@ class Sample:
     num_elements: int
     tolerance: float | None = None
 
-    @property
+    @functools.cached_property
     def rms(self) -> float:
         """The root mean square of the differences."""
         return float(self.values.square().mean().sqrt()) if len(self.values) else 0.0
@@ -101,8 +103,8 @@ def sample_places(num_elements: int, num_samples: int) -> Tensor:
     if num_elements <= num_samples:
         return torch.arange(num_elements, device="cpu")
     # Multiples of the golden ratio, modulo 1: evenly spread, and in step with no width of a matrix.
-    places = torch.arange(num_samples, dtype=torch.float64, device="cpu") * _GOLDEN_RATIO % 1.0
-    return (places * num_elements).long()
+    multiples = np.arange(num_samples) * _GOLDEN_RATIO
+    return torch.from_numpy(((multiples - np.floor(multiples)) * num_elements).astype(np.int64))
 
 
 def sample_difference(
@@ -112,7 +114,7 @@ def sample_difference(
     num_elements = len(weights)
     if num_elements > max(num_samples, MIN_SAMPLES):
         places = sample_places(num_elements, max(num_samples, MIN_SAMPLES)).to(weights.device)
-        weights, reference = weights[places], reference[places]
+        weights, reference = weights.index_select(0, places), reference.index_select(0, places)
     # Rounded as receivers would hold them: a difference that only comes from rounding is no movement.
     weights = weights.to(reference.dtype).float()
     weights_rms = float(weights.square().mean().sqrt()) if len(weights) else 0.0
@@ -205,47 +207,47 @@ class _Pool:
             math.inf if sample.tolerance is None else sample.num_elements * sample.tolerance**2
             for sample, _ in moving
         )
-        magnitudes, elements, energies = [torch.zeros(0, dtype=torch.float64, device="cpu")], [], []
-        for sample, rms in moving:
-            share = sample.num_elements / len(sample.values)
-            magnitudes.append(sample.values.abs().cpu().double() / rms)
-            elements.append(torch.full_like(magnitudes[-1], share))
-            energies.append(torch.full_like(magnitudes[-1], share * rms**2))
-        self._magnitudes, order = torch.cat(magnitudes).sort()
+        self._magnitudes = np.zeros(0)
         if not moving:
             return
-        weights = torch.stack([torch.cat(elements), torch.cat(energies)])[:, order]
-        moments = torch.stack(
-            [*weights, weights[1] * self._magnitudes, weights[1] * self._magnitudes.square()]
-        )
+        # NumPy takes a fraction of PyTorch's time for arrays of this size.
+        sizes = [len(sample.values) for sample, _ in moving]
+        scales = np.repeat([rms for _, rms in moving], sizes)
+        shares = np.repeat([sample.num_elements / len(sample.values) for sample, _ in moving], sizes)
+        magnitudes = np.abs(np.concatenate([sample.values.cpu().numpy() for sample, _ in moving])) / scales
+        order = magnitudes.argsort()
+        self._magnitudes, elements = magnitudes[order], shares[order]
+        energies = elements * scales[order] ** 2
         # Elements, energy, and the latter's first and second moment.
-        self._sums = torch.nn.functional.pad(moments.flip(1).cumsum(dim=1).flip(1), (0, 1))
+        moments = np.stack([elements, energies, energies * self._magnitudes, energies * self._magnitudes**2])
+        self._sums = np.zeros((len(moments), len(order) + 1))
+        np.cumsum(moments[:, ::-1], axis=1, out=self._sums[:, -2::-1])
 
     def predict(self, alphabet: Alphabet, steps: Sequence[float]) -> list[Plan]:
         """Predict the remaining error and the size for each step (in units of each tensor's rms)."""
         if not len(self._magnitudes):
             return [Plan(alphabet, step, 0.0, 0.0, 0.0, 0.0) for step in steps]
         is_ternary = alphabet.num_levels == 1
-        levels = torch.arange(alphabet.num_levels + 1, dtype=torch.float64, device="cpu")
-        distances = torch.tensor(steps, dtype=torch.float64, device="cpu")[:, None]
+        levels = np.arange(alphabet.num_levels + 1.0)
+        distances = np.array(steps)[:, None]
         begin = distances if is_ternary else (levels[1:] - 1 + DEAD_ZONE) * distances
-        places = torch.searchsorted(
-            self._magnitudes, begin, right=is_ternary
-        )  # as the quantiser treats equality
-        places = torch.nn.functional.pad(places, (1, 0))
-        ends = torch.nn.functional.pad(places[:, 1:], (0, 1), value=len(self._magnitudes))
-        elements, energies, firsts, seconds = self._sums[:, places] - self._sums[:, ends]
+        places = np.zeros((len(steps), len(levels) + 1), np.int64)
+        # The side is as the quantiser treats equality.
+        places[:, 1:-1] = self._magnitudes.searchsorted(begin, "right" if is_ternary else "left")
+        places[:, -1] = len(self._magnitudes)
+        sums = self._sums.take(places, axis=1)
+        elements, energies, firsts, seconds = sums[..., :-1] - sums[..., 1:]
         if is_ternary:  # what is sent has one size: the mean
-            distances = firsts[:, 1:] / energies[:, 1:].clamp(min=1e-30)
+            distances = firsts[:, 1:] / np.maximum(energies[:, 1:], 1e-30)
         decoded = levels * distances
-        left = (seconds - 2 * decoded * firsts + decoded.square() * energies).sum(dim=1).clamp(min=0.0)
-        num_elements = elements.sum(dim=1, keepdim=True)
+        left = np.maximum((seconds - 2 * decoded * firsts + decoded**2 * energies).sum(1), 0.0)
+        num_elements = elements.sum(1, keepdims=True)
         shares = elements / num_elements
         # The entropy of the codes, and a sign for each that is not zero.
-        num_bits = shares[:, 1:].sum(dim=1) - (shares * shares.clamp(min=1e-30).log2()).sum(dim=1)
-        errors = (left / max(self._weights_energy, 1e-30)).sqrt()
-        left_shares = (left / self._sums[3, 0]).sqrt()
-        tolerance_ratios = (left / max(self._tolerated_energy, 1e-30)).sqrt()
+        num_bits = shares[:, 1:].sum(1) - (shares * np.log2(np.maximum(shares, 1e-30))).sum(1)
+        errors = np.sqrt(left / max(self._weights_energy, 1e-30))
+        left_shares = np.sqrt(left / self._sums[3, 0])
+        tolerance_ratios = np.sqrt(left / max(self._tolerated_energy, 1e-30))
         num_bytes = num_bits / 8 * num_elements[:, 0]
-        predicted = torch.stack([errors, left_shares, tolerance_ratios, num_bytes], dim=1).tolist()
+        predicted = np.stack([errors, left_shares, tolerance_ratios, num_bytes], axis=1).tolist()
         return [Plan(alphabet, step, *values) for step, values in zip(steps, predicted, strict=True)]

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.checkpoint.base_note import BaseNote
-from p2pcodistill.checkpoint.codec.scan import MIX, checksum_tensor
+from p2pcodistill.checkpoint.codec.scan import MIX, checksum_each
 from p2pcodistill.checkpoint.snapshot import START, Schema, dtype_name, num_fp16_bytes
 
 
@@ -69,7 +69,7 @@ def checksum_tensors(tensors: Iterable[Tensor]) -> int:
     sum is s = sum (2i + 1) r_i + 0x9E3779B97F4A7C15 * sum (2j + 1) c_j, and over the tensors c = c * 0x9E3779B97F4A7C15 + s,
     all modulo 2^64. It uses only integers, so it is the same on every device.
     """
-    return combine_checksums(map(checksum_tensor, tensors))
+    return combine_checksums(checksum_each(tensors))
 
 
 def combine_checksums(checksums: Iterable[int]) -> int:

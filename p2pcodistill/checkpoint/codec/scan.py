@@ -7,7 +7,7 @@ cache, doing everything to one chunk before the next, and sums go into prealloca
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,9 +25,10 @@ _WORD_BYTES = 8
 _ROW_BYTES = _WORD_BYTES * _ROW_WORDS
 _CHUNK_BYTES = 1 << 20  # the cache also has to hold the source of a cast, and the words of a checksum
 _DEVICE_CHUNK_BYTES = 1 << 25  # on an accelerator, it is the number of calls that matters
+_SMALL_BYTES = 1 << 17
 _HUGE_PAGE_BYTES = 1 << 21
 _CPU = torch.device("cpu")  # explicit, as the default device may be another
-_ODD_WORDS = np.arange(1, 2 * _ROW_WORDS, 2)
+_ODD_WORDS = np.arange(1, 2 * _ROW_WORDS, 2, dtype=np.uint64)
 _INTS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -49,10 +50,10 @@ def scan_tensor(tensor: Tensor, source: Tensor | None = None) -> Scan:
     assert source is None or tensor.data_ptr() % _WORD_BYTES == 0, (
         "a tensor that is copied into must be aligned to words"
     )
-    if _is_tiny(tensor):
+    if _is_small(tensor):
         if source is not None:
             tensor.copy_(source)
-        return Scan(find_largest(tensor), _checksum_row(tensor))
+        return Scan(find_largest(tensor), _checksum_small([tensor])[0])
     copied = None if source is None else source.view(-1)
     flat, magnitude, checksum = tensor.view(-1), _Magnitude(tensor), _Checksum(tensor)
     for index, chunk in enumerate(_chunks(tensor)):
@@ -87,12 +88,30 @@ def checksum_tensor(tensor: Tensor) -> int:
     """Only `Scan.checksum`."""
     if not tensor.numel():
         return 0
-    if _is_tiny(tensor):
-        return _checksum_row(tensor)
+    if _is_small(tensor):
+        return _checksum_small([tensor])[0]
     checksum = _Checksum(tensor)
     for index, _ in enumerate(_chunks(tensor)):
         checksum.add(index)
     return checksum.value
+
+
+def checksum_each(tensors: Iterable[Tensor]) -> Iterator[int]:
+    """`checksum_tensor` of each. Small ones that follow each other are summed together, a chunk at a time."""
+    small: list[Tensor] = []
+    num_bytes = 0
+    for tensor in tensors:
+        is_small = _is_small(tensor)
+        if small and (not is_small or num_bytes >= _CHUNK_BYTES):
+            yield from _checksum_small(small)
+            small, num_bytes = [], 0
+        if is_small:
+            small.append(tensor)
+            num_bytes += max(tensor.nbytes, _ROW_BYTES)
+        else:
+            yield checksum_tensor(tensor)
+    if small:
+        yield from _checksum_small(small)
 
 
 def empty_tensor(
@@ -154,8 +173,9 @@ class _Magnitude:
         """The largest magnitude of all chunks so far."""
         if self._signed is None:
             return 0.0 if self._largest is None else float(self._largest)
-        bits = torch.tensor(self._largest_bits, dtype=_INTS[self._values.element_size()], device=_CPU)
-        return float(bits.view(self._values.dtype))
+        if self._values.dtype == torch.bfloat16:  # which NumPy lacks: the upper half of a float32
+            return float(np.uint32(self._largest_bits << 16).view(np.float32))
+        return float(np.array(self._largest_bits, self._unsigned.dtype).view(f"f{self._signed.itemsize}"))
 
 
 class _Checksum:
@@ -203,17 +223,26 @@ class _Checksum:
         self._columns += torch.sum(mixed, 0, out=self._columns_of_chunk)
 
 
-def _is_tiny(tensor: Tensor) -> bool:
-    """Whether a tensor fits into one row of its checksum. A frame may hold tens of thousands of such tensors."""
-    return tensor.nbytes <= _ROW_BYTES and tensor.device.type == "cpu"
+def _is_small(tensor: Tensor) -> bool:
+    """Whether preparing the chunks of a tensor would take longer than summing it. A frame may hold thousands of these."""
+    return tensor.nbytes <= _SMALL_BYTES and tensor.device.type == "cpu"
 
 
-def _checksum_row(tensor: Tensor) -> int:
-    """The checksum of a tiny tensor, without the buffers needed for chunks."""
-    words = np.zeros(_ROW_WORDS, np.int64)
-    words.view(np.uint8)[: tensor.nbytes] = tensor.view(-1).view(torch.uint8).numpy()
+def _checksum_small(tensors: Sequence[Tensor]) -> list[int]:
+    """The checksums of small tensors, from one table with the rows of all. An empty tensor has a row of zeros."""
+    num_rows = np.array([max(1, -(-tensor.nbytes // _ROW_BYTES)) for tensor in tensors])
+    firsts = num_rows.cumsum() - num_rows
+    words = np.zeros((num_rows.sum(), _ROW_WORDS), np.int64)
+    raw = words.reshape(-1).view(np.uint8)
+    for tensor, start in zip(tensors, (firsts * _ROW_BYTES).tolist(), strict=True):
+        if tensor.nbytes:
+            raw[start : start + tensor.nbytes] = tensor.view(-1).view(torch.uint8).numpy()
     words += words >> 32
-    return (int(words.sum()) + MIX * int((words * _ODD_WORDS).sum())) % 2**64
+    mixed = words.view(np.uint64)
+    odd_rows = (2 * (np.arange(len(words)) - firsts.repeat(num_rows)) + 1).astype(np.uint64)
+    by_row = mixed.sum(1) * odd_rows + np.uint64(MIX) * (mixed @ _ODD_WORDS)
+    checksums: list[int] = np.add.reduceat(by_row, firsts).tolist()
+    return checksums
 
 
 def _odd_numbers(like: Tensor) -> Tensor:

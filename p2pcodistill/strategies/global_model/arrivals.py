@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
-from p2pcodistill.checkpoint.codec.reference import Reference
+from p2pcodistill.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.checkpoint.manifest import is_overtaken
 from p2pcodistill.checkpoint.offer import Offer
@@ -38,6 +38,7 @@ class Arrivals:
         self._exchange, self._members, self._layout, self._start = exchange, members, layout, start
         self._decoding: dict[str, tuple[Offer, Future[Reference]]] = {}
         self._settled: dict[str, Offer] = {}
+        self._fitting: dict[str, object] = {}
         self._num_failures: dict[str, int] = {}
         self._retry_s: dict[str, float] = {}
         self.revoked: set[str] = set()
@@ -67,7 +68,7 @@ class Arrivals:
                 continue
             result: Contribution | RefusedError
             try:
-                result = self._read(decoded.result())
+                result = self._read(name, decoded.result())
             except RefusedError as error:
                 result = error
             except OSError as error:  # newer frames have replaced these, or the node will fetch them again
@@ -84,12 +85,22 @@ class Arrivals:
         name = offer.teacher
         return offer != self._settled.get(name) and now_s >= self._retry_s.get(name, -math.inf)
 
-    def _read(self, reference: Reference) -> Contribution:
+    def _read(self, member: str, reference: Reference) -> Contribution:
+        start = reference.tensors.get(START)
+        outline = (
+            [(name, reference.dtypes[name], tensor.shape) for name, tensor in reference.tensors.items()],
+            reference.aliases,
+            None if start is None or not start.numel() else raw_bytes(start).numpy().tobytes(),
+        )
+        if outline == self._fitting.get(member):  # the checks take longer than decoding adapters
+            return self._layout.from_reference(reference)
+        self._layout.schema.check(reference.schema)
         contribution = self._layout.from_reference(reference)
-        if not self._start.is_same(reference.tensors.get(START)):
+        if not self._start.is_same(start):
             raise OtherStartError(
                 "it began with other weights than this site: give all sites the same training.seed or, in a script, call "
                 "torch.manual_seed with the same number before the model is built",
                 has_trained=contribution.note.num_exchanges > 0,
             )
+        self._fitting[member] = outline
         return contribution

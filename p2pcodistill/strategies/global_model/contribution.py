@@ -151,12 +151,14 @@ class Layout:
         return Snapshot(step, tensors, {}, frozenset(tensors if is_exact else exact), tolerances)
 
     def from_reference(self, reference: Reference) -> Contribution:
-        """A copy of what a member's frames have decoded to. Raises RefusedError if that does not fit this model."""
-        self.schema.check(reference.schema)
+        """A copy of what a member's frames have decoded to. Raises RefusedError if its note is wrong.
+
+        The reference must have this `schema`.
+        """
         tensors = reference.tensors
-        amounts_N = self.zeros(torch.float16)
-        for name, part in self.split(amounts_N).items():
-            part.copy_(tensors[name])
+        amounts_N = torch.cat(
+            [tensors[name].view(-1) for name in self.shapes] or [self.zeros(torch.float16)]
+        ).cpu()
         buffers = {  # the names of empty ones hold digests, which may differ with the precision of a base
             name: tensors[name].to(dtype, copy=True)
             if shape.numel()

@@ -78,6 +78,7 @@ class Member:
         self._has_started = False
         self._told_left_out: set[str] = set()
         self._last_frame_step = -1
+        self._told_start = origin.samples.describe()
 
     @property
     def others(self) -> dict[str, Note]:
@@ -158,10 +159,10 @@ class Member:
 
     def _behind(self, num_new_steps: int = 0) -> list[str]:
         """The members whose next contribution is overdue once this site has made `num_new_steps` since its last."""
-        others, own = self.others, replace(self.own.note, step=self.own.note.step + num_new_steps)
+        others = self.others
         return [
             name
-            for name, lead in leads(own, others).items()
+            for name, lead in leads(self.own.note, others, num_new_steps).items()
             if lead >= 1 + self.config.max_lead_intervals and not others[name].is_final
         ]
 
@@ -251,10 +252,9 @@ class Member:
     def _publish(self, *, is_exact: bool) -> None:
         self.own = replace(self.own, note=replace(self.own.note, serial=self.own.note.serial + 1))
         self._last_frame_step = max(self._last_frame_step + 1, self.own.note.step)
-        start = self._origin.samples.describe()
         self._exchange.publish(
             self._origin.layout.to_snapshot(
-                self.own, step=self._last_frame_step, start=start, is_exact=is_exact
+                self.own, step=self._last_frame_step, start=self._told_start, is_exact=is_exact
             )
         )
         self.has_greeted = True

@@ -15,14 +15,16 @@ QUIET_S = 3.0
 """Shorter waits are not reported: sites that keep pace wait for a moment at many exchanges."""
 
 
-def leads(own: Note, others: Mapping[str, Note]) -> dict[str, float]:
+def leads(own: Note, others: Mapping[str, Note], num_new_steps: int = 0) -> dict[str, float]:
     """How far this site is ahead of each other member, in that member's exchange intervals; negative if it is behind.
+    The site has made `num_new_steps` since its `own` note.
 
     If all say how many steps they will make, shares of these are compared, so that all finish together.
     """
+    step = own.step + num_new_steps
     by_share = all(note.num_steps for note in (own, *others.values()))
     return {
-        name: ((own.step * note.num_steps / own.num_steps if by_share else own.step) - note.step)
+        name: ((step * note.num_steps / own.num_steps if by_share else step) - note.step)
         / note.interval_steps
         for name, note in others.items()
     }

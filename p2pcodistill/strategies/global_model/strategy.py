@@ -86,8 +86,7 @@ class GlobalModel(Exchanging):
         self._layout = Layout(state)
         self._weights = Weights(self._part, self._layout)
         self._samples = Start(state)
-        self._start_N = self._weights.read()
-        self._buffers = self._weights.read_buffers()
+        self._start_N, self._buffers = self._weights.read()
         self._aligned_N = self._start_N
         """On rank 0: the weights without the progress that the site has made since its last exchange."""
 
@@ -186,7 +185,7 @@ class GlobalModel(Exchanging):
         moments_N = None
         if wants_importance and optimizer is not None:
             moments_N = self._weights.read_second_moments(optimizer)
-        weights_N, buffers = self._weights.read(), self._weights.read_buffers()
+        weights_N, buffers = self._weights.read()
         if member is not None:
             member.contribute(weights_N - self._aligned_N, num_steps, buffers, moments_N, is_final=is_final)
             self._aligned_N = weights_N

@@ -10,11 +10,16 @@ from torch import Tensor
 
 from p2pcodistill.checkpoint.codec.reference import raw_bytes
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note, rms
-from p2pcodistill.strategies.global_model.shares import find_diverged, largest_progress, usual_progress
+from p2pcodistill.strategies.global_model.shares import (
+    MAX_PROGRESS_RATIO,
+    find_diverged,
+    largest_progress,
+    usual_progress,
+)
 
 
 class Total:
-    """Follows the contributions of all members. Taking one costs the same however many members there are."""
+    """Follows the contributions of all members. Taking one is one pass over the weights, however many members there are."""
 
     def __init__(self, start_N: Tensor) -> None:
         self._start_N, self._start_rms = start_N, rms(start_N)
@@ -22,13 +27,10 @@ class Total:
         self._progress: dict[str, tuple[Note, float]] = {}
         self.left_out: dict[str, str] = {}
         """The members whose training has diverged, each with the evidence."""
+        self.counted: dict[str, Contribution] = {}
+        """The contributions that are part of the global model, in the order of the members' names."""
         self.weights_N = start_N.clone()
         """The global model. Its last bits depend on the order of arrivals; those of `exact` do not."""
-
-    @property
-    def counted(self) -> dict[str, Contribution]:
-        """The contributions that are part of the global model, in the order of the members' names."""
-        return {name: self.held[name] for name in sorted(self.held) if name not in self.left_out}
 
     def put(self, member: str, contribution: Contribution | None) -> bool:
         """Replace what is held of `member`; None takes it out. Returns whether the global model has changed."""
@@ -39,8 +41,13 @@ class Total:
         else:
             self.held[member] = contribution
             self._progress[member] = contribution.note, largest_progress(contribution)
-        self.left_out = find_diverged(self._progress, start_rms=self._start_rms)
-        after = self.counted
+        # Comparing each member with all others takes the square of their number, and is rarely needed.
+        moved = [largest for _, largest in self._progress.values() if largest > 0]
+        are_alike = not moved or max(moved) <= MAX_PROGRESS_RATIO * min(moved)
+        self.left_out = {} if are_alike else find_diverged(self._progress, start_rms=self._start_rms)
+        after = self.counted = {
+            name: self.held[name] for name in sorted(self.held) if name not in self.left_out
+        }
         if before.keys() != after.keys():  # subtracting a huge contribution would leave its rounding errors
             self.weights_N = self.exact()
             return True

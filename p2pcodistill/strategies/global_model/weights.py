@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from p2pcodistill.checkpoint.shards import own_part, whole
+from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.checkpoint.snapshot import own_names
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.global_model.contribution import Layout
@@ -30,15 +30,13 @@ class Weights:
                 raise ConfigError(f"the parameter {name!r} is {dtype}, but a global model needs real numbers")
         self.is_exact = all(dtype.itemsize >= 4 for dtype in self._dtypes.values())
         """Whether small changes can be added to the weights. In half precision, they would be rounded away."""
+        self._written: dict[str, Tensor] = {}
+        self._addresses: list[tuple[Tensor, int]] = []
 
-    def read(self) -> Tensor:
-        """The weights, in float32."""
-        return self._gather(self._part.read().tensors)
-
-    def read_buffers(self) -> dict[str, Tensor]:
-        """Copies of the buffers that travel."""
+    def read(self) -> tuple[Tensor, dict[str, Tensor]]:
+        """Copies of the weights, in float32, and of the buffers that travel."""
         state = self._part.read()
-        return {
+        return self._gather(state.tensors), {
             name: whole(state.tensors[name]).to("cpu", copy=True, memory_format=torch.contiguous_format)
             for name in sorted(state.buffers)
         }
@@ -63,7 +61,7 @@ class Weights:
         return moments_N
 
     def rounded(self, vector_N: Tensor) -> Tensor:
-        """What `read` returns after `vector_N` has been written."""
+        """The weights that `read` returns after `vector_N` has been written."""
         result_N = vector_N.clone()
         if not self.is_exact:
             for name, part in self._layout.split(result_N).items():
@@ -77,13 +75,18 @@ class Weights:
         for name, values in self._part.cut({**self._layout.split(vector_N), **(buffers or {})}):
             if name in own:  # marks are no tensors of the model
                 own[name].copy_(values)
+        if not self._part.is_sharded:
+            self._written = own
+            self._addresses = [(each, each.data_ptr()) for each in self._part.module.parameters()]
 
     @torch.no_grad()
     def add(self, vector_N: Tensor) -> None:
         """Add to the weights, without waiting for their device."""
-        own = self._part.state()
+        # Searching the modules takes longer than adding to adapters. It is only needed if the model has been moved.
+        is_in_place = self._written and all(each.data_ptr() == address for each, address in self._addresses)
+        own = self._written if is_in_place else self._part.state()
         for name, values in self._part.cut(self._layout.split(vector_N)):
-            target = own_part(own[name])
+            target = own[name]
             staged = values.pin_memory() if target.is_cuda else values
             target.add_(staged.to(target.device, non_blocking=True))
 
