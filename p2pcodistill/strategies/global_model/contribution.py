@@ -22,7 +22,7 @@ MAX_CLASSES = MAX_NOTE_BYTES // 2
 _IMPORTANCE = "p2pcodistill.importance"
 _NOTE_BLOCK_BYTES = 256
 """Notes are padded to a multiple of this: a delta frame needs tensors of the same shapes as the frame before."""
-_MAX_COUNT = 1 << 48
+MAX_COUNT = 1 << 48
 _MAX_DIGEST_CHARACTERS = 64
 
 
@@ -71,7 +71,7 @@ class Note:
         note = cls(*values[: len(kinds)])
         counts = (note.serial, note.step, note.num_exchanges, note.num_steps, note.interval_steps - 1)
         if not (
-            all(0 <= count < _MAX_COUNT for count in counts)
+            all(0 <= count < MAX_COUNT for count in counts)
             and 0 < note.weight <= MAX_WEIGHT
             and 0 <= note.largest_progress < math.inf
             and len(note.digest) <= _MAX_DIGEST_CHARACTERS

@@ -44,7 +44,7 @@ class Ending:
         now_s = member.clock()
         if self._result is None:
             is_waiting = member.waiting.goes_on(
-                self._unfinished(), "end", step=member.own.note.step, now_s=now_s
+                member.worth_awaiting(self._unfinished()), "end", step=member.own.note.step, now_s=now_s
             )
             if not self._take_echo(now_s) or is_waiting:
                 return None
@@ -54,7 +54,9 @@ class Ending:
             self._result = Result(weights_N, buffers, digest_of(weights_N, buffers))
             member.repeat(self._result.digest)
         digest, limit_s = self._result.digest, min(member.config.wait_s, CONFIRMATION_WAIT_S)
-        is_agreed = all(note.digest == digest for note in member.others.values() if note.is_final)
+        is_agreed = not member.worth_awaiting(
+            name for name, note in member.others.items() if note.is_final and note.digest != digest
+        )
         return self._result if is_agreed or now_s - self._confirming_s >= limit_s else None
 
     def _take_echo(self, now_s: float) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -19,7 +19,12 @@ from p2pcodistill.strategies.global_model.contribution import Contribution, Layo
 from p2pcodistill.strategies.global_model.pace import Waiting, leads
 from p2pcodistill.strategies.global_model.shares import MAX_PROGRESS_RATIO, importance_of, share_of
 from p2pcodistill.strategies.global_model.total import Total
-from p2pcodistill.telemetry.training_events import ContributionLeftOut, TeacherRefused, TeacherSwapped
+from p2pcodistill.telemetry.training_events import (
+    ContributionLeftOut,
+    TeacherRefused,
+    TeacherSwapped,
+    WorkerWarned,
+)
 
 if TYPE_CHECKING:
     from p2pcodistill.codistill.exchange import Exchange
@@ -27,6 +32,8 @@ if TYPE_CHECKING:
 FAR_AHEAD_INTERVALS = 2
 """Members that are farther ahead than this do not train along with this site, so it has to keep what they have taught."""
 IMPORTANCE_INTERVALS = 3
+REPAIR_WAIT_S = 30.0
+"""How long a member is still awaited once its frames have been refused: the node may fetch damaged or outdated ones anew."""
 SAVED_FIELDS = ("step", "num_exchanges", "largest_progress")
 """What a training checkpoint keeps of the site's note."""
 _MAX_AMOUNT = torch.finfo(torch.float16).max
@@ -49,8 +56,18 @@ class Origin:
     samples: Start
 
 
+@dataclass(frozen=True, slots=True)
+class Unpublished:
+    """What a site had learnt in the `num_steps` updates between its last exchange and a training checkpoint."""
+
+    progress_N: Tensor
+    num_steps: int
+    buffers: Mapping[str, Tensor]
+
+
 class Member:
-    """Begins with `own`, an empty contribution. If the node holds one from an earlier launch, it goes on from that."""
+    """Begins with `own`: an empty contribution, or that of a training checkpoint. If the node holds a later one from an
+    earlier launch, it goes on from that."""
 
     def __init__(
         self,
@@ -65,6 +82,8 @@ class Member:
         self._origin, self._exchange = origin, exchange
         self.own = own
         """This site's contribution. Its amounts are exact; the others hold what its frames decode to."""
+        self.unpublished: Unpublished | None = None
+        """What the training checkpoint holds besides `own`, until `catch_up` has contributed it."""
         self.echo: Contribution | None = None
         """What the newest of this site's own frames decode to."""
         self.total = Total(origin.weights_N)
@@ -75,7 +94,9 @@ class Member:
         self.stop_requested = False
         self.has_greeted = False
         """Whether this launch has published anything."""
-        self._has_started = False
+        self._has_started = self._has_read_own = False
+        self._own_refusal: RefusedError | None = None
+        self._refused_s: dict[str, float] = {}
         self._told_left_out: set[str] = set()
         self._last_frame_step = -1
         self._told_start = origin.samples.describe()
@@ -90,6 +111,11 @@ class Member:
         """The other members, without revoked ones."""
         return [name for name in self.roster.others if name not in self.arrivals.revoked]
 
+    def worth_awaiting(self, members: Iterable[str]) -> list[str]:
+        """These `members`, without those whose frames have been refused for a while."""
+        since_s = self.clock() - REPAIR_WAIT_S
+        return [name for name in members if self._refused_s.get(name, math.inf) > since_s]
+
     def listen(self) -> set[str]:
         """Take in what has arrived. Returns the members that have changed the global model. Never waits.
 
@@ -98,17 +124,16 @@ class Member:
         inbox, now_s, site = self._exchange.inbox(), self.clock(), self.roster.site
         self.stop_requested |= inbox.stop_requested
         changed = set()
-        has_read_own = site not in inbox.offers
+        self._has_read_own |= site not in inbox.offers
         for offer, arrived in self.arrivals.take(inbox, now_s):
             if offer.teacher == site:
-                self._take_own(arrived)
-                has_read_own = True
+                self._take_own(offer, arrived)
             elif self._take(offer, arrived, now_s):
                 changed.add(offer.teacher)
         for name in self.arrivals.revoked & self.total.held.keys():
             self.total.put(name, None)
             changed.add(name)
-        if not self.has_greeted and has_read_own:
+        if not self.has_greeted and self._has_read_own and self._may_greet():
             self.total.put(site, self.own)
             self.repeat()
             changed.add(site)
@@ -116,7 +141,10 @@ class Member:
             self._tell_left_out()
         return changed
 
-    def _take_own(self, arrived: Contribution | RefusedError) -> None:
+    def _take_own(self, offer: Offer, arrived: Contribution | RefusedError) -> None:
+        self._has_read_own = True
+        self._last_frame_step = max(self._last_frame_step, offer.step)  # no two frames have the same number
+        self._own_refusal = None if isinstance(arrived, Contribution) else arrived
         if isinstance(arrived, Contribution):
             self.echo = arrived
             if not self.has_greeted:
@@ -129,23 +157,46 @@ class Member:
                 if note.step > earlier.step:  # the training checkpoint was written, and its frame was not
                     told |= {key: getattr(note, key) for key in (*SAVED_FIELDS, "is_final")}
                     amounts_N = self.own.amounts_N
+                elif note.step < earlier.step:  # the frame has those steps
+                    self.unpublished = None
                 has_importance = earlier.has_importance and self.config.uses_importance
                 note = replace(earlier, **told, has_importance=has_importance, digest="")
                 self.own = replace(arrived, note=note, amounts_N=amounts_N)
-        elif isinstance(arrived, OtherStartError) and arrived.has_trained and not self.has_greeted:
-            raise ConfigError(
-                "this site has contributed to the global model before, from other initial weights: build the model as in "
-                "the first launch and load checkpoints only after p2pcodistill.join, or save and load "
-                "codistiller.state_dict() with them"
-            )
+
+    def _may_greet(self) -> bool:
+        """Whether this launch may replace what the site has published before. If that is lost thereby, it says so."""
+        refusal, step = self._own_refusal, self.own.note.step
+        if refusal is None or (isinstance(refusal, OtherStartError) and not refusal.has_trained):
+            return True
+        why = f"cannot be read ({refusal})"
+        if isinstance(refusal, OtherStartError):
+            why = "began with other weights than the members"
+            if not self.total.held:  # no member shows that the start is right this time
+                if any(map(self.arrivals.is_decoding, self.roster.others)):
+                    return False
+                raise ConfigError(
+                    "this site has contributed to the global model before, from other initial weights: build the model as "
+                    "in the first launch and load checkpoints only after p2pcodistill.join, or save and load "
+                    "codistiller.state_dict() with them, or start a new run"
+                )
+        step += self.unpublished.num_steps if self.unpublished else 0
+        kept = (
+            f"has its training up to step {step}, from a training checkpoint" if step else "loses all of that"
+        )
+        self._exchange.report(
+            WorkerWarned(f"what this site has contributed before {why}: the global model {kept}")
+        )
+        return True
 
     def _take(self, offer: Offer, arrived: Contribution | RefusedError, now_s: float) -> bool:
         name, step = offer.teacher, self.own.note.step
         if isinstance(arrived, RefusedError):
             self.refused[name] = str(arrived)
+            self._refused_s.setdefault(name, now_s)
             self._exchange.report(TeacherRefused(step, name, *offer.version, arrived.reason, str(arrived)))
             return False
         self.refused.pop(name, None)
+        self._refused_s.pop(name, None)
         has_changed = self.total.put(name, arrived)
         self.waiting.hear(name, now_s, is_behind=name in self._behind())
         self._exchange.report(TeacherSwapped(step, name, *offer.version))
@@ -174,12 +225,23 @@ class Member:
         if not self._has_started:
             if not self.has_greeted:
                 return True
-            unheard = [name for name in self.trusted if name not in self.total.held]
+            unheard = self.worth_awaiting(name for name in self.trusted if name not in self.total.held)
             is_coming = any(map(self.arrivals.is_decoding, unheard))
             if is_coming or self.waiting.goes_on(unheard, "start", step=step, now_s=now_s):
                 return True
             self._has_started = True
-        return self.waiting.goes_on(self._behind(num_new_steps), "pace", step=step, now_s=now_s)
+        # No update follows the last. Its exchange is left to the end, so members in lockstep would wait for each other's.
+        is_last = num_new_steps > 0 and step == self.own.note.num_steps
+        behind = [] if is_last else self.worth_awaiting(self._behind(num_new_steps))
+        return self.waiting.goes_on(behind, "pace", step=step, now_s=now_s)
+
+    def catch_up(self) -> bool:
+        """Contribute what is `unpublished`, once the members are known with whom it is shared. Returns whether it did."""
+        if self.unpublished is None or not self._has_started:
+            return False
+        saved, self.unpublished = self.unpublished, None
+        self.contribute(saved.progress_N, saved.num_steps, saved.buffers, None, is_final=False)
+        return True
 
     def far_ahead(self, before: Sequence[str]) -> list[str]:
         """The members that do not train along with this site. Those of `before` that have finished stay among them,
@@ -237,6 +299,8 @@ class Member:
         if not (is_finite and math.isfinite(size) and float(amounts_N.abs().max()) < _MAX_AMOUNT):
             return "its weights are no longer finite, or huge"
         note = self.own.note
+        if 0 < note.step < note.interval_steps:  # the first steps before a stop say nothing about an interval
+            return None
         usual = self.total.usual_progress(self.roster.site, note.num_exchanges + 1)
         if note.largest_progress:
             usual = note.largest_progress if usual == math.inf else max(usual, note.largest_progress)

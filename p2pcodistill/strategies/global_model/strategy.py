@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import numbers
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 from typing import Any
@@ -14,14 +15,21 @@ from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.config.global_model import MAX_WEIGHT, GlobalModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, unmeasured
-from p2pcodistill.strategies.global_model.contribution import MAX_CLASSES, Contribution, Layout, Note
+from p2pcodistill.strategies.global_model.contribution import (
+    MAX_CLASSES,
+    MAX_COUNT,
+    Contribution,
+    Layout,
+    Note,
+)
 from p2pcodistill.strategies.global_model.ending import Ending, Result
 from p2pcodistill.strategies.global_model.harm import find_harmful, suspects_of
-from p2pcodistill.strategies.global_model.member import SAVED_FIELDS, Member, Origin, Roster
+from p2pcodistill.strategies.global_model.member import SAVED_FIELDS, Member, Origin, Roster, Unpublished
 from p2pcodistill.strategies.global_model.memory import Memory
 from p2pcodistill.strategies.global_model.shares import class_rarities, label_shift
 from p2pcodistill.strategies.global_model.weights import Weights
 from p2pcodistill.strategies.inference import Inference
+from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.training_events import GlobalModelJoined, WorkerWarned
 
 
@@ -66,7 +74,9 @@ class GlobalModel(Exchanging):
         self._ending: Ending | None = None
         self._shift_K: Tensor | None = None
         self._far_ahead: list[str] = []
-        self._has_begun = self._has_published_last = self._is_stale = False
+        self._gone: list[str] = []
+        """Members that had finished far ahead when the training checkpoint was written."""
+        self._has_polled = self._has_begun = self._has_published_last = self._is_stale = False
         self._num_new_steps = 0
 
     @property
@@ -76,6 +86,7 @@ class GlobalModel(Exchanging):
     def describe_site(self, **known: Any) -> None:
         self._local = local = replace(self._local, **known)
         self._weight = _weight_of(self._config, local.weight)
+        self._num_steps = _steps_of(local.num_steps)
         self._class_counts = _counts_of(local.class_counts) if self.wants_class_counts else None
 
     def setup(self, context: Context) -> None:
@@ -91,6 +102,11 @@ class GlobalModel(Exchanging):
         """On rank 0: the weights without the progress that the site has made since its last exchange."""
 
     # --- during training ---------------------------------------------------------------------------------------------
+
+    @property
+    def part(self) -> ModelPart:
+        """The part of the student that travels."""
+        return self._part
 
     @property
     def distils(self) -> bool:
@@ -132,7 +148,7 @@ class GlobalModel(Exchanging):
             not self._has_begun
         ):  # this update was made without the others' contributions, and is replaced by them
             self.poll()
-        elif step % context.config.exchange_interval_steps == 0 and step != self._local.num_steps:
+        elif step % context.config.exchange_interval_steps == 0 and step != self._num_steps:
             self._exchange(is_final=False)
             self._sync(replaces=True)
         elif context.ranks.place[1] == 1 or step % context.config.agreement_interval_steps == 0:
@@ -140,8 +156,12 @@ class GlobalModel(Exchanging):
         self._exchange_if_stopped()
 
     def poll(self) -> None:
-        if self._is_lead and self._member is None:
-            self._member = self._make_member()
+        if not self._has_polled:
+            self._has_polled = True
+            unpublished = self._read_unpublished()
+            if self._is_lead:
+                self._member = self._make_member()
+                self._member.unpublished = unpublished
         self._sync()
         self._exchange_if_stopped()
 
@@ -159,7 +179,7 @@ class GlobalModel(Exchanging):
         context, layout, counts = self._context, self._layout, self._class_counts
         assert context.exchange is not None, "a student on its own has no such strategy"
         note = Note(
-            num_steps=self._local.num_steps or 0,
+            num_steps=self._num_steps,
             interval_steps=context.config.exchange_interval_steps,
             weight=self._weight,
             class_rarities=b"" if counts is None else class_rarities(counts),
@@ -220,6 +240,9 @@ class GlobalModel(Exchanging):
         known = set(member.total.counted)
         changed = member.listen()
         is_held = member.must_wait(self._num_new_steps if self._has_begun else 0)
+        if member.catch_up():
+            changed.add(self._roster.site)
+            is_held = member.must_wait(0)
         orders = _Orders(member.stop_requested, is_held, member.own.note.step, self._orders.teaching_share)
         if not member.has_greeted:
             return orders, []
@@ -237,7 +260,7 @@ class GlobalModel(Exchanging):
             vectors.append(global_N - self._aligned_N)
             self._aligned_N = global_N.clone()
         if changed or orders.replaces:
-            before, self._far_ahead = self._far_ahead, member.far_ahead(self._far_ahead)
+            before, self._far_ahead = self._far_ahead, member.far_ahead([*self._far_ahead, *self._gone])
             orders.teaching_share = self._teaching_share(member)
             taken_out = known - member.total.counted.keys()  # the teacher must not keep what they have taught
             if orders.teaching_share and (
@@ -330,29 +353,56 @@ class GlobalModel(Exchanging):
             "start": self._start_N,
             "samples": self._samples.state_dict(),
             "own": self._saved,
+            "gone": self._gone,
         }
         if self._member is not None:
-            own = self._member.own
+            own, others = self._member.own, self._member.others
+            state["gone"] = sorted(
+                {*self._gone, *(name for name in self._far_ahead if name in others and others[name].is_final)}
+            )
             state["own"] = {
                 "amounts": own.amounts_N.half(),
                 **{key: getattr(own.note, key) for key in SAVED_FIELDS},
+                "unpublished": self._describe_unpublished(self._member),
             }
         return state
+
+    def _describe_unpublished(self, member: Member) -> dict[str, Any] | None:
+        """The progress since the last exchange, which a crash would lose although the training checkpoint holds it."""
+        if member.unpublished is not None:
+            return {"num_steps": member.unpublished.num_steps, "progress": member.unpublished.progress_N}
+        if not (self._has_begun and self._num_new_steps):
+            return None
+        if self._part.is_sharded:  # this rank cannot read the weights alone
+            return {"num_steps": self._num_new_steps, "aligned": self._aligned_N}
+        return {"num_steps": self._num_new_steps, "progress": self._weights.read()[0] - self._aligned_N}
+
+    def _read_unpublished(self) -> Unpublished | None:
+        """The inverse of that. On every rank, while the model has the weights of the training checkpoint."""
+        saved = (self._saved or {}).get("unpublished")
+        if saved is None and not self._part.is_sharded:
+            return None
+        weights_N, buffers = self._weights.read()
+        if saved is None:
+            return None
+        progress_N = saved["progress"].cpu() if "progress" in saved else weights_N - saved["aligned"].cpu()
+        return Unpublished(progress_N, saved["num_steps"], buffers)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if self._is_lead and self._member is None:
             self._start_N, self._saved = state["start"].cpu(), state["own"]
+            self._gone = state.get("gone", [])
             self._samples.load_state_dict(state["samples"])
 
     def restart(self, step: int, *, teacher: str | None) -> None:
-        """The weights of a training checkpoint are no progress: the global model replaces them."""
+        """The global model replaces the weights of a training checkpoint."""
         self._has_begun, self._orders.is_held = False, True
 
 
 def _weight_of(config: GlobalModelConfig, counted: float | None) -> float:
     """The weight that the site's file gives, or else its size to two digits: the others need not know it more exactly."""
     if config.weight is not None:
-        return config.weight
+        return float(config.weight)
     if counted is None:
         raise ConfigError(
             "the global model needs to know how much this site counts: pass its number of training examples as "
@@ -363,10 +413,28 @@ def _weight_of(config: GlobalModelConfig, counted: float | None) -> float:
     return float(f"{float(counted):.2g}")
 
 
+def _steps_of(num_steps: object) -> int:
+    """The site's `num_steps` as its note tells them."""
+    if num_steps is None:
+        return 0
+    if (
+        not isinstance(num_steps, numbers.Real)
+        or not 0 <= float(num_steps) < MAX_COUNT
+        or float(num_steps) % 1
+    ):
+        raise ConfigError(
+            f"num_steps= is the whole number of updates that this site makes, and cannot be {num_steps}"
+        )
+    return int(float(num_steps))
+
+
 def _counts_of(class_counts: Sequence[float] | Tensor | None) -> list[float] | None:
     if class_counts is None:
         return None
-    counts = [float(count) for count in class_counts] if not isinstance(class_counts, Mapping) else []
+    try:
+        counts = [float(count) for count in class_counts] if not isinstance(class_counts, Mapping) else []
+    except (TypeError, ValueError):
+        counts = []
     if not 2 <= len(counts) <= MAX_CLASSES or not all(0 <= count < math.inf for count in counts):
         raise ConfigError(
             f"class_counts= takes a list with the number of training examples of each of 2 to {MAX_CLASSES} classes, in "

@@ -233,7 +233,8 @@ def test_inverted_labels_are_named_and_revoking_takes_them_out() -> None:
 
 
 def test_a_member_with_another_start_is_refused_with_the_cause() -> None:
-    run = train(sites={"d": Site(seed=1)})
+    run = train(sites={"d": Site(seed=1)}, wait_s=600.0)
+    assert run.copies.now_s < 60, "it is not waited for"
     assert "torch.manual_seed" in ending(run).refused["d"]
     assert run.differ() == ["d"]
 
