@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Mapping, Sized
+from collections.abc import Mapping, Sized
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +26,11 @@ from p2pcodistill.codistill.updates import Updates, describe_site
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, CodistillationConfig
 from p2pcodistill.group.joining import check_options, join
 from p2pcodistill.strategies.global_model.description import describe_global_model
+from p2pcodistill.strategies.global_model.own_model import OwnModel, is_better
 from p2pcodistill.teachers.part import Published
+from p2pcodistill.telemetry.training_events import OwnModelCompared
+
+OWN_MODEL_NAME = "own-model"
 
 
 class Codistillation(Callback):  # type: ignore[misc]
@@ -39,6 +43,7 @@ class Codistillation(Callback):  # type: ignore[misc]
 
     If the site's file has the table `[global_model]`, the module is the global model when `fit` returns, and so is
     `last.ckpt`. To correct for label shift, pass `class_counts`, and compute the loss from `codistiller.correct(logits)`.
+    If the site's own model has a lower `val_loss`, it is saved beside it as `own-model.ckpt`.
 
     Asked to stop, the trainer writes `last.ckpt` and ends, from which `fit(ckpt_path="last")` resumes. The trial steps of
     Lightning's `Tuner` have no teachers.
@@ -51,15 +56,14 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._updates: Updates | None = None
         self._saved: Mapping[str, Any] = {}
         self._step = 0
+        self._has_contributed_all = False
         self._hidden = _hide_single_rank()
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         if trainer.world_size == 1:
             os.environ.update(self._hidden)
         if stage == "fit":  # the tuner trains before `on_fit_start`, without any callbacks
-            pl_module.codistiller = Codistiller(
-                nn.Identity(), CodistillationConfig(), exchange=None, teachers=[]
-            )
+            pl_module.codistiller = _idle_codistiller()
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         if stage == "fit":
@@ -86,6 +90,7 @@ class Codistillation(Callback):  # type: ignore[misc]
             # A checkpoint that was made without codistillation only tells the step.
             codistiller.load_state_dict({**self.state_dict(), "num_steps": self._step, **self._saved})
         self._updates = Updates(codistiller, min(self._step, codistiller.num_steps), num_steps)
+        self._has_contributed_all = num_steps is not None and codistiller.num_steps >= num_steps
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:
         if trainer.global_step == self._step or self._updates is None:
@@ -119,35 +124,36 @@ class Codistillation(Callback):  # type: ignore[misc]
             self._codistiller.log(val_loss=metrics.pop("loss"), **metrics)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        # With a correction, the validation loss is for the classes of all sites, and would blame members for theirs.
-        is_fair = "val_loss" in trainer.callback_metrics and pl_module.codistiller.logit_shift is None
-        self._finish(
-            trainer,
-            pl_module,
-            (lambda: _validate(trainer)) if trainer.enable_validation and is_fair else None,
-        )
+        # All ranks have to validate or none, also if only rank 0 logs the loss.
+        has_loss = trainer.enable_validation and "val_loss" in trainer.callback_metrics
+        self._finish(trainer, pl_module, can_validate=trainer.strategy.broadcast(has_loss))
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if (
             self._codistiller is not None
         ):  # resumed from the last step, Lightning skips training and its hooks
             self._begin(trainer, self._codistiller)
-            self._finish(trainer, pl_module, None)
+            self._finish(trainer, pl_module, can_validate=False)
 
-    def _finish(
-        self, trainer: Trainer, pl_module: LightningModule, evaluate: Callable[[], float] | None
-    ) -> None:
+    def _finish(self, trainer: Trainer, pl_module: LightningModule, *, can_validate: bool) -> None:
         codistiller = pl_module.codistiller
         assert self._updates is not None, "training has begun"
-        self._updates.finish(evaluate)
+        is_saving = codistiller.has_global_model and trainer.checkpoint_callback is not None
+        has_choice = is_saving and can_validate and not self._has_contributed_all
+        own = OwnModel(codistiller.exchanging) if has_choice and not codistiller.stop_requested else None
+        # With a correction, the validation loss is for the classes of all sites, and would blame members for theirs.
+        is_fair = can_validate and codistiller.logit_shift is None
+        self._updates.finish((lambda: _validate(trainer)) if is_fair else None)
         self._saved = codistiller.state_dict()  # for checkpoints that are written after the end
-        if codistiller.has_global_model and trainer.checkpoint_callback and not codistiller.stop_requested:
+        if is_saving and not codistiller.stop_requested:
             path = _last_checkpoint(trainer)
             if trainer.is_global_zero and path.is_symlink():  # to a checkpoint of the site's own weights
                 path.unlink()
             trainer.save_checkpoint(path)
             if codistiller.global_model is not None:
                 describe_global_model(path.parent, codistiller.global_model)
+            if own is not None:
+                _choose_model(trainer, pl_module, own, path.with_stem(OWN_MODEL_NAME))
         self._end(pl_module)
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
@@ -166,6 +172,29 @@ class Codistillation(Callback):  # type: ignore[misc]
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Remember the state until training begins."""
         self._saved = state_dict
+
+
+def _idle_codistiller() -> Codistiller:
+    """One that adds nothing to a loss, and corrects no logits."""
+    return Codistiller(nn.Identity(), CodistillationConfig(), exchange=None, teachers=[])
+
+
+def _choose_model(trainer: Trainer, pl_module: LightningModule, own: OwnModel, path: Path) -> None:
+    """Validate the site's own model and then the global one, and save the first if it is better."""
+    codistiller = pl_module.codistiller
+    pl_module.codistiller = _idle_codistiller()  # both are judged as they would be used
+    try:
+        with own.in_place(codistiller.logit_shift):
+            own_loss = _validate(trainer)
+        global_loss = _validate(trainer)
+    finally:
+        pl_module.codistiller = codistiller
+    if is_saved := trainer.strategy.broadcast(is_better(own_loss, global_loss)):
+        with own.in_place(codistiller.logit_shift):
+            trainer.save_checkpoint(path, weights_only=True)
+    else:
+        trainer.strategy.remove_checkpoint(path)
+    codistiller.report(OwnModelCompared(own_loss, global_loss, is_saved))
 
 
 def _hide_single_rank() -> dict[str, str]:
@@ -207,7 +236,7 @@ def _validate(trainer: Trainer) -> float:
         trainer.fit_loop.epoch_loop.val_loop.run()
     finally:
         trainer.callbacks, trainer.loggers, trainer.training = callbacks, loggers, True
-    return float(trainer.callback_metrics["val_loss"])
+    return float(trainer.callback_metrics.get("val_loss", math.nan))  # only that of rank 0 counts
 
 
 def _is_last_step(trainer: Trainer) -> bool:

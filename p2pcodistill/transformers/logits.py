@@ -210,15 +210,18 @@ def head_of(model: nn.Module) -> str:
 
 def depends_on(result: Tensor, source: Tensor) -> bool:
     """Whether a gradient would flow from `result` to `source`."""
-    waiting, seen = [result.grad_fn], set()
+    waiting: list[tuple[Any, int]] = [(result.grad_fn, result.output_nr)]
+    seen = set()
     while waiting:
-        function = waiting.pop()
-        if function is None or function in seen:
+        function, index = edge = waiting.pop()
+        if function is None or edge in seen:
             continue
         if function is source.grad_fn or getattr(function, "variable", None) is source:
             return True
-        seen.add(function)
-        waiting.extend(before for before, _ in function.next_functions)
+        seen.add(edge)
+        # FSDP2 passes all inputs of a layer through one function, which returns each as it is.
+        is_passing = function.name().startswith("RegisterPostBackwardFunction")
+        waiting.extend(function.next_functions[index : index + 1] if is_passing else function.next_functions)
     return False
 
 

@@ -14,6 +14,7 @@ import copy
 import logging
 import math
 import os
+import shutil
 import weakref
 from collections.abc import Iterator, Mapping, Sized
 from pathlib import Path
@@ -29,12 +30,16 @@ from p2pcodistill.codistill.updates import Updates, describe_site
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.group.joining import check_options, find_site, join
 from p2pcodistill.strategies.global_model.description import describe_global_model
+from p2pcodistill.strategies.global_model.own_model import OwnModel, is_better
 from p2pcodistill.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.teachers.part import Published
+from p2pcodistill.telemetry.training_events import OwnModelCompared
 from p2pcodistill.transformers.checkpoints import STATE_FILE, choose_checkpoint, load_state, lock
 from p2pcodistill.transformers.comparison import Comparison, Step, answer
 from p2pcodistill.transformers.label_shift import correction, count_classes, has_plain_loss, is_classifier
 from p2pcodistill.transformers.logits import depends_on, observed, own_model
+
+OWN_MODEL_FOLDER = "own-model"
 
 _logger = logging.getLogger("p2pcodistill")
 
@@ -51,7 +56,8 @@ def codistil(trainer: Trainer, *, published: Published = "trained", **options: A
     model's keywords.
 
     If the site's file has the table `[global_model]`, the model is the global one when `trainer.train()` returns. The
-    trainer counts its examples and their classes, and corrects a classifier's loss for label shift.
+    trainer counts its examples and their classes, and corrects a classifier's loss for label shift. If the site's own model
+    is better on the evaluation set, it is saved as `own-model` in the `output_dir`.
 
     Under a node, `trainer.train()` resumes by itself from the newest complete checkpoint that this site has written in this
     run. Without a node, it trains alone, as before. The trainer takes care of `trainer.codistiller`, which with
@@ -135,6 +141,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self._comparison, self._has_plain_loss = comparison, has_plain_loss
         self._checkpoint: Path | None = None
         self._has_trained = self.is_trying_weights = False
+        self._own_model: OwnModel | None = None
+        self._has_contributed_all = False
         self._divides: bool | None = None  # the label loss by the number of labels in the update
         self._distillation_losses: list[Tensor] = []
         self.add_callback(_Steps(self))
@@ -178,15 +186,42 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         codistiller, can_evaluate = self.codistiller, self.eval_dataset is not None
         if self.args.load_best_model_at_end and not codistiller.has_global_model:
             codistiller.publish(has_changed=True)
+        has_choice = can_evaluate and codistiller.has_global_model
+        if has_choice and not self._has_contributed_all and not codistiller.stop_requested:
+            self._own_model = OwnModel(codistiller.exchanging)
         # Outside of training, some evaluations leave the model in half precision.
         self.is_in_train = self.is_trying_weights = True
         try:
             self.codistilled_updates.finish(evaluate if can_evaluate else None)
             self.is_trying_weights = False
-            if can_evaluate and codistiller.has_global_model and not codistiller.stop_requested:
-                self.evaluate()
+            if has_choice and not codistiller.stop_requested:
+                if self._own_model is None:
+                    self.evaluate()
+                else:
+                    self._choose_model(self._own_model)
         finally:
             self.is_in_train = self.is_trying_weights = False
+            self._own_model = None
+
+    def _choose_model(self, own: OwnModel) -> None:
+        """Evaluate the site's own model and then the global one, and save the first if it is better."""
+        prefix = self.evaluation_prefix
+        shift_K = self.codistiller.logit_shift if self._corrects_labels else None
+        with own.in_place(shift_K):
+            own_metrics = self.evaluate(metric_key_prefix="eval_own")
+        own_loss = own_metrics.get(f"eval_own{prefix.removeprefix('eval')}loss")
+        global_loss = self.evaluate().get(f"{prefix}loss")
+        if own_loss is None or global_loss is None:
+            return
+        # The trainer uploads all that is in its folder, unless the name begins like this.
+        folder = Path(self.args.output_dir, "_" * self.args.push_to_hub + OWN_MODEL_FOLDER)
+        if self.args.should_save:
+            shutil.rmtree(folder, ignore_errors=True)
+        if is_saved := is_better(own_loss, global_loss):
+            with own.in_place(shift_K):
+                self._save_if_sharded(str(folder))
+                super().save_model(str(folder), _internal_call=True)
+        self.codistiller.report(OwnModelCompared(own_loss, global_loss, is_saved))
 
     def _load_best_model(self) -> None:
         if self.codistiller.has_global_model:
@@ -243,6 +278,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
 
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
         """Save the model. In checkpoints, also save the codistiller, before the trainer deletes older ones."""
+        if not _internal_call and self._codistiller is not None and self._codistiller.has_global_model:
+            self._save_if_sharded(output_dir or self.args.output_dir)
         super().save_model(output_dir, _internal_call=_internal_call)
         finished = None if self._codistiller is None else self._codistiller.global_model
         if finished is not None and not _internal_call and self.args.should_save:
@@ -251,6 +288,15 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             Path(output_dir).mkdir(parents=True, exist_ok=True)  # a sharded model is saved later
             state = {"site": self.codistillation_site, "codistiller": self.codistiller.state_dict()}
             torch.save(state, Path(output_dir) / STATE_FILE)
+
+    def _save_if_sharded(self, folder: str) -> None:
+        """With sharded checkpoints, the trainer's `save_model` writes nothing. But no checkpoint has the global model."""
+        if self.is_fsdp_enabled and "FULL_STATE_DICT" not in str(
+            self.accelerator.state.fsdp_plugin.state_dict_type
+        ):
+            weights = self.accelerator.get_state_dict(self.model)
+            if self.args.should_save:
+                self._save(folder, state_dict=weights)
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         """Log to the node as well, and how the teachers do beside the user's own curves."""
@@ -270,8 +316,16 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         if self.codistiller.has_global_model and not hasattr(self, "codistilled_updates"):
             self._describe_site()
         self._restore_codistiller()
+        exchanging, step, num_steps = (
+            self.codistiller.exchanging,
+            self.state.global_step,
+            self.state.max_steps,
+        )
+        if exchanging is not None and step >= num_steps and self.eval_dataset is not None:
+            self._own_model = OwnModel(exchanging)  # the checkpoint has the site's last weights
         with _fit_to_copy(self.model):
-            self.codistilled_updates = Updates(self.codistiller, self.state.global_step, self.state.max_steps)
+            self.codistilled_updates = Updates(self.codistiller, step, num_steps)
+        self._has_contributed_all = exchanging is not None and exchanging.published_steps >= num_steps
 
     def _describe_site(self) -> None:
         """Tell the global model what the trainer only knows by now, unless the script has said it."""

@@ -26,6 +26,7 @@ from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.strategies.global_model.contribution import NOTE, Note
 from p2pcodistill.transformers import trainer as integration
+from p2pcodistill.transformers.logits import depends_on
 from tests.test_lightning import Classifier
 from tests.test_lightning import pytestmark as pytestmark
 from tests.transformers.test_trainer import DEFAULTS, arguments, bert, llama, second_half, texts, varied
@@ -169,6 +170,39 @@ def test_steps_that_were_contributed_before_a_crash_do_not_count_twice(
     )
 
 
+def test_a_crash_right_after_the_last_checkpoint_loses_no_step(members: Members, tmp_path: Path) -> None:
+    class Crash(TrainerCallback):
+        def on_save(self, *_: Any, **__: Any) -> None:
+            raise KeyboardInterrupt
+
+    members.start("berlin")
+    trainer = make_trainer(tmp_path, BERLIN, save_strategy="steps")
+    trainer.add_callback(Crash())
+    with pytest.raises(KeyboardInterrupt):
+        trainer.train()
+    assert members.note_of("berlin").step == 2
+    found = trained(tmp_path, BERLIN, resume=True, save_strategy="steps").model
+    assert members.note_of("berlin").step == 4
+    assert torch.allclose(found.classifier.bias, trainer.model.classifier.bias, atol=3e-3)
+
+
+def test_the_sites_own_model_is_saved_only_while_it_is_better(members: Members, tmp_path: Path) -> None:
+    members.start("tokyo")
+    trained(tmp_path, TOKYO, learning_rate=0.0)
+    assert not (tmp_path / "own-model").exists(), "alone, it is the global one"
+    members.start("berlin")
+    trainer = trained(tmp_path, BERLIN, learning_rate=0.0)
+    own = BertForSequenceClassification.from_pretrained(tmp_path / "own-model")
+    expected = trainer.model.classifier.bias + trainer.codistiller.logit_shift
+    assert torch.allclose(own.classifier.bias, expected), "it has the site's class frequencies"
+    assert are_equal(trainer.model.state_dict(), classifier().state_dict())
+    trained(tmp_path, BERLIN, learning_rate=0.0)
+    assert (tmp_path / "own-model").exists(), "a launch that has no weights of its own leaves it"
+    members.board.newest.clear()
+    trained(tmp_path, BERLIN, learning_rate=0.0)
+    assert not (tmp_path / "own-model").exists()
+
+
 @pytest.mark.parametrize("options", [{}, {"label_smoothing_factor": 0.1}])
 def test_a_classifier_is_trained_on_corrected_logits(
     options: dict[str, Any], members: Members, tmp_path: Path
@@ -185,6 +219,15 @@ def test_a_classifier_is_trained_on_corrected_logits(
     smoothing = options.get("label_smoothing_factor", 0.0)
     functional.cross_entropy(logits + shift, torch.tensor(BERLIN), label_smoothing=smoothing).backward()
     torch.testing.assert_close(gradients[0], model.classifier.bias.grad)
+
+
+def test_a_keyword_that_fsdp2_only_passes_on_does_not_count_as_part_of_the_loss() -> None:
+    from torch.distributed.fsdp._fully_shard._fsdp_param_group import RegisterPostBackwardFunction
+
+    given = [torch.ones((), requires_grad=True) for _ in range(2)]
+    hidden, num_items = RegisterPostBackwardFunction.apply(None, *given)
+    assert not depends_on(2 * hidden, given[1]), "or the correction would be divided by the number of ranks"
+    assert depends_on(hidden / num_items, given[1])
 
 
 def test_a_loss_of_the_scripts_own_is_not_corrected(
@@ -264,3 +307,28 @@ def test_lightning_ends_with_the_global_model_in_the_module_and_its_last_checkpo
         (20, 10, 10, True),
         (8, 4, 4, True),
     ]
+
+
+def fit_skewed(folder: Path, label: int, module: lightning.LightningModule, **options: Any) -> None:
+    rows = DataLoader(torch.eye(3)[[label] * 8], batch_size=4)
+    callbacks = [
+        lightning_integration.Codistillation(class_counts=[8 * (each == label) for each in range(4)]),
+        lightning.pytorch.callbacks.ModelCheckpoint(folder, save_last=True),
+    ]
+    quiet = {"enable_progress_bar": False, "enable_model_summary": False, "logger": False}
+    trainer = lightning.Trainer(max_epochs=2, callbacks=callbacks, accelerator="cpu", **quiet, **options)
+    trainer.fit(module, rows, rows)
+
+
+def test_lightning_saves_the_sites_own_model_where_it_is_better(members: Members, tmp_path: Path) -> None:
+    for label, site in enumerate(("berlin", "tokyo")):
+        members.start(site)
+        torch.manual_seed(0)
+        fit_skewed(tmp_path / site, label, module := Adaptive())
+    assert not (tmp_path / "berlin" / "own-model.ckpt").exists(), "alone, it is the global one"
+    own, last = (
+        Adaptive.load_from_checkpoint(tmp_path / "tokyo" / name, weights_only=True)
+        for name in ("own-model.ckpt", "last.ckpt")
+    )
+    assert are_equal(last.state_dict(), module.state_dict())
+    assert own(INPUTS[1]).softmax(0)[1] > last(INPUTS[1]).softmax(0)[1] + 0.1

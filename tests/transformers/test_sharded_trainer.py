@@ -63,11 +63,11 @@ def sft_trainer(folder: Path) -> Trainer:
     )
 
 
-def turn_on_fsdp2(trainer: Trainer) -> None:
+def turn_on_fsdp2(trainer: Trainer, saves_as: str = "SHARDED_STATE_DICT") -> None:
     """As `fsdp=True` does on GPUs. On CPUs, accelerate ignores that."""
     state = trainer.accelerator.state
     state.fsdp_plugin = FullyShardedDataParallelPlugin(
-        fsdp_version=2, auto_wrap_policy="transformer_based_wrap", state_dict_type="SHARDED_STATE_DICT"
+        fsdp_version=2, auto_wrap_policy="transformer_based_wrap", state_dict_type=saves_as
     )
     state.distributed_type, trainer.is_fsdp_enabled = DistributedType.FSDP, True
 
