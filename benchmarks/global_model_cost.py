@@ -1,14 +1,21 @@
 """`global_model_cost`: what the global model adds to a step, and how that grows with the members.
 
 The step is that of a BERT of 4.4 million parameters with LoRA, on 16 texts of 24 tokens. The exchange is measured on members
-in virtual time that have weights of the same shapes, and move them at random in place of training. Its processor time is
-all that a site spends: on the training thread, on the threads that encode and decode, and in its node.
+in virtual time that have the same model, and move its weights at random in place of training. Its processor time is all
+that a site spends while all members train: on the training thread, on the threads that encode and decode, and in its node,
+which has no sockets or files here. The simulator's clock and links count, too. Steps and exchanges are measured in turns, so that
+a busy machine slows both alike.
 """
 
 from __future__ import annotations
 
+import copy
+import gc
+import itertools
+import statistics
 import time
-from collections.abc import Sequence
+from dataclasses import dataclass
+from unittest import mock
 
 import peft
 import psutil
@@ -19,89 +26,155 @@ from benchmarks.figure import print_figure
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.group.joining import Join
+from p2pcodistill.simulation import copies as simulator
 from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.strategies.global_model.member import IMPORTANCE_INTERVALS
 from p2pcodistill.tasks.pretrained import load_network
 from p2pcodistill.topology.build import build_topology
 
 BASE = "google/bert_uncased_L-2_H-128_A-2"
-INTERVAL_STEPS, NUM_STEPS = 25, 100
+INTERVAL_STEPS = 25
+STEP_TIME_S = 0.05
+"""The virtual time of the slowest member's step."""
+SPREAD = 0.15
+"""The fastest member's step is shorter by this share, so contributions arrive at different steps, as real ones do."""
+NUM_ROUNDS = {2: 5, 8: 5, 32: 1}
+"""For each number of members. A round has one exchange with importance, and those without it that follow."""
+NUM_TIMED_STEPS = 8
 MAX_STEP_RATIO = 1.05
 
 
 class Wanderer:
-    """A member whose weights take a random walk."""
+    """A member whose weights take a random walk. It shares the frozen ones with `model`."""
 
-    def __init__(self, shapes: Sequence[torch.Size], join: Join) -> None:
-        self._model = nn.ParameterList(nn.Parameter(torch.full(shape, 0.02)) for shape in shapes)
-        optimizer = torch.optim.Adam(self._model.parameters())
-        for weights in self._model:
-            optimizer.state[weights] = {"step": 1000, "exp_avg_sq": torch.randn_like(weights).exp()}
-        self._codistiller = join(self._model, optimizer=optimizer, weight=1000, num_steps=NUM_STEPS)
+    def __init__(self, model: nn.Module, join: Join) -> None:
+        frozen = {id(weights): weights for weights in model.parameters() if not weights.requires_grad}
+        own = copy.deepcopy(model, frozen)
+        self._moments = {each: torch.ones_like(each) for each in own.parameters() if each.requires_grad}
+        optimizer = torch.optim.Adam(self._moments.keys())
+        for weights, moments in self._moments.items():
+            optimizer.state[weights] = {"step": 1000, "exp_avg_sq": moments}
+        self.codistiller = join(own, optimizer=optimizer, weight=1000, published="trained")
 
     def update(self) -> bool:
         """See `copies.Student`."""
-        if self._codistiller.num_steps % INTERVAL_STEPS == 0:
-            for weights in self._model:
-                weights.detach().add_(torch.randn_like(weights), alpha=0.01)
-        self._codistiller.step()
-        if self._codistiller.num_steps == NUM_STEPS:
-            self._codistiller.finish()
-        return self._codistiller.num_steps < NUM_STEPS
+        if self.codistiller.num_steps % INTERVAL_STEPS == 0:
+            for weights, moments in self._moments.items():
+                weights.detach().add_(moments.normal_(), alpha=0.01)
+                moments.exp_()
+        self.codistiller.step()
+        return True
 
 
-def measure_step() -> tuple[float, list[torch.Size]]:
-    """The processor seconds of a step alone, and the shapes of the trained weights."""
-    network, _ = load_network(BASE, "main", "AutoModelForSequenceClassification", num_labels=77)
-    model = peft.get_peft_model(
-        network, peft.LoraConfig(r=8, target_modules="all-linear", task_type="SEQ_CLS")
-    ).train()
-    trained = [weights for weights in model.parameters() if weights.requires_grad]
-    optimizer, times_s = torch.optim.AdamW(trained), []
-    for _ in range(45):
-        times_s.append(time.process_time())
-        model(input_ids=torch.randint(1000, (16, 24)), labels=torch.randint(77, (16,))).loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
-    return (time.process_time() - times_s[5]) / len(times_s[5:]), [weights.shape for weights in trained]
+class LoneSite:
+    """Really trains the model, without any exchange."""
+
+    def __init__(self) -> None:
+        network, _ = load_network(BASE, "main", "AutoModelForSequenceClassification", num_labels=77)
+        adapters = peft.LoraConfig(r=8, target_modules="all-linear", task_type="SEQ_CLS")
+        self.model = peft.get_peft_model(network, adapters).train()
+        self.trained = [weights for weights in self.model.parameters() if weights.requires_grad]
+        self._optimizer = torch.optim.AdamW(self.trained)
+
+    def measure_step(self) -> float:
+        """The processor seconds of a step. A first one, which fills the caches, does not count."""
+        times_s = []
+        for _ in range(1 + NUM_TIMED_STEPS):
+            texts, labels = torch.randint(1000, (16, 24)), torch.randint(77, (16,))
+            self.model(input_ids=texts, labels=labels).loss.backward()
+            self._optimizer.step()
+            self._optimizer.zero_grad()
+            times_s.append(time.process_time())
+        return (times_s[-1] - times_s[0]) / NUM_TIMED_STEPS
 
 
-def measure_exchange(shapes: Sequence[torch.Size], num_members: int) -> tuple[float, float, Copies]:
-    """A site's processor seconds for each step, and its memory in bytes. The copies must be kept, or others reuse that."""
-    before_s, before_bytes = time.process_time(), psutil.Process().memory_info().rss
+@dataclass(frozen=True, slots=True)
+class Cost:
+    """What the exchange takes at one site. The `copies` must be kept, or later ones reuse their memory."""
+
+    shares: list[float]
+    """For each round, the processor time of the exchange over that of the steps."""
+    step_s: float
+    num_bytes: float
+    copies: Copies
+
+
+def measure_exchange(alone: LoneSite, num_members: int) -> Cost:
+    """Run the rounds. They begin after the first exchange, and between two exchanges."""
+    names = [f"site{index}" for index in range(num_members)]
+    gc.collect()
+    before_bytes = psutil.Process().memory_info().rss
+    members: list[Wanderer] = []
+
+    def make_member(_name: str, join: Join) -> Wanderer:
+        members.append(Wanderer(alone.model, join))
+        return members[-1]
+
     copies = Copies(
-        build_topology("full", [f"site{index}" for index in range(num_members)]),
-        lambda _name, join: Wanderer(shapes, join),
+        build_topology("full", names),
+        make_member,
         codistillation=CodistillationConfig(exchange_interval_steps=INTERVAL_STEPS),
         global_model=GlobalModelConfig(),
+        step_time_s={
+            name: STEP_TIME_S * (1 - SPREAD * index / (num_members - 1)) for index, name in enumerate(names)
+        },
     )
-    copies.run()
-    num_bytes = psutil.Process().memory_info().rss - before_bytes
-    return (time.process_time() - before_s) / num_members / NUM_STEPS, num_bytes / num_members, copies
+    stops: list[tuple[float, float, float, int]] = []
+
+    def stop() -> None:
+        stopped_s, step_s = time.process_time(), alone.measure_step()
+        num_steps = sum(member.codistiller.num_steps for member in members)
+        stops.append((stopped_s, step_s, time.process_time(), num_steps))
+
+    interval_s = INTERVAL_STEPS * STEP_TIME_S
+    times_s = [
+        (1.5 + IMPORTANCE_INTERVALS * index) * interval_s for index in range(NUM_ROUNDS[num_members] + 1)
+    ]
+    for time_s in times_s:
+        copies.network.clock.call_at(time_s, stop)
+    # The simulator would swap the random states at each step, which no real site does.
+    with mock.patch.multiple(simulator, random_states=lambda _: {}, restore_random_states=lambda *_: None):
+        copies.run(times_s[-1] + STEP_TIME_S)
+    shares = [
+        (ended_s - begun_s) / (last - first) / statistics.mean((before_s, after_s))
+        for (_, before_s, begun_s, first), (ended_s, after_s, _, last) in itertools.pairwise(stops)
+    ]
+    gc.collect()
+    num_bytes = (psutil.Process().memory_info().rss - before_bytes) / num_members
+    return Cost(shares, statistics.median(step_s for _, step_s, _, _ in stops), num_bytes, copies)
 
 
 def main() -> None:
     """Print the figures."""
     torch.set_num_threads(1)
-    step_s, shapes = measure_step()
-    measure_exchange(shapes, 2)  # imports and caches
-    costs = {num_members: measure_exchange(shapes, num_members) for num_members in (2, 8, 32)}
-    on = f"{sum(shape.numel() for shape in shapes)} trained weights, an exchange every {INTERVAL_STEPS} steps"
+    alone = LoneSite()
+    costs = {num_members: measure_exchange(alone, num_members) for num_members in NUM_ROUNDS}
+    shares = {num_members: statistics.median(cost.shares) for num_members, cost in costs.items()}
+    on = f"{sum(map(torch.numel, alone.trained))} trained weights, an exchange every {INTERVAL_STEPS} steps"
     for num_members in (2, 8):
-        ratio = 1 + costs[num_members][0] / step_s
-        figure, unit = f"global_model_step_{num_members}", "processor time of a step / that of a step alone"
+        ratio, cost = 1 + shares[num_members], costs[num_members]
         print_figure(
-            figure, round(ratio, 3), unit, f"at most {MAX_STEP_RATIO}", holds=ratio <= MAX_STEP_RATIO, on=on
+            f"global_model_step_{num_members}",
+            round(ratio, 3),
+            "processor time of a step / that of a step alone",
+            f"at most {MAX_STEP_RATIO}",
+            holds=ratio <= MAX_STEP_RATIO,
+            on=on,
+            rounds=[round(1 + share, 3) for share in cost.shares],
+            step_s=round(cost.step_s, 4),
         )
-    for index, what in enumerate(("time", "memory")):
-        ratio = costs[32][index] / costs[8][index]
-        unit = f"a site's {what} for the exchange with 32 members / with 8"
+    growths = {"time": shares, "memory": {num_members: cost.num_bytes for num_members, cost in costs.items()}}
+    for what, amounts in growths.items():
+        ratio = amounts[32] / amounts[8]
         print_figure(
             f"global_model_{what}_growth",
             round(ratio, 2),
-            unit,
+            f"a site's {what} for the exchange with 32 members / with 8",
             "at most 31 / 7",
             holds=ratio <= 31 / 7,
             on=on,
+            with_8=round(amounts[8], 3),
+            with_32=round(amounts[32], 3),
         )
 
 
