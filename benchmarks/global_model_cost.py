@@ -3,8 +3,8 @@
 The step is that of a BERT of 4.4 million parameters with LoRA, on 16 texts of 24 tokens. The exchange is measured on members
 in virtual time that have the same model, and move its weights at random in place of training. Its processor time is all
 that a site spends while all members train: on the training thread, on the threads that encode and decode, and in its node,
-which has no sockets or files here. The simulator's clock and links count, too. Steps and exchanges are measured in turns, so that
-a busy machine slows both alike.
+which has no sockets or files here. The simulator's clock and links count, too. Steps and exchanges are measured in turns,
+so that a busy machine slows both alike.
 """
 
 from __future__ import annotations

@@ -169,7 +169,7 @@ class Quantizer:
             weights, reference, alphabet, step, largest
         )
         steps = (
-            step.split(_CHUNK_BLOCKS)
+            torch.split(step, _CHUNK_BLOCKS)
             if isinstance(step, Tensor)
             else [step] * -(-num_scales // _CHUNK_BLOCKS)
         )
