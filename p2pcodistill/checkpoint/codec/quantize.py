@@ -168,14 +168,11 @@ class Quantizer:
         is_rounding = not isinstance(step, Tensor) and _must_round(
             weights, reference, alphabet, step, largest
         )
-        steps = (
-            torch.split(step, _CHUNK_BLOCKS)
-            if isinstance(step, Tensor)
-            else [step] * -(-num_scales // _CHUNK_BLOCKS)
-        )
+        num_chunks = max(1, -(-num_scales // _CHUNK_BLOCKS))
+        steps = torch.split(step, _CHUNK_BLOCKS) if isinstance(step, Tensor) else [step] * num_chunks
         quantize = _quantize_ternary if alphabet.num_levels == 1 else _quantize_uniform
         for chunk_step, target, held, chunk_scales, chunk_symbols in zip(
-            steps or [step],
+            steps,
             torch.split(weights, CHUNK_ELEMENTS),
             torch.split(reference, CHUNK_ELEMENTS),
             torch.split(scales, _CHUNK_BLOCKS),
