@@ -169,7 +169,9 @@ class Quantizer:
             weights, reference, alphabet, step, largest
         )
         num_chunks = max(1, -(-num_scales // _CHUNK_BLOCKS))
-        steps = torch.split(step, _CHUNK_BLOCKS) if isinstance(step, Tensor) else [step] * num_chunks
+        steps: Sequence[float | Tensor] = (
+            torch.split(step, _CHUNK_BLOCKS) if isinstance(step, Tensor) else [step] * num_chunks
+        )
         quantize = _quantize_ternary if alphabet.num_levels == 1 else _quantize_uniform
         for chunk_step, target, held, chunk_scales, chunk_symbols in zip(
             steps,
