@@ -3,8 +3,10 @@
 A file in `simulations/results/` is the `comparison.json` of `p2pcodistill compare`, with a `title`, the `command`, the
 `commit` and the `hardware`, and perhaps a `description`. A page asks for what stands between two comments:
 
-    <!-- results: summary banking77 -->    one row for each way of training; `sites` has one for each site, `all` every file
+    <!-- results: summary banking77 -->    one row for each way of training; `sites` has one for each site
     <!-- end of results -->
+
+Without a name, `overview` has a row for each file, and `all` a section.
 
 Each file also gets a picture, `docs/images/results-NAME.png`, which records the digest of the figures that it shows.
 """
@@ -16,7 +18,7 @@ import json
 import re
 import statistics
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -32,7 +34,10 @@ _NAMES = {
     "fedadam": "FedAdam",
     OURS: "global model",
     "pooled": "pooled data",
+    "slow-site": "with a slow site",
+    "late-site": "with a late site",
 }
+_USUAL_ARMS = ("alone", "fedavg", OURS, "pooled")
 _BLOCK = re.compile(r"^(<!-- results: (\w+)(?: ([\w-]+))? -->\n).*?^(<!-- end of results -->)$", re.M | re.S)
 
 
@@ -70,7 +75,19 @@ class Result:
     def caption(self) -> str:
         """What the figures for all sites are."""
         seeds = "one seed" if len(self.seeds) == 1 else f"mean of {len(self.seeds)} seeds ± half their range"
-        return f"{self.metric_name} on {self.num_test_rows[ALL_SITES]:,} test rows ({seeds})"
+        better = ", lower is better" * (self.metric in ("loss", "rmse"))
+        return f"{self.metric_name} on {self.num_test_rows[ALL_SITES]:,} test rows ({seeds}{better})"
+
+    def gap_closed(self, arm: str) -> str:
+        """How much of the way from lone sites to pooled data this arm goes; empty if those two are within their spread."""
+        arms = self.values[ALL_SITES]
+        if not {arm, "alone", "pooled"} <= arms.keys():
+            return ""
+        alone, pooled = arms["alone"], arms["pooled"]
+        if min(alone) <= max(pooled) and min(pooled) <= max(alone):
+            return ""
+        start, end = statistics.fmean(alone), statistics.fmean(pooled)
+        return f"{(statistics.fmean(arms[arm]) - start) / (end - start):.0%}"
 
     def figure(self, values: Sequence[float] | None) -> str:
         """The mean over the seeds, with half their range. An accuracy is shown in percent."""
@@ -101,6 +118,8 @@ def with_results(text: str, results: dict[str, Result]) -> str:
     def block(match: re.Match[str]) -> str:
         if match[2] == "all":
             lines = [line for result in results.values() for line in ("", *_section(result))][1:]
+        elif match[2] == "overview":
+            lines = [*_overview(results.values())]
         else:
             lines = [*{"summary": _summary, "sites": _by_site}[match[2]](results[match[3]])]
         return "\n".join([match[1], *lines, "", match[4]])
@@ -110,6 +129,17 @@ def with_results(text: str, results: dict[str, Result]) -> str:
 
 def _row(*cells: str) -> str:
     return f"| {' | '.join(cells)} |"
+
+
+def _overview(results: Iterable[Result]) -> Iterator[str]:
+    yield _row("sites", "metric", *(_NAMES[arm] for arm in _USUAL_ARMS), "gap closed by the global model")
+    yield "|---" * (3 + len(_USUAL_ARMS)) + "|"
+    for result in results:
+        arms = result.values[ALL_SITES]
+        if OURS in arms:
+            anchor = re.sub(r"[^\w -]", "", result.title.lower()).replace(" ", "-")
+            figures = (result.figure(arms.get(arm)) for arm in _USUAL_ARMS)
+            yield _row(f"[{result.title}](#{anchor})", result.metric_name, *figures, result.gap_closed(OURS))
 
 
 def _summary(result: Result) -> Iterator[str]:
