@@ -32,6 +32,7 @@ from p2pcodistill.group.joining import Join as Join
 from p2pcodistill.group.joining import join
 from p2pcodistill.metrics.scores import FEW_ROWS
 from p2pcodistill.runfolder import CONFIG_FILE, OWN_MODEL_FILE, PREDICTIONS_FILE
+from p2pcodistill.strategies.global_model import own_model
 from p2pcodistill.strategies.global_model.description import describe_global_model
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import Evaluation, FineTuning, Predictions, Task, load_task
@@ -54,7 +55,7 @@ from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.meter import Meter
 from p2pcodistill.trainer.model_file import folder_of, remove_model, require_writable, save_model
 from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_step
-from p2pcodistill.trainer.own_model import MAX_OWN_LOSS_RATIO, OwnModel, is_clearly_better
+from p2pcodistill.trainer.own_model import OwnModel, is_clearly_better
 from p2pcodistill.trainer.predictions import save_predictions
 from p2pcodistill.trainer.private import make_private
 from p2pcodistill.trainer.rng import random_states, restore_random_states, seed_random_states
@@ -349,7 +350,7 @@ class Training:
         path = self._model_path.with_name(OWN_MODEL_FILE)
         with self._own_model.in_place(self._codistiller.logit_shift):
             own = self.evaluate(self._model)
-            if is_better := bool(own.loss < MAX_OWN_LOSS_RATIO * global_loss):
+            if is_better := own_model.is_better(own.loss, global_loss):
                 save_model(self._model, path, self._fine_tuning)
             else:
                 remove_model(path)

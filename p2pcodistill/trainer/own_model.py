@@ -13,8 +13,6 @@ from p2pcodistill.metrics.intervals import mean_of
 from p2pcodistill.metrics.scores import FEW_ROWS
 from p2pcodistill.tasks.base import Predictions
 
-MAX_OWN_LOSS_RATIO = 0.99
-"""The own model is saved if its validation loss is below this share of the global model's."""
 _TOLERANCE = 0.05
 """Of probabilities, which may have been computed in bfloat16."""
 

@@ -24,6 +24,8 @@ _NOTE_BLOCK_BYTES = 256
 """Notes are padded to a multiple of this: a delta frame needs tensors of the same shapes as the frame before."""
 MAX_COUNT = 1 << 48
 _MAX_DIGEST_CHARACTERS = 64
+_NUM_FIRST_FIELDS = 11
+"""A note has at least the fields up to `digest`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +49,8 @@ class Note:
     """For each class, -2 log2 of its frequency at the site, rounded; empty if the site does not tell."""
     digest: str = ""
     """Of the global model with which the member has ended; empty before that."""
+    discarded_progress: float = 0.0
+    """How far its weights moved in the last interval that it discarded as too far."""
 
     def encode(self) -> Tensor:
         """The tensor called `NOTE`."""
@@ -66,14 +70,15 @@ class Note:
         except (ValueError, msgpack.UnpackException):
             values = None
         kinds = [type(field.default) for field in fields(cls)]
-        if type(values) is not list or [*map(type, values[: len(kinds)])] != kinds:
+        known = values[: len(kinds)] if type(values) is list else []
+        if [*map(type, known)] != kinds[: max(len(known), _NUM_FIRST_FIELDS)]:
             raise MalformedError("the note of its contribution cannot be read")
-        note = cls(*values[: len(kinds)])
+        note = cls(*known)
         counts = (note.serial, note.step, note.num_exchanges, note.num_steps, note.interval_steps - 1)
         if not (
             all(0 <= count < MAX_COUNT for count in counts)
             and 0 < note.weight <= MAX_WEIGHT
-            and 0 <= note.largest_progress < math.inf
+            and all(0 <= size < math.inf for size in (note.largest_progress, note.discarded_progress))
             and len(note.digest) <= _MAX_DIGEST_CHARACTERS
         ):
             raise MalformedError("the note of its contribution has an impossible weight or step")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -277,6 +278,7 @@ class Member:
             size = rms(progress_N)
             if why := self._why_unsound(size, amounts_N, buffers):
                 self._exchange.report(ContributionLeftOut(note.step, site, why))
+                note = replace(note, discarded_progress=size if math.isfinite(size) else 0.0)
             else:
                 importance_N = None if second_moments_N is None else importance_of(second_moments_N)
                 note = replace(
@@ -304,6 +306,10 @@ class Member:
         usual = self.total.usual_progress(self.roster.site, note.num_exchanges + 1)
         if note.largest_progress:
             usual = note.largest_progress if usual == math.inf else max(usual, note.largest_progress)
+        if self.others:  # if most have speeded up, as by a schedule, then that is usual now
+            usual = max(
+                usual, statistics.median_low(each.discarded_progress for each in self.others.values())
+            )
         if size > MAX_PROGRESS_RATIO * usual:
             return f"its weights moved {size / usual:.0f} times as far as usual"
         return None

@@ -78,7 +78,7 @@ def event_in_words(event: Event, site: str) -> str | None:
             )
             return (
                 f"has also saved its own model, with a loss of {loss:.3f} against {global_loss:.3f}{rows}. That may be "
-                "chance: use model, unless `p2pcodistill evaluate` shows on other data that own-model is better"
+                "chance: use model, unless a test on other data shows that own-model is better"
             )
         case OwnModelCompared(float(loss), float(global_loss), True):
             return (

@@ -212,6 +212,18 @@ def test_a_member_that_diverges_does_not_ruin_the_model(site: Site) -> None:
     assert score(run) > 0.9
 
 
+def raise_the_rate(student: Student) -> None:
+    student.optimizer.param_groups[0]["lr"] = 1e-5 if student.num_updates < 20 else 0.01
+
+
+def test_a_jump_of_the_learning_rate_at_all_members_costs_only_one_interval() -> None:
+    run = train(sites=dict.fromkeys(NAMES, Site(ALL, before_step=raise_the_rate)))
+    for name in NAMES:
+        assert [event.step for event in run.of(ContributionLeftOut, name) if event.member == name][:1] == [30]
+    assert run.differ() == []
+    assert score(run) > 0.9
+
+
 def test_inverted_labels_are_named_and_revoking_takes_them_out() -> None:
     sites = dict.fromkeys(NAMES, Site(ALL, num_rows=200)) | {
         "d": Site(ALL, num_rows=300, relabel=lambda labels: 7 - labels)
