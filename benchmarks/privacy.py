@@ -18,6 +18,7 @@ from __future__ import annotations
 import argparse
 import csv
 import functools
+import logging
 import math
 import random
 import statistics
@@ -162,6 +163,8 @@ def _heart(options: argparse.Namespace) -> None:
     )
     if not all(sites + tests):
         raise DataError(f"{options.data}: each hospital needs rows whose split is train, and test")
+    # Sites validate on their training rows, and would warn of that. Those figures are not used.
+    logging.getLogger("p2pcodistill").setLevel(logging.ERROR)
     for epsilon in options.epsilons:
         values = [
             _percent(sites, task=HEART, tests=tests, epsilon=epsilon, seed=seed, changes=options.set)

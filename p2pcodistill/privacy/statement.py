@@ -106,10 +106,10 @@ def _not_covered(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
     yield "- Settings and initial weights that were chosen or trained on these records, and runs without [privacy]."
     if config.uses_task:
         yield "- A CSV file that is not well-formed: a quote that is opened in one row and closed in another joins them."
-    if not config.uses_task or config.task.name != "table":
+    if config.privacy is not None and config.privacy.max_rows_at_once > 1:
         yield (
-            "- A model in which the rows of a batch influence each other. One is refused if five rows show this, which "
-            "finds mistakes, but is no proof."
+            "- Rows that influence each other because they are computed together: by the model's design, which is tried on "
+            "five rows, or by rounding that a member's crafted weights amplify. privacy.max_rows_at_once = 1 rules this out."
         )
     yield "- Runs whose ledger was deleted, copied or restored from a backup."
     yield "- Rounding: the proof is for real numbers, and computers calculate with floating-point numbers."

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from privacy.clinics import site_table
+from privacy.clinics import PRIVACY, site_table
 
 from p2pcodistill.config.privacy import privacy_spec_of
 from p2pcodistill.config.site import NodeConfig
@@ -25,8 +25,10 @@ def statement(folder: Path, **tables: Any) -> str:
 def test_what_a_task_or_a_script_leaves_open_is_named(tmp_path: Path) -> None:
     table, script = statement(tmp_path), statement(tmp_path, group={"script": "train.py"})
 
-    assert "not well-formed" in table and "influence each other" not in table
-    assert "What the script train.py does" in script and "influence each other" in script
+    assert "not well-formed" in table and "not well-formed" not in script
+    assert "What the script train.py does" in script
+    assert "influence each other" in table
+    assert "influence each other" not in statement(tmp_path, privacy=PRIVACY | {"max_rows_at_once": 1})
 
 
 def test_a_weight_and_a_card_are_named_if_they_leave(tmp_path: Path) -> None:
