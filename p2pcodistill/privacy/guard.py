@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -87,6 +88,11 @@ class GuardedGlobalModel(GlobalModel):
     def finish(self, evaluate: Evaluate, step: int) -> bool | None:
         with self._guarded():
             return super().finish(evaluate, step)
+
+    def state_dict(self) -> dict[str, Any] | None:
+        """The next launch publishes the progress that a training checkpoint holds."""
+        self.verify()
+        return super().state_dict()
 
     def restart(self, step: int, *, teacher: str | None) -> None:
         self._require_charged(step)

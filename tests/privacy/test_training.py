@@ -69,6 +69,11 @@ def write_weights(site: Alone) -> None:
     site.codistiller.finish()
 
 
+def save_written_weights(site: Alone) -> None:
+    site.model[0].weight.data[0] = site.inputs_NF[0]
+    site.codistiller.state_dict()  # the next launch would publish its progress
+
+
 def use_another_optimizer(site: Alone) -> None:
     site.losses(torch.arange(5)).sum().backward()
     torch.optim.SGD(site.model.parameters(), lr=0.1).step()
@@ -87,6 +92,7 @@ def update_running_statistics(site: Alone) -> None:
         (step_twice, "and no other"),
         (use_a_closure, "and no other"),
         (write_weights, "'0.weight' has been changed"),
+        (save_written_weights, "'0.weight' has been changed"),
         (use_another_optimizer, "has been changed"),
         (update_running_statistics, "'1.running_mean' has been changed"),
     ],
