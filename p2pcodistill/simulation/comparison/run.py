@@ -99,6 +99,7 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     everything = [file for files in tests.values() for file in files]
     tests[ALL_SITES] = [write_rows(folder / "test.jsonl", common_test)] if common_test else everything
     loaded = load_scenario(path)
+    print("Testing the models of all arms on the test rows ...", file=stream, flush=True)
     results = score_arms(loaded, (folder / "latest").resolve(), loaded.task, tests)
     sizes = {name: len(rows.train) for name, rows in sites.items()}
     sizes[ALL_SITES] = sum(sizes.values())
