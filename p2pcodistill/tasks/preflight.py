@@ -21,13 +21,18 @@ from p2pcodistill.tasks.folder import offered
 def require_own_data(config: NodeConfig, base_folder: Path) -> None:
     """Raise UserError if the data of the site's task is missing or unfit, as far as a quick look shows."""
     run_folder = run_folder_of(config, base_folder)
+    task = config.task.located_in(base_folder)
     with blame_machine_if_trained(run_folder):
         require_data(
-            config.task.located_in(base_folder),
+            task,
             own_files=(identity_file_of(config, base_folder), run_folder),
             batch_size=config.training.batch_size,
             num_ranks=config.group.num_ranks,
         )
+        if config.privacy is not None:
+            from p2pcodistill.data.formats.guesses import refuse_guesses  # late: few nodes need the readers
+
+            refuse_guesses(task, [path for path in task.data if not is_hub_source(path)])
 
 
 def require_data(

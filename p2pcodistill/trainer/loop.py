@@ -146,7 +146,9 @@ class Training:
         self._published: Published = (
             "trained" if getattr(self._task, "published", "all") == "trained" else "all"
         )
-        self._private = None if spec.privacy is None else make_private(self._task, self._model, spec.privacy)
+        self._private = (
+            None if spec.privacy is None else make_private(self._task, spec.task, self._model, spec.privacy)
+        )
         self._codistiller = join(
             self._model,
             forward=self._task.forward,

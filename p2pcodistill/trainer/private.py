@@ -9,17 +9,18 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.config.privacy import PrivacySpec
+from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.data.formats.guesses import refuse_guesses
 from p2pcodistill.privacy.training import PrivateTraining
 
 
-def make_private(task: Any, model: nn.Module, spec: PrivacySpec) -> PrivateTraining:
+def make_private(task: Any, config: TaskConfig, model: nn.Module, spec: PrivacySpec) -> PrivateTraining:
     """The private training of a `task` that has `read_batch(indices)` and `groups`, the unit of each training row.
 
     LoRA's first matrices stay as they are: noise in both factors would multiply (Sun et al. 2024, arXiv 2403.12313).
     Raises DataError.
     """
-    refuse_guesses(task._config, task._config.data)
+    refuse_guesses(config, config.data)
     # Rows are numbered by their length, if they have one, so that the parts of a batch need little padding.
     order_N = getattr(task, "lengths_N", torch.zeros(task.num_examples, device="cpu")).argsort(stable=True)
 

@@ -125,5 +125,7 @@ def test_the_command_refuses_before_there_is_a_ledger_and_the_worker_before_a_st
     assert main(["privacy", str(tmp_path / "north.toml")]) == 2
     assert "task.format.decimal" in capsys.readouterr().err
     assert not (tmp_path / "north.ledgers").exists()
+    assert main(["node", str(tmp_path / "north.toml"), "--check"]) == 2
+    assert "task.format.decimal" in "".join(capsys.readouterr())
     with pytest.raises(DataError, match=r"task\.format\.decimal"):
         Run(tmp_path, [table])

@@ -117,6 +117,8 @@ def test_a_site_from_its_ledger_to_its_statement(tmp_path: Path, capfd: pytest.C
     subprocess.run([sys.executable, "-m", "p2pcodistill", "node", file], check=True)
     assert "20 of 20 steps are spent" in " ".join(capfd.readouterr().out.split())
     assert "epsilon = 3 and delta = 1e-05 for each patient; 20 of 20 steps" in told(0, "status", run_folder)
+    told(0, "report", run_folder)
+    assert "differential privacy: epsilon = 3 and" in (run_folder / "report.html").read_text()
     assert "20 steps are spent, so restore it" in told(2, "privacy", file, "--set", "training.num_steps=30")
     ledger.rename(tmp_path / "moved")
     assert "a new one would hide what has been sent" in told(2, "privacy", file)
