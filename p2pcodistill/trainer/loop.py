@@ -32,7 +32,7 @@ from p2pcodistill.group.joining import Join as Join
 from p2pcodistill.group.joining import join
 from p2pcodistill.metrics.scores import FEW_ROWS
 from p2pcodistill.runfolder import CONFIG_FILE, OWN_MODEL_FILE, PREDICTIONS_FILE
-from p2pcodistill.strategies.global_model import own_model
+from p2pcodistill.strategies.global_model import harm, own_model
 from p2pcodistill.strategies.global_model.description import describe_global_model
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import Evaluation, FineTuning, Predictions, Task, load_task
@@ -344,7 +344,10 @@ class Training:
         if self._codistiller.has_global_model and (self._num_held_out or FEW_ROWS) < FEW_ROWS:
             return math.nan  # no member is named as harmful from a handful of rows
         # Otherwise, every member with other labels would seem to do harm.
-        with self._own_model.with_class_frequencies(self._codistiller.logit_shift):
+        shift_K, counts = self._codistiller.logit_shift, getattr(self._task, "class_counts", None)
+        if shift_K is None and self._codistiller.has_global_model and counts and not all(counts):
+            shift_K = harm.without_absent_classes(counts)
+        with self._own_model.with_class_frequencies(shift_K):
             return float(self.evaluate(self._model).loss)
 
     def _save_own_model(self, global_loss: float) -> None:

@@ -50,7 +50,7 @@ class Note:
     digest: str = ""
     """Of the global model with which the member has ended; empty before that."""
     discarded_progress: float = 0.0
-    """How far its weights moved in the last interval that it discarded as too far."""
+    """How far its weights moved in its last interval, if it discarded that as too far."""
 
     def encode(self) -> Tensor:
         """The tensor called `NOTE`."""

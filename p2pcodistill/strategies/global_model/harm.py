@@ -7,7 +7,7 @@ differ again.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -38,6 +38,13 @@ def suspects_of(site: str, counted: Mapping[str, Contribution]) -> dict[str, Ten
         (name for name in alignment if alignment[name] < MAX_ALIGNMENT), key=alignment.__getitem__
     )
     return {name: counted[name].amounts_N for name in suspects[:MAX_SUSPECTS]}
+
+
+def without_absent_classes(class_counts: Sequence[float]) -> Tensor:
+    """What to add to the logits so that a model is only judged on the classes that this site has. A member with other
+    classes makes these more likely, which is no harm."""
+    counts_K = torch.tensor(class_counts, dtype=torch.float32, device="cpu")
+    return -counts_K.sum().log1p() * (counts_K == 0)
 
 
 def find_harmful(loss: float, losses_without: Mapping[str, float]) -> dict[str, list[float]]:

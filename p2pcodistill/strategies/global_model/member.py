@@ -285,6 +285,7 @@ class Member:
                     note,
                     num_exchanges=note.num_exchanges + 1,
                     largest_progress=max(note.largest_progress, size),
+                    discarded_progress=0.0,
                     has_importance=note.has_importance or importance_N is not None,
                 )
                 own = Contribution(
@@ -308,7 +309,10 @@ class Member:
             usual = note.largest_progress if usual == math.inf else max(usual, note.largest_progress)
         if self.others:  # if most have speeded up, as by a schedule, then that is usual now
             usual = max(
-                usual, statistics.median_low(each.discarded_progress for each in self.others.values())
+                usual,
+                statistics.median_low(
+                    max(each.discarded_progress, each.largest_progress) for each in self.others.values()
+                ),
             )
         if size > MAX_PROGRESS_RATIO * usual:
             return f"its weights moved {size / usual:.0f} times as far as usual"

@@ -17,6 +17,7 @@ from strategies.global_model.hospitals import (
 
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.link_messages import TrustChanged
+from p2pcodistill.strategies.global_model.harm import without_absent_classes
 from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.training_events import (
     ContributionLeftOut,
@@ -210,6 +211,33 @@ def test_a_member_that_diverges_does_not_ruin_the_model(site: Site) -> None:
     assert run.of(ContributionLeftOut, "d")[0].member == "d"
     assert run.differ() == []
     assert score(run) > 0.9
+
+
+def test_an_interval_that_the_other_member_discarded_long_ago_excuses_no_divergence() -> None:
+    def jump_at(step: int) -> Site:
+        def jump(student: Student) -> None:
+            if student.num_updates == step:
+                student.model[0].weight.data.add_(30.0)
+
+        return Site(ALL, before_step=jump)
+
+    run = train(names=NAMES[:2], sites={"a": jump_at(45), "b": jump_at(15)})
+    assert [*ending(run, "b").steps] == ["a", "b"]
+    assert score(run) > 0.9
+
+
+def test_honest_members_with_other_classes_are_not_named_without_the_correction(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    @torch.no_grad()
+    def evaluate(student: Student) -> float:
+        inputs_NF, labels_N = student.validation
+        shift_K = without_absent_classes(student.labels_N.bincount(minlength=len(ALL)).tolist())
+        return float(torch.nn.functional.cross_entropy(student.model.eval()(inputs_NF) + shift_K, labels_N))
+
+    monkeypatch.setattr(Student, "evaluate", evaluate)
+    run = train(corrects_label_shift=False)
+    assert [ending(run, name).harmful for name in NAMES] == [{}] * 4
 
 
 def raise_the_rate(student: Student) -> None:
