@@ -14,7 +14,7 @@ from torch import Tensor
 from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.errors import ConfigError, RefusedError
+from p2pcodistill.errors import ConfigError, RefusedError, SchemaMismatchError
 from p2pcodistill.strategies.global_model.arrivals import Arrivals, OtherStartError
 from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note, rms
 from p2pcodistill.strategies.global_model.pace import Waiting, leads
@@ -34,7 +34,7 @@ FAR_AHEAD_INTERVALS = 2
 """Members that are farther ahead than this do not train along with this site, so it has to keep what they have taught."""
 IMPORTANCE_INTERVALS = 3
 REPAIR_WAIT_S = 30.0
-"""How long a member is still awaited once its frames have been refused: the node may fetch damaged or outdated ones anew."""
+"""How long a member is still awaited once its model has been refused: the frames may be outdated, and newer ones fit."""
 SAVED_FIELDS = ("step", "num_exchanges", "largest_progress")
 """What a training checkpoint keeps of the site's note."""
 _MAX_AMOUNT = torch.finfo(torch.float16).max
@@ -113,7 +113,7 @@ class Member:
         return [name for name in self.roster.others if name not in self.arrivals.revoked]
 
     def worth_awaiting(self, members: Iterable[str]) -> list[str]:
-        """These `members`, without those whose frames have been refused for a while."""
+        """These `members`, without those whose models have been refused for a while."""
         since_s = self.clock() - REPAIR_WAIT_S
         return [name for name in members if self._refused_s.get(name, math.inf) > since_s]
 
@@ -193,7 +193,10 @@ class Member:
         name, step = offer.teacher, self.own.note.step
         if isinstance(arrived, RefusedError):
             self.refused[name] = str(arrived)
-            self._refused_s.setdefault(name, now_s)
+            if isinstance(
+                arrived, SchemaMismatchError
+            ):  # damaged frames are fetched again, however long that takes
+                self._refused_s.setdefault(name, now_s)
             self._exchange.report(TeacherRefused(step, name, *offer.version, arrived.reason, str(arrived)))
             return False
         self.refused.pop(name, None)
