@@ -207,8 +207,13 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         """Evaluate the site's own model and then the global one, and save the first if it is better."""
         prefix = self.evaluation_prefix
         shift_K = self.codistiller.logit_shift if self._corrects_labels else None
-        with own.in_place(shift_K):
-            own_metrics = self.evaluate(metric_key_prefix="eval_own")
+        # Callbacks, such as that for early stopping, expect the usual metrics of the model that is trained.
+        callbacks, self.callback_handler.callbacks = self.callback_handler.callbacks, []
+        try:
+            with own.in_place(shift_K):
+                own_metrics = self.evaluate(metric_key_prefix="eval_own")
+        finally:
+            self.callback_handler.callbacks = callbacks
         own_loss = own_metrics.get(f"eval_own{prefix.removeprefix('eval')}loss")
         global_loss = self.evaluate().get(f"{prefix}loss")
         if own_loss is None or global_loss is None:

@@ -191,7 +191,16 @@ def test_the_sites_own_model_is_saved_only_while_it_is_better(members: Members, 
     trained(tmp_path, TOKYO, learning_rate=0.0)
     assert not (tmp_path / "own-model").exists(), "alone, it is the global one"
     members.start("berlin")
-    trainer = trained(tmp_path, BERLIN, learning_rate=0.0)
+    losses = []
+
+    class Watch(TrainerCallback):
+        def on_evaluate(self, *_: Any, metrics: dict[str, float], **__: Any) -> None:
+            losses.append(metrics["eval_loss"])
+
+    trainer = make_trainer(tmp_path, BERLIN, learning_rate=0.0)
+    trainer.add_callback(Watch())
+    trainer.train()
+    assert losses, "callbacks see the global model, and only that"
     own = BertForSequenceClassification.from_pretrained(tmp_path / "own-model")
     expected = trainer.model.classifier.bias + trainer.codistiller.logit_shift
     assert torch.allclose(own.classifier.bias, expected), "it has the site's class frequencies"
