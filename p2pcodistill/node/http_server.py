@@ -120,7 +120,7 @@ class MetricsServer:
     def _may_be_rebound(self, headers: dict[str, str]) -> bool:
         """Whether a web site may be asking through the user's browser, by letting its own name resolve to this machine.
 
-        Other programs, such as Prometheus, may use any name. A site can change what its scripts send as User-Agent, but
+        Other programs may use any name. A site can change what its scripts send as User-Agent, but
         browsers always add Accept-Language.
         """
         host = urlsplit(f"//{headers.get('host', '')}").hostname or ""
@@ -135,7 +135,7 @@ class MetricsServer:
         if method not in ("GET", "HEAD"):
             status, body = HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD are answered here\n"
             allow = "Allow: GET, HEAD\r\n"  # which RFC 9110 requires of a 405
-        elif path != "/ready" and self._may_be_rebound(headers):
+        elif path == "/" and self._may_be_rebound(headers):
             status = HTTPStatus.FORBIDDEN
             body = "in a browser, open this as localhost or by its IP address, or set metrics_host to this name\n"
         elif path == "/" and self._page is not None:

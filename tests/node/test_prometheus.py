@@ -116,7 +116,7 @@ async def test_requests_are_answered_from_the_present_state(state: SiteState, tm
         server.close()
 
 
-async def test_only_browsers_are_refused_for_a_name_that_a_web_site_could_own(
+async def test_the_page_is_refused_to_browsers_under_a_name_that_a_web_site_could_own(
     state: SiteState, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "Berlin.example")
@@ -129,20 +129,20 @@ async def test_only_browsers_are_refused_for_a_name_that_a_web_site_could_own(
         return int((await ask(server.port, request.encode())).split()[1])
 
     try:
-        for path in ("/", "/metrics"):
-            assert await status(path, "berlin.trial", "User-Agent: Prometheus/3.1.0") == 200
-            for browser in ("User-Agent: Mozilla/5.0", "User-Agent: Prometheus/3.1.0\r\nAccept-Language: de"):
-                assert await status(path, "elsewhere.example", browser) == 403
-                for host in (
-                    "localhost",
-                    "10.0.0.5",
-                    "[::1]",
-                    "berlin",
-                    "berlin.example",
-                    "a.b.svc.cluster.local",
-                ):
-                    assert await status(path, host, browser) == 200
-        assert await status("/ready", "elsewhere.example", "User-Agent: Mozilla/5.0") == 200
+        assert await status("/", "berlin.trial", "User-Agent: curl/8.5.0") == 200
+        for browser in ("User-Agent: Mozilla/5.0", "User-Agent: curl/8.5.0\r\nAccept-Language: de"):
+            assert await status("/", "elsewhere.example", browser) == 403
+            for host in (
+                "localhost",
+                "10.0.0.5",
+                "[::1]",
+                "berlin",
+                "berlin.example",
+                "a.b.svc.cluster.local",
+            ):
+                assert await status("/", host, browser) == 200
+            for path in ("/metrics", "/ready"):  # monitors may send the headers of a browser
+                assert await status(path, "elsewhere.example", browser) == 200
     finally:
         running.cancel()
         await asyncio.wait([running])
