@@ -14,6 +14,7 @@
   search/, search.json       if the scenario has a search: the trials, in a run folder of their own, and the choice
   run.json, jobs.json        versions and settings that the run started with; jobs that have finished
   lock                       held (flock) while the simulation runs
+  workers.lock               held while any of its jobs in virtual time lives
   summary.json, report.html  the results
 <run root>/latest            symbolic link to the newest run folder
 """
