@@ -38,7 +38,9 @@ def read(folder: Path) -> None:
     """Load the task as a rank does, and take its first batches."""
     task = {"name": "images", "pretrained": "microsoft/resnet-50", "data": [folder]}
     config = parse_model(NodeConfig, {"name": "site", "task": task}, source="the benchmark")
-    spec = GroupSpec.model_construct(task=config.task, training=config.training)
+    spec = GroupSpec.model_construct(
+        task=config.task, training=config.training, training_folder=folder.parent / "training"
+    )
     loaded = load_task(spec, rank=0, num_ranks=1, device=torch.device("cpu"))
     for _ in range(20):
         loaded.next_batch()
