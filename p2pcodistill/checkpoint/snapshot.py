@@ -210,7 +210,7 @@ def _wrapped_by(model: nn.Module) -> tuple[str, nn.Module] | None:
     if isinstance(model, DistributedDataParallel):
         return "module", model.module
     # Not `getattr`: some modules, such as those of `peft`, pass on what the module inside of them has.
-    inner = model._modules.get("_orig_mod", vars(model).get("_orig_mod"))
+    inner = model._modules["_orig_mod"] if "_orig_mod" in model._modules else vars(model).get("_orig_mod")
     return ("_orig_mod", inner) if isinstance(inner, nn.Module) else None
 
 

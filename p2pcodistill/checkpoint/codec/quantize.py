@@ -225,8 +225,10 @@ class Quantizer:
             _move(buffers, chunk_scales, held)
 
     def _buffers(self, num_elements: int) -> _Buffers:
-        """Buffers are reused for chunks of full size, and for shorter ones of the same whole blocks as the last."""
-        if num_elements % BLOCK_ELEMENTS or not num_elements:
+        """Buffers are reused for chunks of full size. On the host, where memory is cheap, so are those of the last shorter
+        chunk of whole blocks."""
+        is_kept = num_elements == CHUNK_ELEMENTS or self._device.type == "cpu"
+        if num_elements % BLOCK_ELEMENTS or not num_elements or not is_kept:
             return _Buffers(num_elements, self._device)
         if num_elements < CHUNK_ELEMENTS:
             if self._short is None or self._short.held.numel() != num_elements:
