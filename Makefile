@@ -28,7 +28,7 @@ demo: $(DEMO_READY) ## two sites codistil on real text, with a live view; ends w
 	$(BIN)/p2pcodistill simulate simulations/pair.toml $(ARGS)
 
 reproduce: $(READY) ## run the scenarios of all claims; takes five hours, resumes where it was stopped (ARGS="two_phase" for one)
-	$(BIN)/python simulations/reproduce.py $(ARGS)
+	$(BIN)/python -m simulations.reproduce $(ARGS)
 	$(BIN)/python -m tools.claims
 
 test: $(READY) ## the test suite
@@ -49,7 +49,7 @@ check: $(READY) site ## format, lint, types, layers, and the manual's site
 
 docs: $(READY) ## write the tables of keys in docs/ from the docstrings, and the results from simulations/results/ and simulations/summaries/
 	$(BIN)/python tools/tables.py
-	$(BIN)/python tools/results.py
+	$(BIN)/python -m tools.results
 	$(BIN)/python -m tools.claims
 
 site: $(READY) ## the manual as a web site with search, in build/site; a broken link fails it

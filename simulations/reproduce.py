@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import hashlib
 import json
-import platform
 import signal
 import subprocess
 import sys
@@ -23,6 +22,7 @@ from typing import Any
 from p2pcodistill.report.results import RESULT_FILE, SUMMARY_FILE
 from p2pcodistill.simulation.run_record import is_run_of, read_run_record
 from p2pcodistill.simulation.scenario.file import load_scenario_table, scenario_digest
+from tools.origin import current_commit, processor
 
 FOLDER = Path(__file__).parent
 RUNS = Path("runs", "reproduced")
@@ -204,31 +204,6 @@ def _mean(figure: dict[str, float] | None) -> float | None:
 def _read_origins(folder: Path) -> list[dict[str, str]] | None:
     file = folder / ORIGINS_FILE
     return json.loads(file.read_text(encoding="utf-8")) if file.exists() else None
-
-
-def current_commit() -> str:
-    """The commit that is checked out, with a remark if the package differs from it."""
-
-    def git(*arguments: str) -> str:
-        done = subprocess.run(
-            ["git", *arguments], cwd=FOLDER.parent, capture_output=True, text=True, check=True
-        )
-        return done.stdout.strip()
-
-    try:
-        is_changed = bool(git("status", "--porcelain", "--", "p2pcodistill"))
-        return git("rev-parse", "--short", "HEAD") + " with uncommitted changes" * is_changed
-    except (OSError, subprocess.CalledProcessError):
-        return "none, outside a git checkout"
-
-
-def processor() -> str:
-    """The name of this machine's processor, as far as the system tells it."""
-    described = Path("/proc/cpuinfo")
-    for line in described.read_text().splitlines() if described.exists() else ():
-        if line.startswith("model name"):
-            return line.partition(":")[2].strip()
-    return platform.processor() or platform.machine()
 
 
 if __name__ == "__main__":

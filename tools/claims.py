@@ -11,7 +11,6 @@ The page asks for what stands between two comments:
 from __future__ import annotations
 
 import json
-import re
 import sys
 import tomllib
 from collections.abc import Iterator, Mapping
@@ -21,9 +20,9 @@ from typing import Any
 
 from p2pcodistill.simulation.scenario.file import load_scenario_table
 from simulations.reproduce import FOLDER, SUMMARIES, claim_key
+from tools import blocks
 
 PAGE = FOLDER / "RESULTS.md"
-_BLOCK = re.compile(r"^(<!-- claims: ([\w-]+) -->\n).*?^(<!-- end of claims -->)$", re.M | re.S)
 
 
 @dataclass(frozen=True)
@@ -84,16 +83,13 @@ def with_claims(text: str, summaries: Mapping[str, Summary]) -> str:
     """The text of the page, with the figures of these summaries."""
     worded = tables()
 
-    def block(match: re.Match[str]) -> str:
-        if match[2] == "origins":
-            heading, *rows = _origins(summaries)
-        else:
-            table = worded[match[2]]
-            heading, *rows = (_arms if "measure" in table else _claims)(table, summaries)
-        lines = [f"| {' | '.join(cells)} |" for cells in (heading, *rows)]
-        return "\n".join([match[1], lines[0], "|---" * len(heading) + "|", *lines[1:], "", match[3]])
+    def block(name: str) -> list[str]:
+        if name == "origins":
+            return blocks.table(*_origins(summaries))
+        table = worded[name]
+        return blocks.table(*(_arms if "measure" in table else _claims)(table, summaries))
 
-    return _BLOCK.sub(block, text)
+    return blocks.with_blocks(text, "claims", block)
 
 
 def _claims(table: Mapping[str, Any], summaries: Mapping[str, Summary]) -> Iterator[list[str]]:
@@ -152,7 +148,7 @@ def _origins(summaries: Mapping[str, Summary]) -> Iterator[list[str]]:
     shared: dict[tuple[str, ...], list[str]] = {}
     for name, summary in summaries.items():
         origin = "carried over" if summary.is_carried_over else "written by its run"
-        commit = re.sub(r"\b[0-9a-f]{7,}\b", r"`\g<0>`", summary.commit)
+        commit = blocks.commits_as_code(summary.commit)
         shared.setdefault((origin, commit, summary.hardware, summary.note), []).append(f"`{name}`")
     for cells, names in shared.items():
         yield [", ".join(names), *cells]

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pcodistill.metrics.scores import few_rows_caveat
+from tools.blocks import with_blocks
 
 ROOT = Path(__file__).parent.parent
 ALL_SITES = "all sites"
@@ -38,7 +39,6 @@ _NAMES = {
     "late-site": "with a late site",
 }
 _USUAL_ARMS = ("alone", "fedavg", OURS, "pooled")
-_BLOCK = re.compile(r"^(<!-- results: (\w+)(?: ([\w-]+))? -->\n).*?^(<!-- end of results -->)$", re.M | re.S)
 
 
 @dataclass(frozen=True)
@@ -108,23 +108,21 @@ def pages() -> list[str]:
     """The pages that show stored results, as paths in the repository."""
     written = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
     return [
-        str(page.relative_to(ROOT)) for page in written if _BLOCK.search(page.read_text(encoding="utf-8"))
+        str(page.relative_to(ROOT)) for page in written if "<!-- results:" in page.read_text(encoding="utf-8")
     ]
 
 
 def with_results(text: str, results: dict[str, Result]) -> str:
     """The text of a page, with the figures of these results."""
 
-    def block(match: re.Match[str]) -> str:
-        if match[2] == "all":
-            lines = [line for result in results.values() for line in ("", *_section(result))][1:]
-        elif match[2] == "overview":
-            lines = [*_overview(results.values())]
-        else:
-            lines = [*{"summary": _summary, "sites": _by_site}[match[2]](results[match[3]])]
-        return "\n".join([match[1], *lines, "", match[4]])
+    def block(kind: str, name: str = "") -> Iterable[str]:
+        if kind == "all":
+            return [line for result in results.values() for line in ("", *_section(result))][1:]
+        if kind == "overview":
+            return _overview(results.values())
+        return {"summary": _summary, "sites": _by_site}[kind](results[name])
 
-    return _BLOCK.sub(block, text)
+    return with_blocks(text, "results", block)
 
 
 def _row(*cells: str) -> str:

@@ -17,7 +17,7 @@ from p2pcodistill.simulation.run_record import write_run_record
 from p2pcodistill.simulation.scenario.file import load_scenario_table, scenario_digest
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from simulations import reproduce
-from tools import claims
+from tools import claims, origin
 
 NEVER_RUN = {"fig3_photos"}
 
@@ -136,15 +136,16 @@ def test_a_run_of_unknown_code_gets_no_summary(
 def test_changes_to_the_package_are_told_with_the_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reproduce, "FOLDER", tmp_path / "simulations")
+    monkeypatch.setattr(origin, "ROOT", tmp_path)
     monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path.parent))
-    assert "outside a git checkout" in reproduce.current_commit()
+    assert "outside a git checkout" in origin.current_commit()
     git = ["git", "-C", str(tmp_path), "-c", "user.name=a", "-c", "user.email=a@example.org"]
     subprocess.run([*git, "init", "-q"], check=True)
     subprocess.run([*git, "commit", "-q", "--allow-empty", "-m", "Begin"], check=True)
-    commit = reproduce.current_commit()
+    commit = origin.current_commit()
     (tmp_path / "summary.json").write_text("")
-    assert reproduce.current_commit() == commit
+    assert origin.current_commit() == commit
+    assert origin.current_commit("*.json") == f"{commit} with uncommitted changes"
     (tmp_path / "p2pcodistill").mkdir()
     (tmp_path / "p2pcodistill/new.py").write_text("")
-    assert reproduce.current_commit() == f"{commit} with uncommitted changes"
+    assert origin.current_commit() == f"{commit} with uncommitted changes"

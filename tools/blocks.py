@@ -1,0 +1,27 @@
+"""The parts of a page that a tool writes. Each stands between two comments:
+
+<!-- KIND: ARGUMENT ... -->
+<!-- end of KIND -->
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+
+
+def with_blocks(text: str, kind: str, lines_of: Callable[..., Iterable[str]]) -> str:
+    """The text of a page, in which each block of this kind holds `lines_of` its arguments."""
+    block = re.compile(rf"^(<!-- {kind}: ([\w -]+) -->\n).*?^(<!-- end of {kind} -->)$", re.M | re.S)
+    return block.sub(lambda match: "\n".join([match[1], *lines_of(*match[2].split()), "", match[3]]), text)
+
+
+def table(heading: Sequence[str], *rows: Sequence[str]) -> list[str]:
+    """The lines of a table in Markdown."""
+    first, *rest = (f"| {' | '.join(cells)} |" for cells in (heading, *rows))
+    return [first, "|---" * len(heading) + "|", *rest]
+
+
+def commits_as_code(text: str) -> str:
+    """The text, with backticks around the names of commits."""
+    return re.sub(r"\b[0-9a-f]{7,}\b", r"`\g<0>`", text)
