@@ -390,16 +390,14 @@ def _train_vocabulary(options: argparse.Namespace) -> int:
 
 
 def _inspect_frame(options: argparse.Namespace) -> int:
-    from p2pcodistill.cli import frame as frame_tools
+    from p2pcodistill.cli import frame
 
-    return frame_tools.inspect(
-        options.file, as_json=options.json, max_bytes=options.max_bytes, stream=sys.stdout
-    )
+    return frame.inspect(options.file, as_json=options.json, max_bytes=options.max_bytes, stream=sys.stdout)
 
 
 def _decode_frames(options: argparse.Namespace) -> int:
-    from p2pcodistill.cli import frame as frame_tools
+    from p2pcodistill.cli import frame
 
-    return frame_tools.decode(
+    return frame.decode(
         options.files, options.out, origin=options.origin, max_bytes=options.max_bytes, stream=sys.stdout
     )

@@ -254,7 +254,7 @@ class PinSchema:
 
 @dataclass(frozen=True, slots=True)
 class RaiseIncarnation:
-    """Neighbours know of a past life of this site: save this incarnation, and publish under it from now on.
+    """Neighbours know of an earlier incarnation of this site: save this incarnation, and publish under it from now on.
 
     Obligation: sign the frames of this site that are kept again under it, and feed them as `FramePublished`, oldest first.
     """

@@ -38,7 +38,7 @@ MAX_ANSWERS = 32
 MAX_FRAMES_PER_REQUEST = 2
 """A keyframe that has not come after this many other frames is requested again, if somebody is still waiting for it."""
 BELIEVE_AGAIN_AFTER_S = 3600.0
-"""How often a peer's mere word that this site has forgotten a past life is believed: each time, students need a keyframe."""
+"""How often a peer's word that this site has forgotten an incarnation is believed: each time, students need a keyframe."""
 
 
 class Publishing:
@@ -82,7 +82,7 @@ class Publishing:
         self._told_incarnation = self._newest.version.incarnation if self._newest else 0
         self._statement: Finished | None = None  # once training is over
         self._known: dict[str, int] = {}  # the highest incarnation that each ready peer has seen of this site
-        self._credit: dict[str, TokenBucket] = {}  # of peers that claim to know a past life of this site
+        self._credit: dict[str, TokenBucket] = {}  # of peers that claim to know an earlier incarnation
         self._followers: dict[str, None] = {}
         self._waiting: dict[str, CatchUp] = {}
         self._num_answers: dict[str, int] = {}  # since the last frame was published
@@ -245,7 +245,7 @@ class Publishing:
         return [Report(node_events.Refused(None, ReplayedError.reason, why)), *raised]
 
     def _believe(self, peer: str, known_incarnation: int, now_s: float) -> list[Action]:
-        """`peer` says that it has seen this incarnation. If that belongs to a life that the store does not remember, begin
+        """`peer` says that it has seen this incarnation. If that is one that the store does not remember, begin
         a higher one: what was published then must not be mistaken for what is published next."""
         if known_incarnation < self.incarnation or known_incarnation <= self._told_incarnation:
             return []

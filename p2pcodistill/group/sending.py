@@ -29,7 +29,7 @@ from p2pcodistill.runfolder import FULL_DISK, is_full_disk
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.training_events import SnapshotSkipped
-from p2pcodistill.transport.rate_limit import MAX_FRAMES_PER_S, publishing_allowance
+from p2pcodistill.transport.rate_limit import MAX_FRAMES_PER_S, publishing_rate_limit
 
 MAX_PASSED_ON_DELTAS = 24
 """A chain that other members pass on begins anew after this many delta frames. They can only hand out what its origin has
@@ -62,7 +62,7 @@ class FrameSender:
         # Only the sending thread uses the following.
         self._encoder = FrameEncoder(config)
         self._stream: torch.cuda.Stream | None = None  # for snapshots on a GPU
-        self._allowance = publishing_allowance()
+        self._rate_limit = publishing_rate_limit()
         self._untaken: FrameReady | None = None
         self._num_untaken_bytes = 0
         self._keyframe_wanted = False
@@ -129,7 +129,7 @@ class FrameSender:
         # If nothing is waiting, a newer snapshot has already been sent.
         if self._untaken is not None or self._waiting is None:
             return
-        while not (self._is_closing or self._allowance.take(self._machine.clock())):
+        while not (self._is_closing or self._rate_limit.take(self._machine.clock())):
             if not self._thread.sleep(1 / MAX_FRAMES_PER_S):
                 return
         with self._lock:

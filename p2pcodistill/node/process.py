@@ -125,7 +125,7 @@ class Node:
             max_bytes=max(DEFAULT_MAX_STORE_BYTES, room_bytes),
         )
         self.state = read_state(self._folder.events)
-        """What the events of this site say of it, over all lives of the node; always up to date."""
+        """What the events of this site say of it, across restarts of the node; always up to date."""
         self._events = EventLog(
             self._folder.events,
             self.state.update,
@@ -169,7 +169,7 @@ class Node:
         self._reload = reload
         self._reload_requested = asyncio.Event()
 
-    # --- life ------------------------------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------------------------
 
     @property
     def run_folder(self) -> Path:
@@ -300,7 +300,7 @@ class Node:
         return Outcome("finished", UserError.exit_status if ending_of(self.state).is_fault else 0)
 
     def _is_needed_as_relay(self) -> bool:
-        """Until all sites have finished and left, also in earlier lives of this node."""
+        """Until all sites have finished and left, also before a restart of this node."""
         return not self.state.finished_peers.union(self._config.revoked).issuperset(self._plan.neighbours)
 
     async def _begin_launch(self) -> None:

@@ -53,7 +53,7 @@ _FLUSH_BYTES = 32 << 20
 
 
 class Site:
-    """One life of a site, which continues from what the world's store holds.
+    """A site from one start of its node to the stop. It continues from what the world's store holds.
 
     Its node has to pass on what arrives (`receive`), call `tick` every TICK_S and `upload` when that is due, and give the
     ranks' frames to the `signer`. Nothing that a peer sends makes it raise; a failure of its own store raises OSError.

@@ -1,12 +1,12 @@
 """The history of one site, folded from its events: curves, staleness, traffic and totals.
 
 It adds to the site's `SiteState` what only reports need, and counts nothing that the state counts. A run may span several
-lives of the node and of its group, and a restarted group resumes from an earlier step. Therefore:
+starts of the node and of its group, and a restarted group resumes from an earlier step. Therefore:
 
 - curves hold what led to the present model: when training goes back to a step, everything recorded beyond it is dropped, and
   of two records of one step the later one counts;
-- totals hold what was really spent: bytes, teacher swaps, published frames and seconds add up over all lives. Pauses between
-  lives in which a simulation was stopped do not count.
+- totals hold what was really spent: bytes, teacher swaps, published frames and seconds add up across restarts. Pauses
+  in which a simulation was stopped do not count.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ Value = TypeVar("Value")
 
 
 class TrafficPoint(NamedTuple):
-    """Bytes moved up to a moment, over all lives of the node, envelopes included."""
+    """Bytes moved up to a moment, across restarts of the node, envelopes included."""
 
     time_s: float
     """As in `EvaluationDetail`."""
@@ -124,7 +124,7 @@ class SiteHistory:
     num_measured_steps: int = 0
     """Updates within `duration_s`, repeated ones included."""
     exchange_s: float = 0.0
-    """Seconds that the training thread spent in exchange, over all lives."""
+    """Seconds that the training thread spent in exchange, across restarts."""
     duration_s: float = 0.0
     """Seconds of training, including `exchange_s`, but not the wait for the teachers' last weights."""
     finished: bool = False
@@ -238,8 +238,8 @@ class SiteHistory:
     def _end(self, event: TrainingEnded, *, num_new_steps: int, waited_s: float) -> None:
         self.num_steps = event.step
         self.finished = event.finished
-        # The loop's own totals also cover what came after the last measurement. They are smaller only if an earlier life of
-        # the group is missing from them.
+        # The loop's own totals also cover what came after the last measurement. They are smaller only if an earlier launch
+        # of the group is missing from them.
         if event.duration_s - waited_s > self.duration_s:
             self.exchange_s = event.exchange_s
             self.duration_s = event.duration_s - waited_s
@@ -247,12 +247,12 @@ class SiteHistory:
 
     @property
     def num_bytes_sent(self) -> int:
-        """Over all lives of the node, envelopes included."""
+        """Across restarts of the node, envelopes included."""
         return self.state.num_bytes_sent
 
     @property
     def num_bytes_received(self) -> int:
-        """Over all lives of the node, envelopes included."""
+        """Across restarts of the node, envelopes included."""
         return self.state.num_bytes_received
 
     @property

@@ -19,7 +19,7 @@ from p2pcodistill.telemetry.state.site import SiteState
 
 @dataclass(slots=True)
 class PeerHistory:
-    """One peer, over all lives of the node. Rates and the round trip are the latest, so that a link that has become slow is
+    """One peer, across restarts of the node. Rates and the round trip are the latest, so that a link that has become slow is
     shown as such. None: never measured."""
 
     upload_mbit: float | None = None
@@ -56,7 +56,7 @@ class PeerHistory:
         """The peer has finished and left. The node counts that among the connections that have ended, but none was lost."""
         self._num_earlier_losses -= 1
 
-    def begin_life(self) -> None:
+    def note_start(self) -> None:
         """The node starts again, and counts from 0."""
         self._num_earlier_losses = self.num_connection_losses
 
@@ -66,7 +66,7 @@ def note_peers(peers: dict[str, PeerHistory], event: Event, state: SiteState) ->
     match event:
         case NodeStarted():
             for peer in peers.values():
-                peer.begin_life()
+                peer.note_start()
         case LinkMeasured():
             _of(peers, event.peer).measure(event)
         case PeerDisconnected(has_finished=True):

@@ -197,7 +197,7 @@ class TeacherBank:
         ]
 
     def note_counters(self, names: Iterable[str]) -> None:
-        """Remember what `counters` returned in an earlier life of the run, whose counts this student may have begun with."""
+        """Remember what `counters` returned before a restart, whose counts this student may have begun with."""
         if self._kind is not None:
             for name in names:
                 self._kind.indices.pop(name, None)

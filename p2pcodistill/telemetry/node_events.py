@@ -293,7 +293,7 @@ class JobAwaited(Event):
 
 @dataclass(frozen=True, slots=True)
 class GroupStarted(Event):
-    """The site's workers were launched; `attempt` counts from 0 within one life of the node."""
+    """The site's workers were launched; `attempt` counts from 0 at each start of the node."""
 
     name: ClassVar[str] = "group-started"
     attempt: int

@@ -29,6 +29,6 @@ MAX_BURST_FRAMES = 1000.0
 """Less than what peers take for a flood (see `gossip.announcements`), yet enough to publish a small model at every step."""
 
 
-def publishing_allowance() -> TokenBucket:
+def publishing_rate_limit() -> TokenBucket:
     """How often ranks, real or virtual, may hand a frame to their node."""
     return TokenBucket(MAX_FRAMES_PER_S, MAX_BURST_FRAMES)

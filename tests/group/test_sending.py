@@ -164,7 +164,7 @@ def test_snapshots_that_come_too_often_are_held_back_and_only_the_newest_is_sent
         def take(self, now_s: float) -> bool:
             return has_time_passed.is_set()
 
-    monkeypatch.setattr(sending, "publishing_allowance", Exhausted)
+    monkeypatch.setattr(sending, "publishing_rate_limit", Exhausted)
     outgoing = Outgoing(tmp_path / "outbox", FramesConfig())
     for step in (1, 2, 3):
         outgoing.sender.publish(take_snapshot(nn.Linear(3, 4), step))
@@ -451,7 +451,7 @@ class Simulated:
 def test_simulated_ranks_hold_back_what_comes_too_often_until_more_comes_or_they_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sending, "publishing_allowance", lambda: TokenBucket(per_s=1, burst=1))
+    monkeypatch.setattr(sending, "publishing_rate_limit", lambda: TokenBucket(per_s=1, burst=1))
     site = Simulated()
     for site.now_s, snapshot in zip((0.0, 0.5, 1.0, 1.5), snapshots(1, 2, 3, 4), strict=True):
         site.exchange.publish(snapshot)

@@ -106,7 +106,7 @@ def test_records_of_other_versions_and_without_time_are_passed_over() -> None:
     assert tracker.edges == {} and tracker.mean_steps is None
 
 
-def test_bytes_add_up_over_the_lives_of_a_node() -> None:
+def test_bytes_add_up_across_restarts_of_a_node() -> None:
     start = record(0, NodeStarted("berlin", "run", "", 1, [], 1))
     records = [start, traffic(1, tokyo=5), traffic(2, tokyo=10, lima=1), start, traffic(3, tokyo=7)]
     assert bytes_sent_by_peer(records) == {"tokyo": 17, "lima": 1}

@@ -158,7 +158,7 @@ def test_the_screen_shows_the_thinnest_links_where_there_is_room() -> None:
     assert len(shown) == MAX_LINK_LINES and "to s0:" in shown[0]
 
 
-def test_what_was_measured_and_refused_adds_up_over_the_lives_of_a_node() -> None:
+def test_what_was_measured_and_refused_adds_up_across_restarts_of_a_node() -> None:
     history = history_of(
         STARTED,
         THIN,

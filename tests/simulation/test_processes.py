@@ -88,8 +88,8 @@ match behaviour:
         train()
         sys.exit(2)
     case "come back":  # the first life goes on until it is ended, the second one to the end
-        lives = len([line for line in events_path.read_text().splitlines() if '"node-started"' in line])
-        if lives == 1:
+        starts = len([line for line in events_path.read_text().splitlines() if '"node-started"' in line])
+        if starts == 1:
             events.write(TrainingStarted(0, 100, 1000, 1, "cpu", "float32"))
             events.write(StepMeasured(50, 4.5, None, 1e-3, 20.0, 0.01, 2.5))
             wait_for_stop()
@@ -370,8 +370,8 @@ def test_what_has_finished_is_kept_and_nodes_that_were_stopped_go_on(
     simulation.behave({})
     status, shown = simulation.resume()
     assert status == 0 and "1 of 2 jobs done, 1 waiting" in shown
-    lives = {path.parent.name: path.read_text().count(" does: ") for path in run_folder.rglob("node.log")}
-    assert lives == {"berlin": 1, "tokyo": 1, "pooled": 2}
+    starts = {path.parent.name: path.read_text().count(" does: ") for path in run_folder.rglob("node.log")}
+    assert starts == {"berlin": 1, "tokyo": 1, "pooled": 2}
     assert (run_folder / "pooled-seed0/nodes/pooled.key").read_text() == key
     assert SiteHistory.read(run_folder / "pooled-seed0/pooled/events.jsonl").num_node_starts == 2
     status, shown = simulation.resume()
@@ -393,10 +393,10 @@ def test_sites_that_were_stopped_together_go_on_together_but_for_faults(
         {"codistilled-seed0/tokyo": "come back", "codistilled-seed0/berlin": "stay"} if has_faults else {}
     )
     assert simulation.resume()[0] == 0
-    num_lives = 1 if has_faults else 2
+    num_starts = 1 if has_faults else 2
     for site in ("berlin", "tokyo"):
         events = simulation.events("codistilled-seed0", site)
-        assert [record["event"] for record in events].count("node-started") == num_lives
+        assert [record["event"] for record in events].count("node-started") == num_starts
 
 
 def test_resumed_sites_that_had_already_finished_get_time_to_end_by_themselves(

@@ -21,7 +21,7 @@ from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.trainer.loop import Join
-from p2pcodistill.transport import rate_limit as allowance
+from p2pcodistill.transport import rate_limit
 
 NUM_STEPS = 300
 THIN = LinkShape(bandwidth_mbit=0.06, latency_ms=20)
@@ -109,7 +109,7 @@ def test_a_thin_link_costs_precision_before_freshness() -> None:
 def test_sites_that_publish_at_every_step_are_limited_as_real_ranks_are(
     monkeypatch: pytest.MonkeyPatch, is_synthetic: bool
 ) -> None:
-    monkeypatch.setattr(allowance, "MAX_BURST_FRAMES", 5.0)
+    monkeypatch.setattr(rate_limit, "MAX_BURST_FRAMES", 5.0)
     topology, step_time_s = build_topology("pair", ["berlin", "tokyo"]), 0.01
     steps: list[int] = []
 

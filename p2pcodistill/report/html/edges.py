@@ -86,7 +86,7 @@ def edge_rows(edges: Sequence[EdgeResult]) -> list[list[str]]:
 
 
 def bytes_sent_by_peer(records: Iterable[Record]) -> dict[str, int]:
-    """Bytes that a site sent to each peer, over all lives of its node."""
+    """Bytes that a site sent to each peer, across restarts of its node."""
     totals = TrafficTotals()
     for record in records:
         if record.get("event") in (NodeStarted.name, TrafficMeasured.name):

@@ -40,8 +40,8 @@ def state_of(history: SiteHistory) -> State:
     if not history.num_node_starts:
         return "never started"
     ends: dict[str, State] = {"kill": "killed", "leave": "left"}
-    lives = [kind for kind, _ in history.faults if kind in (*ends, "restart", "join")]
-    return ends.get(lives[-1], "not finished") if lives else "not finished"
+    changes = [kind for kind, _ in history.faults if kind in (*ends, "restart", "join")]
+    return ends.get(changes[-1], "not finished") if changes else "not finished"
 
 
 def states_picture(topology: Topology, sites: Mapping[str, SiteHistory]) -> Figure | None:

@@ -1,7 +1,7 @@
 """Runs one job in real processes: links, sites, event logs and faults.
 
 A TaskGroup holds a task for each site, and one that follows the event logs and injects faults when they are due. A site's
-task starts its node (or a program in its place) and waits for its end, once for each life. Cancelling the group ends every
+task starts its node (or a program in its place) and waits for its end, once for each start. Cancelling the group ends every
 process, cleanly at first and by force after a bounded wait.
 """
 
@@ -94,8 +94,8 @@ class JobRun:
         self._crawls: dict[str, asyncio.Task[None]] = {}
         self._taken_ports = taken_ports
         self._clocks: dict[str, WrongClock] = {}
-        self._deeds: dict[str, Deed] = {}  # of sites that are hostile or corrupt in their current life
-        self._between_lives: set[str] = set()
+        self._deeds: dict[str, Deed] = {}  # of sites that are hostile or corrupt since their last start
+        self._restarting: set[str] = set()
         self._impostors: dict[SiteProcess, asyncio.Task[None]] = {}
         self._begun_s = 0.0
 
@@ -124,12 +124,12 @@ class JobRun:
             late = joiners(self._faults)
             async with asyncio.TaskGroup() as tasks:
                 follower = tasks.create_task(self._follow(tasks))
-                lives = []
+                running = []
                 for name, site in self._sites.items():
                     if name not in late:
                         self._is_wanted[name].set()
-                    lives.append(tasks.create_task(self._run_site(name, site)))
-                await asyncio.wait(lives)
+                    running.append(tasks.create_task(self._run_site(name, site)))
+                await asyncio.wait(running)
                 follower.cancel()
                 for impostor in self._impostors.values():
                     impostor.cancel()
@@ -168,12 +168,12 @@ class JobRun:
         )
 
     async def _run_site(self, name: str, site: SiteProcess) -> None:
-        """Run all lives of a site, until it exits by itself or no fault will start it again."""
-        while self._is_wanted[name].is_set() or name in self._between_lives or self._schedule.starts(name):
+        """Start a site again and again, until it exits by itself or no fault will start it again."""
+        while self._is_wanted[name].is_set() or name in self._restarting or self._schedule.starts(name):
             await self._is_wanted[name].wait()
             deed = self._deeds.get(name)
             self._read_events()
-            self._finished.discard(name)  # an earlier life may have finished
+            self._finished.discard(name)  # it may have finished before this restart
             self._ended.discard(name)
             await site.start(None if deed is None else (*HOSTILE_COMMAND, deed))
             self._is_wanted[name].clear()
@@ -264,15 +264,15 @@ class JobRun:
                 await asyncio.gather(*(site.end() for site in sites))
             case "restart" | "join":
                 for name in fault.sites:
-                    self._begin_life(name)
+                    self._ask_to_start(name)
             case "replace" | "corrupt" | "hostile":
-                self._between_lives.update(fault.sites)
+                self._restarting.update(fault.sites)
                 await asyncio.gather(*(site.kill() for site in sites if site.is_running))
                 for name in fault.sites:
                     if fault.kind == "replace":
                         await asyncio.to_thread(replace_machine, self._sites[name].place)
-                    self._begin_life(name, "ruin" if fault.kind == "corrupt" else fault.does)
-                self._between_lives.difference_update(fault.sites)
+                    self._ask_to_start(name, "ruin" if fault.kind == "corrupt" else fault.does)
+                self._restarting.difference_update(fault.sites)
             case "impostor":
                 for site in sites:
                     (port,) = free_ports(1, taken=self._taken_ports)
@@ -297,7 +297,7 @@ class JobRun:
             self._log.write_record(record)
             self._on_record(self._job, name, record)
 
-    def _begin_life(self, name: str, deed: Deed | None = None) -> None:
+    def _ask_to_start(self, name: str, deed: Deed | None = None) -> None:
         """Start a site that is down, as an honest node or as one that only does `deed`."""
         self._deeds.pop(name, None)
         if deed is not None:

@@ -23,7 +23,7 @@ _LOOK_INTERVAL_S = 0.5
 
 
 class SiteProcess:
-    """One site's node, one life at a time. `is_expected_to_end`: this object ended the current or last life."""
+    """One site's node, one process at a time. `is_expected_to_end`: this object ended the current or last one."""
 
     def __init__(
         self,

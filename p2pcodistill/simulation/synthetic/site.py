@@ -33,7 +33,7 @@ from p2pcodistill.simulation.synthetic.knowledge import (
 from p2pcodistill.simulation.virtual.clock import VirtualClock
 from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.telemetry import training_events
-from p2pcodistill.transport.rate_limit import publishing_allowance
+from p2pcodistill.transport.rate_limit import publishing_rate_limit
 
 _MAX_DELTAS = MAX_CHAIN_FRAMES // 2
 """After this many delta frames in a row, a teacher's chain is replaced by a keyframe, as real ranks do."""
@@ -109,7 +109,7 @@ class SyntheticRanks:
         )
         self._knowledge = nothing(self._num_members)
         self._held: dict[str, Knowledge] = {}  # the newest knowledge from each teacher
-        self._allowance = publishing_allowance()
+        self._rate_limit = publishing_rate_limit()
         self._num_published = 0
         self._num_deltas = 0
         self._needs_keyframe = True
@@ -251,7 +251,7 @@ class SyntheticRanks:
             for teacher in self._turn():
                 if teacher in self._held:
                     self._tell(self._held[teacher])
-        if not (self._allowance.take(self._clock.now_s) or self.has_finished):
+        if not (self._rate_limit.take(self._clock.now_s) or self.has_finished):
             self._wait()  # real ranks skip this version, too
             return
         is_keyframe, self._needs_keyframe = self._needs_keyframe, False

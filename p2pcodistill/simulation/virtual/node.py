@@ -72,7 +72,7 @@ class VirtualNode:
         """Whether the node is running."""
         return self._site is not None
 
-    # --- life --------------------------------------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start the node and its group with the current store, once it has left if it is leaving. Does nothing if it is
@@ -133,7 +133,7 @@ class VirtualNode:
             self.report(NodeStopped(self.name, reason))
 
     def _go_off(self, start: int) -> None:
-        if self._lives(start):
+        if self._runs_since(start):
             self.end("stopped")
             comes_back = self._comes_back
             self._go_down("it left")
@@ -147,7 +147,7 @@ class VirtualNode:
         for link in self.links.values():
             link.detach(self.name, why)
 
-    def _lives(self, start: int) -> bool:
+    def _runs_since(self, start: int) -> bool:
         """Whether the node has been running since its `start`th start."""
         return self._site is not None and start == self.num_starts
 
@@ -207,7 +207,7 @@ class VirtualNode:
             self.ranks.obey(message)
 
     def _order(self, message: NodeOrder, start: int) -> None:
-        if self._lives(start):
+        if self._runs_since(start):
             self.ranks.obey(message)
 
     def _report_scaled(self, event: Event) -> None:
@@ -234,7 +234,7 @@ class VirtualNode:
                 calls.append((self._upload, ()))
 
     def _tick(self, start: int) -> None:
-        if self._lives(start):
+        if self._runs_since(start):
             self._run(Site.tick)
             self._clock.call_later(TICK_S, self._tick, start)
 

@@ -10,7 +10,7 @@ from p2pcodistill.transport.base import Traffic
 
 
 class VirtualTransport(Mapping[str, Traffic]):
-    """The `world.Sender` of `site` for one life of its node. `links` are by peer; on them, a byte of a chunk takes as long
+    """The `world.Sender` of `site` until its node restarts. `links` are by peer; on them, a byte of a chunk takes as long
     as `bytes_scale`.
 
     It is its own `traffic`, which is worked out peer by peer when it is read: most of it never is.

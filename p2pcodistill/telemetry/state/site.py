@@ -414,12 +414,12 @@ class SiteState:
 
     @property
     def num_bytes_sent(self) -> int:
-        """Bytes sent over all lives of the node."""
+        """Bytes sent across restarts of the node."""
         return self.synthetic.num_bytes_sent if self.synthetic else self._traffic.num_bytes_sent
 
     @property
     def num_bytes_received(self) -> int:
-        """Bytes received over all lives of the node."""
+        """Bytes received across restarts of the node."""
         return self._traffic.num_bytes_received
 
     @property

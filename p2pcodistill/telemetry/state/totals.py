@@ -1,4 +1,4 @@
-"""What adds up over the lives of a node, each of which begins with `NodeStarted`: bytes, and seconds that it ran."""
+"""What adds up across the restarts of a node, which `NodeStarted` marks: bytes, and seconds that it ran."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from p2pcodistill.telemetry.node_events import NodeStarted, TrafficMeasured
 
 @dataclass(slots=True)
 class TrafficTotals:
-    """Bytes sent and received over all lives of a node, from counters that start at 0 in each."""
+    """Bytes sent and received across restarts of a node, from counters that begin at 0 with each start."""
 
     _earlier: tuple[int, int] = (0, 0)
     _current: tuple[int, int] = (0, 0)
@@ -21,14 +21,14 @@ class TrafficTotals:
     def update(self, event: Event) -> None:
         """Take a start of the node or a measurement into account; other events change nothing."""
         if isinstance(event, NodeStarted):
-            self._begin_life()
+            self._note_start()
         elif isinstance(event, TrafficMeasured):
             measured = (event.num_bytes_sent, event.num_bytes_received)
             if measured[0] < self._current[0] or measured[1] < self._current[1]:
-                self._begin_life()  # the record of its start was torn when the machine went down
+                self._note_start()  # the record of its start was torn when the machine went down
             self._current, self._current_by_peer = measured, event.num_bytes_sent_by_peer
 
-    def _begin_life(self) -> None:
+    def _note_start(self) -> None:
         self._earlier = (self.num_bytes_sent, self.num_bytes_received)
         self._earlier_by_peer = self.num_bytes_sent_by_peer
         self._current, self._current_by_peer = (0, 0), {}
@@ -50,7 +50,7 @@ class TrafficTotals:
 
 
 class Elapsed:
-    """Seconds since the first record, without the pauses between lives, in which a simulation was stopped.
+    """Seconds since the first record, without the pauses in which a simulation was stopped.
 
     With `counts_pauses` they count: faults took the site away while others went on.
     """

@@ -15,7 +15,7 @@ from patience import GENEROUS_S
 
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.errors import MachineError, MalformedError, OversizedError
-from p2pcodistill.group.job import broadcast as courier
+from p2pcodistill.group.job import broadcast
 from p2pcodistill.group.job.broadcast import FrameBroadcast
 from p2pcodistill.group.receiving import NotDeliveredError
 
@@ -49,7 +49,7 @@ class Ranks:
             group: Any = dist.ProcessGroupGloo(store, rank, num_ranks, timedelta(seconds=GENEROUS_S))
             return FrameBroadcast(group, node if rank == 0 else None, 10 << 20)
 
-        self.couriers = list(threads.map(make, range(num_ranks)))
+        self.broadcasts = list(threads.map(make, range(num_ranks)))
 
     def begin(self, rank: int, first: int = 0, refused: str = "") -> Future[dict[str, bytes]]:
         """What a rank gets that needs the chain from its frame `first` on."""
@@ -62,14 +62,14 @@ class Ranks:
                     raise MalformedError(refused)
                 got[file.file_name] = bytes(frame)
 
-            self.couriers[rank].deliver(OFFER, OFFER.frames[first:], apply)
+            self.broadcasts[rank].deliver(OFFER, OFFER.frames[first:], apply)
             return got
 
         return self.threads.submit(run)
 
     def outcomes(self) -> list[Any]:
         """What each rank gets of the whole chain, or the type of its error."""
-        begun = [self.begin(rank) for rank in range(len(self.couriers))]
+        begun = [self.begin(rank) for rank in range(len(self.broadcasts))]
         return [type(future.exception()) if future.exception() else future.result() for future in begun]
 
 
@@ -111,26 +111,26 @@ def test_rank_zero_knows_why_a_frame_does_not_come_and_the_next_one_does(make_ra
 @pytest.mark.parametrize("closing", [0, 1])
 def test_after_a_rank_has_closed_nobody_waits_for_it(make_ranks, closing):
     ranks = make_ranks(2)
-    ranks.couriers[closing].stop()
+    ranks.broadcasts[closing].stop()
     assert ranks.outcomes() == [NotDeliveredError, NotDeliveredError]
     assert isinstance(ranks.begin(1 - closing).exception(), NotDeliveredError)
-    ranks.couriers[1 - closing].require_working()
+    ranks.broadcasts[1 - closing].require_working()
 
 
 def test_a_rank_that_closes_gives_up_on_one_that_never_takes_part(make_ranks, monkeypatch):
-    monkeypatch.setattr(courier, "ABANDON_S", 0.0)
+    monkeypatch.setattr(broadcast, "ABANDON_S", 0.0)
     ranks = make_ranks(2)
     waiting = ranks.begin(1)
-    ranks.couriers[1].stop()
+    ranks.broadcasts[1].stop()
     assert isinstance(waiting.exception(GENEROUS_S / 2), NotDeliveredError)
 
 
 def test_a_transfer_that_fails_is_not_the_frames_fault_and_ends_training(make_ranks):
     ranks = make_ranks(2)
-    del ranks.couriers[1]  # which closes its connections
+    del ranks.broadcasts[1]  # which closes its connections
     assert isinstance(ranks.begin(0).exception(), NotDeliveredError)
     with pytest.raises(MachineError, match="launch the job again"):
-        ranks.couriers[0].require_working()
+        ranks.broadcasts[0].require_working()
 
 
 def test_the_size_of_a_frame_is_asked_for_once():

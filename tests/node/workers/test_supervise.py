@@ -16,7 +16,7 @@ import pytest
 
 from p2pcodistill.config.site import GroupConfig, GroupSpec
 from p2pcodistill.errors import CrashLoopError, GroupError, MachineError
-from p2pcodistill.group import orphans as lifeline
+from p2pcodistill.group import orphans
 from p2pcodistill.node.workers import group_process, supervise
 from p2pcodistill.node.workers.group_process import Group, command_of, restart_delay_s, shorten_log
 from p2pcodistill.node.workers.supervise import GroupEnd, StopSwitch, Supervisor
@@ -215,11 +215,11 @@ async def test_workers_that_ran_for_long_get_all_their_restarts_again(monkeypatc
 
 
 def test_nobody_waits_for_ever_for_a_process_that_outlives_kill_9(monkeypatch):
-    monkeypatch.setattr(lifeline, "UNDYING_S", 0.0)
+    monkeypatch.setattr(orphans, "UNDYING_S", 0.0)
     monkeypatch.setattr(psutil.Process, "kill", lambda _: None)
     with subprocess.Popen(["sleep", "600"]) as stuck:
         with pytest.raises(MachineError, match="reboot this machine"):
-            lifeline.kill_descendants()
+            orphans.kill_descendants()
         stuck.kill()
 
 
