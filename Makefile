@@ -47,20 +47,21 @@ check: $(READY) site ## format, lint, types, layers, and the manual's site
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-docs: $(READY) ## write the tables of keys in docs/ from the docstrings, and the results from simulations/results/ and simulations/summaries/
+docs: $(READY) ## write the tables of keys in docs/ from the docstrings, and the results from what simulations/ and benchmarks/ have stored
 	$(BIN)/python tools/tables.py
 	$(BIN)/python -m tools.results
 	$(BIN)/python -m tools.claims
+	$(BIN)/python -m tools.benchmark_tables
 
 site: $(READY) ## the manual as a web site with search, in build/site; a broken link fails it
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
-bench: $(READY) ## the benchmarks; prints one JSON object per line
+bench: $(READY) ## the benchmarks; prints one JSON object per line (ARGS="--store idle" runs one, and records it for make docs)
 	$(BIN)/python -m benchmarks $(ARGS)
 
 bench-peers: $(READY) $(PEERS_READY) ## against Flower (with BANKING77=FOLDER, which has train.csv and test.csv) and hivemind
-	$(BIN)/python -m benchmarks.versus_flower $(BANKING77)
-	$(BIN)/python -m benchmarks exchange_vs_hivemind
+	$(BIN)/python -m benchmarks $(ARGS) versus_flower $(BANKING77)
+	$(BIN)/python -m benchmarks $(ARGS) exchange_vs_hivemind
 
 gpu-check: $(READY) ## does it work on this machine's GPU, and how fast? At most 8 minutes (ARGS="step_times" for one check)
 	$(BIN)/python -m benchmarks.gpu_check $(ARGS)

@@ -1,7 +1,19 @@
-"""Run the benchmarks one after the other, each in its own process. Missing a bound is not a failure."""
+"""Run the benchmarks one after the other, each in its own process. Missing a bound is not a failure.
 
+    python -m benchmarks [--store] [NAME ...]           # without a name: all that need no data of yours
+    python -m benchmarks [--store] NAME ARGUMENT ...    # the first lines of a benchmark's file give its arguments
+
+With `--store`, each run that ends well goes into its benchmark's summary. `make docs` writes RESULTS.md from the summaries.
+"""
+
+from __future__ import annotations
+
+import json
 import subprocess
 import sys
+from collections.abc import Sequence
+
+from benchmarks import summary
 
 BENCHMARKS = (
     "node_start",
@@ -25,17 +37,61 @@ BENCHMARKS = (
     "exchange_vs_hivemind",
     "versus_flower",
     "codec_quality",
+    "table_rows",
+    "picture_folder",
+    "privacy",
+)
+_ONLY_IF_NAMED = ("privacy",)
+_WITH_ARGUMENTS = (
+    "skewed_labels",
+    "faults",
+    "versus_flower",
+    "codec_quality",
+    "table_rows",
+    "picture_folder",
+    "privacy",
 )
 
 
-def main(names: list[str]) -> int:
+def main(words: list[str]) -> int:
     """Run the named benchmarks, or all. Returns 2 for an unknown name, 1 if a benchmark failed to run."""
+    if words in (["-h"], ["--help"]):
+        print(f"{__doc__}\nThe benchmarks: {', '.join(BENCHMARKS)}")
+        return 0
+    names, arguments = [word for word in words if word != "--store"], []
+    if len(names) > 1 and names[0] in _WITH_ARGUMENTS and names[1] not in BENCHMARKS:
+        names, arguments = names[:1], names[1:]
     unknown = [name for name in names if name not in BENCHMARKS]
     if unknown:
         print(f"no benchmark {unknown[0]!r}: choose from {', '.join(BENCHMARKS)}", file=sys.stderr)
         return 2
-    runs = [subprocess.run([sys.executable, "-m", f"benchmarks.{name}"]) for name in names or BENCHMARKS]
-    return int(any(run.returncode for run in runs))
+    names = names or [name for name in BENCHMARKS if name not in _ONLY_IF_NAMED]
+    statuses = [(_run_and_store if "--store" in words else _run)(name, arguments) for name in names]
+    return int(any(statuses))
+
+
+def _command(name: str, arguments: Sequence[str]) -> list[str]:
+    return [sys.executable, "-m", f"benchmarks.{name}", *arguments]
+
+
+def _run(name: str, arguments: Sequence[str]) -> int:
+    return subprocess.call(_command(name, arguments))
+
+
+def _run_and_store(name: str, arguments: Sequence[str]) -> int:
+    run, lines = summary.begin(name, arguments), []  # first, since the checkout may change meanwhile
+    with subprocess.Popen(_command(name, arguments), stdout=subprocess.PIPE, text=True) as process:
+        for line in process.stdout or ():
+            print(line, end="", flush=True)
+            if line.startswith('{"figure": '):
+                lines.append(json.loads(line))
+    run = run.with_lines(lines)
+    if process.returncode or not run.figures:
+        why = "failed" if process.returncode else "measured nothing"
+        print(f"{name} {why}, so its summary stays as it was", file=sys.stderr)
+    else:
+        print(f"wrote {summary.store(name, run)}", file=sys.stderr)
+    return process.returncode
 
 
 if __name__ == "__main__":

@@ -17,7 +17,6 @@ from p2pcodistill.simulation.processes.shaping import LinkShape
 
 CAP_MBIT = 40.0
 DURATION_S = 30.0
-BOUNDS = (0.95, 1.02)
 _CAP_BYTES_S = CAP_MBIT * 1e6 / 8
 _NUM_BYTES = int(2 * DURATION_S * _CAP_BYTES_S)
 _WARM_UP_BYTES = int(_CAP_BYTES_S)
@@ -42,8 +41,6 @@ async def _measure(folder: Path) -> None:
         "cap_ratio",
         value,
         "of the configured rate",
-        f"within {BOUNDS[0]} to {BOUNDS[1]}",
-        holds=BOUNDS[0] <= value <= BOUNDS[1],
         on=f"max_upload_mbit = {CAP_MBIT:g}, {DURATION_S:g} s of one transfer between two nodes, TCP payload",
     )
 

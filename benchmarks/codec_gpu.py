@@ -38,9 +38,7 @@ def print_gpu_figures() -> None:
         ("gpu_decode_mb_s", decode_mb_s, "MB of fp16 a second"),
         ("gpu_exchange_stall_s", stall_s, "s of the training thread per exchange"),
     ):
-        print_figure(
-            name, round(value, 4), unit, "none: reported", holds=None, why="there is no bound for it", on=on
-        )
+        print_figure(name, round(value, 4), unit, on=on)
 
 
 def time_codec(model: nn.Module, *, on_device: bool) -> tuple[float, float, float]:

@@ -24,15 +24,7 @@ from benchmarks.quality_jobs import ChainJob, ChainResult, TrainJob, run_jobs
 from benchmarks.training import EXACT, SITES, Run, SiteResult, codistillation_config, demo_scenario
 from p2pcodistill.config.site import FramesConfig
 
-MIN_RUN_RATIO = 20
-MAX_FINAL_LOSS_PERCENT = 0.5
-MAX_STEPS_DIFFERENCE = 0.03
-MIN_DELTA_RATIO = 16
-MIN_EARLY_RATIO = 8
 EARLY_STEPS = 1000
-MAX_TEACHER_LOSS_PERCENT = 0.5
-MIN_ENTROPY_EFFICIENCY = 0.95
-MIN_KEYFRAME_EFFICIENCY = 0.99
 TERNARY = FramesConfig(delta="ternary")
 AVERAGE_DECAY = 0.98
 LETTERS_STEPS = 1500
@@ -153,11 +145,6 @@ def print_run_ratio(plan: Plan, results: Results) -> None:
         "run_ratio_vs_fp16",
         round(value, 2),
         "bytes of raw fp16 checkpoints / of all frames sent",
-        f"at least {MIN_RUN_RATIO}; final loss at most {MAX_FINAL_LOSS_PERCENT} % worse, steps to baseline at most "
-        f"{MAX_STEPS_DIFFERENCE} more",
-        holds=value >= MIN_RUN_RATIO
-        and loss_percent <= MAX_FINAL_LOSS_PERCENT
-        and steps_difference <= MAX_STEPS_DIFFERENCE,
         on=f"{describe(plan.pair(0, EXACT))}, codistilled pair, keyframes included, {len(plan.seeds)} paired seeds",
         frames=plan.frames.model_dump(),
         loss_percent=round(loss_percent, 3),
@@ -187,23 +174,16 @@ def _deviation(values: list[float]) -> float | None:
 
 def print_chain_figures(run: Run, chains: list[ChainResult]) -> None:
     """Print the means over the chains of both sites of a run."""
-    on = describe(run)
-    is_bound = run.schedule == "cosine"
-    for name, min_ratio, up_to_step in (
-        ("delta_ratio_vs_fp16", MIN_DELTA_RATIO, run.num_steps),
-        ("delta_ratio_early", MIN_EARLY_RATIO, EARLY_STEPS),
-    ):
+    on, case = describe(run), f"{run.model} {run.schedule}"
+    for name, up_to_step in (("delta_ratio_vs_fp16", run.num_steps), ("delta_ratio_early", EARLY_STEPS)):
         value = statistics.mean(chain.delta_ratio(up_to_step) for chain in chains)
         percent = 100 * statistics.mean(chain.mean_excess_loss(up_to_step) for chain in chains)
-        bound = f"at least {min_ratio}, teacher's loss at most {MAX_TEACHER_LOSS_PERCENT} % worse"
         print_figure(
             name,
             round(value, 2),
             "bytes of raw fp16 checkpoints / of delta frames",
-            bound if is_bound else "none: the bound is for a decaying rate",
-            holds=(value >= min_ratio and percent <= MAX_TEACHER_LOSS_PERCENT) if is_bound else None,
             on=on if up_to_step == run.num_steps else f"{on}, steps up to {up_to_step}",
-            why="" if is_bound else "shown beside",
+            case=case,
             teacher_loss_percent=round(percent, 3),
             teacher_loss_percent_by_step={
                 step: round(100 * loss, 2)
@@ -219,9 +199,8 @@ def print_chain_figures(run: Run, chains: list[ChainResult]) -> None:
         "delta_entropy_efficiency",
         round(efficiency, 4),
         "order-0 entropy of the codes by tensor, plus scales / bytes sent for them",
-        f"at least {MIN_ENTROPY_EFFICIENCY}",
-        holds=efficiency >= MIN_ENTROPY_EFFICIENCY,
         on=f"{on}, all delta frames",
+        case=case,
         of_all_bytes=round(statistics.mean(chain.entropy_efficiency_of_all_bytes for chain in chains), 4),
     )
     efficiency = statistics.mean(chain.keyframe_efficiency for chain in chains)
@@ -229,9 +208,8 @@ def print_chain_figures(run: Run, chains: list[ChainResult]) -> None:
         "keyframe_efficiency",
         round(efficiency, 4),
         "order-0 entropy of the fp16 byte planes / bytes sent",
-        f"at least {MIN_KEYFRAME_EFFICIENCY}",
-        holds=efficiency >= MIN_KEYFRAME_EFFICIENCY,
         on=f"{on}, last checkpoint",
+        case=case,
         by_tensor=round(statistics.mean(chain.keyframe_efficiency_by_tensor for chain in chains), 4),
     )
 
@@ -249,10 +227,8 @@ def print_teachers(plan: Plan, results: Results) -> None:
             "teachers_side_by_side",
             round(100 * (best["students_final_loss"] / exact - 1), 3),
             "% that the best students' final loss differs from that with exact teachers",
-            "none: a comparison",
-            holds=None,
-            why="shown beside",
             on=f"{describe(plan.pair(0, EXACT, schedule))}, codistilled pair, seed {plan.seeds[0]}, {rate} rate",
+            case=schedule,
             rows=rows,
         )
 

@@ -43,9 +43,6 @@ from p2pcodistill.config.site import FramesConfig
 NUM_PARAMETERS = 64_000_000
 NUM_PAIRS = 7
 NUM_CHECKPOINTS = 7  # the first is a keyframe, the first delta warms up
-MIN_ENCODE_RATIO, MIN_DECODE_RATIO = 0.5, 0.6
-MIN_ENCODE_MB_S, MIN_DECODE_MB_S = 400, 800
-MAX_MEMORY_RATIO = 0.25
 MAX_BYTES = 1 << 34
 
 
@@ -111,9 +108,9 @@ def print_keyframe_ratios(snapshot: Snapshot) -> None:
 
     num_mb = sum(array.nbytes for array in raw) / 1e6
     on = f"demo's model tiled to {num_mb / 2:.0f} M fp32 parameters, fp16 keyframe in memory, one thread, {NUM_PAIRS} pairs"
-    for name, ours, bare, bound in (
-        ("keyframe_encode_ratio", encode, bare_encode, MIN_ENCODE_RATIO),
-        ("keyframe_decode_ratio", decode, bare_decode, MIN_DECODE_RATIO),
+    for name, ours, bare in (
+        ("keyframe_encode_ratio", encode, bare_encode),
+        ("keyframe_decode_ratio", decode, bare_decode),
     ):
         seconds = take_turns(bare, ours, lambda: digest_chunks(frame, DEFAULT_CHUNK_BYTES))
         value = statistics.median(bare_s / ours_s for bare_s, ours_s, _ in seconds)
@@ -122,8 +119,6 @@ def print_keyframe_ratios(snapshot: Snapshot) -> None:
             name,
             round(value, 3),
             "seconds of the bare compressor / of the whole path",
-            f"at least {bound}",
-            holds=value >= bound,
             on=on,
             bare_mb_s=round(num_mb / bare_s),
             mb_s=round(num_mb / ours_s),
@@ -191,9 +186,9 @@ def print_delta_rates(checkpoints: list[Snapshot]) -> None:
         f"demo's model tiled to {num_mb / 2:.0f} M parameters, ternary, {len(checkpoints) - 2} checkpoints "
         f"{checkpoints[1].step - checkpoints[0].step} steps apart, median, one thread"
     )
-    for name, seconds, plain_s, bound in (
-        ("delta_encode_mb_s", encode_s, plain_encode_s, MIN_ENCODE_MB_S),
-        ("delta_decode_mb_s", decode_s, plain_decode_s, MIN_DECODE_MB_S),
+    for name, seconds, plain_s in (
+        ("delta_encode_mb_s", encode_s, plain_encode_s),
+        ("delta_decode_mb_s", decode_s, plain_decode_s),
     ):
         value = num_mb / statistics.median(seconds)
         plain_mb_s = num_plain_mb / statistics.median(plain_s)
@@ -201,8 +196,6 @@ def print_delta_rates(checkpoints: list[Snapshot]) -> None:
             name,
             round(value),
             "MB of fp16 per second and core",
-            f"at least {bound}",
-            holds=value >= bound,
             on=on,
             best=round(num_mb / min(seconds)),
             straightforward_mb_s=round(plain_mb_s),
@@ -226,8 +219,6 @@ def print_memory() -> None:
         "codec_extra_memory_ratio",
         round(value, 3),
         "peak memory beyond model, reference and mapped file / fp16 model",
-        f"at most {MAX_MEMORY_RATIO}",
-        holds=value <= MAX_MEMORY_RATIO,
         on="peak resident memory, each case in its own process; 100 M parameters",
         cases={case: round(ratio, 3) for case, ratio in ratios.items()},
     )

@@ -23,26 +23,19 @@ from benchmarks.site_pair import SITES, run_nodes, write_node_files
 
 NUM_EXCHANGES = 5
 NUM_WARM_UPS = 2  # a chain's first frame is a keyframe; the first delta frame touches its buffers
-MAX_KEYFRAME_S = 1.0
-MAX_DELTA_S = 1.2
 _POLL_S = 0.001
 _TIMEOUT_S = 300.0
 
 
 def main() -> None:
     """Measure keyframes and ternary delta frames; print both figures."""
-    for figure, delta, bound_s in (
-        ("exchange_100m_s", "off", MAX_KEYFRAME_S),
-        ("exchange_100m_delta_s", "ternary", MAX_DELTA_S),
-    ):
+    for figure, delta in (("exchange_100m_s", "off"), ("exchange_100m_delta_s", "ternary")):
         result = measure(delta)
         value = statistics.median(result["exchanges_s"])
         print_figure(
             figure,
             round(value, 3),
             "s from snapshot to decoded teacher",
-            f"at most {bound_s}",
-            holds=value <= bound_s,
             on=f"two nodes on loopback, CURVE, {result['num_parameters']} fp32 parameters of normal distribution, "
             f"{'keyframes' if delta == 'off' else f'{delta} delta frames, each 6.5 % from the last'}, median of "
             f"{NUM_EXCHANGES}, run folders on {result['file_system']}",

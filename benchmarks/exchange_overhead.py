@@ -21,7 +21,6 @@ from benchmarks.site_pair import SITES, run_nodes, write_node_files
 
 NUM_PAIRS = 24
 BLOCK_STEPS = 50
-MIN_RATIO = 0.98
 
 
 def main() -> None:
@@ -40,8 +39,6 @@ def main() -> None:
         "exchange_overhead",
         round(value, 4),
         "steps/s with exchange / with teachers frozen",
-        f"at least {MIN_RATIO}",
-        holds=value >= MIN_RATIO,
         on=f"two nodes on loopback, byte-level LSTM 2 x 256, {results[0]['device']}, {NUM_PAIRS} pairs of blocks of "
         f"{BLOCK_STEPS} steps a site, one exchange a block",
         quartiles=[round(quartiles[0], 4), round(quartiles[2], 4)],

@@ -16,18 +16,16 @@ from typing import Any
 from benchmarks.exchange_100m import measure
 from benchmarks.figure import print_figure
 
-MIN_RATIO = 2
 PEERS_PYTHON = Path(__file__).parent.parent / ".venv-peers" / "bin" / "python"
 _TIMEOUT_S = 600
 
 
 def main() -> None:
     """Measure both, and print the ratio."""
-    bound = f"at least {MIN_RATIO}"
     unit = "seconds of hivemind / ours"
     if not PEERS_PYTHON.exists():
         why = "hivemind is not installed: run make bench-peers, which gives it its own venv"
-        print_figure("exchange_vs_hivemind", None, unit, bound, holds=None, why=why, on="nothing")
+        print_figure("exchange_vs_hivemind", None, unit, why=why, on="nothing")
         return
     theirs = measure_hivemind()
     ours = measure("off")
@@ -38,8 +36,6 @@ def main() -> None:
         "exchange_vs_hivemind",
         round(value, 2),
         unit,
-        bound,
-        holds=value >= MIN_RATIO,
         on=f"{ours['num_parameters']} fp32 parameters as fp16, two processes on loopback, medians of "
         f"{len(theirs['seconds'])} and {len(ours['exchanges_s'])}; hivemind {theirs['version']}, torch {theirs['torch']}",
         hivemind_s=[round(seconds, 3) for seconds in theirs["seconds"]],

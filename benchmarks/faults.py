@@ -5,7 +5,7 @@
 Each scenario, a ring of four, runs in virtual time with three paired seeds and a smaller model; faults happen at the same
 shares of the run. The gain of a site is its final loss when it trains alone, minus that when it codistils. The figure is the
 share of the healthy sites' fault-free gain (mean over sites and seeds) that is lost with the fault. Results are kept in
-FOLDER, and not measured again.
+FOLDER, and not measured again. So `--store` needs an empty FOLDER, or it gives old results the current commit.
 """
 
 from __future__ import annotations
@@ -55,7 +55,6 @@ FAULTS = (
 )
 FAULT_FREE = "fault-free"
 SEEDS = (0, 1, 2)
-MAX_LOST = 0.25
 NUM_STEPS = 600
 STEP_TIME_S = 2.0
 SMALL: dict[str, dict[str, Any]] = {
@@ -126,9 +125,8 @@ def report(name: str, losses: Losses) -> None:
         "lost_gain",
         round(lost, 3),
         "share of the healthy sites' codistillation gain",
-        f"<= {MAX_LOST:g}",
-        holds=lost <= MAX_LOST,
         on=f"virtual time, ring of four, {NUM_STEPS} steps, {NUM_SMALL_PARAMETERS} parameters, seeds {SEEDS}",
+        case=name,
         fault=name,
         healthy_sites=list(healthy),
         by_seed=[round(lost_share(losses, name, healthy, seeds=(seed,)), 3) for seed in SEEDS],

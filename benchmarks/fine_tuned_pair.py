@@ -24,7 +24,6 @@ from benchmarks.site_pair import SITES, run_nodes, write_node_files
 
 MODEL = "distilbert/distilgpt2"
 NUM_STEPS, BURN_IN_STEPS, INTERVAL_STEPS = 120, 40, 20
-MAX_FIRST_CHECKPOINT, MAX_UNUSED_STEPS, MAX_MISS = 1.1, 2.0, 0.25
 _TIMEOUT_S = 1500.0
 
 
@@ -77,32 +76,26 @@ def _report(name: str, run_folder: Path) -> None:
     ]
     estimate = _estimate(num_parameters, num_trained, len(frames), seconds[False])
     on = f"two nodes on loopback, {MODEL}, {name}: {num_trained:,} trained parameters, {len(frames)} checkpoints"
-    first = frames[0] / (2 * num_trained), "of the trained weights in fp16"
-    if num_trained < num_parameters:
-        _print("first_checkpoint", *first, MAX_FIRST_CHECKPOINT, on)
-    else:
-        print_figure("first_checkpoint", *first, "none", holds=None, why="the bound is for adapters", on=on)
     waits = [wait for wait in unused if wait is not None]
-    _print(
+    step_s = (1 + estimate["teacher_compute_ratio"]["mean"]) * seconds[False]
+    print_figure(
         "unused_steps",
         statistics.median(waits),
         "steps from arrival to first use",
-        MAX_UNUSED_STEPS,
-        on,
+        on=on,
+        case=name,
         each=waits,
     )
-    for figure, value in (
-        ("estimated_bytes", estimate["upload_bytes"]["mean"] / statistics.mean(frames)),
-        ("estimated_step", (1 + estimate["teacher_compute_ratio"]["mean"]) * seconds[False] / seconds[True]),
+    for figure, value, unit in (
+        ("first_checkpoint", frames[0] / (2 * num_trained), "of the trained weights in fp16"),
+        (
+            "estimated_bytes",
+            estimate["upload_bytes"]["mean"] / statistics.mean(frames),
+            "estimated / measured",
+        ),
+        ("estimated_step", step_s / seconds[True], "estimated / measured"),
     ):
-        bounds = f"{1 - MAX_MISS} to {1 + MAX_MISS}"
-        print_figure(
-            figure, round(value, 3), "estimated / measured", bounds, holds=abs(value - 1) <= MAX_MISS, on=on
-        )
-
-
-def _print(figure: str, value: float, unit: str, most: float, on: str, **details: Any) -> None:
-    print_figure(figure, round(value, 3), unit, f"at most {most}", holds=value <= most, on=on, **details)
+        print_figure(figure, round(value, 3), unit, on=on, case=name)
 
 
 def _num_adapter_weights(run_folder: Path) -> int:

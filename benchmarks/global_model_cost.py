@@ -41,7 +41,6 @@ SPREAD = 0.15
 NUM_ROUNDS = {2: 5, 8: 5, 32: 1}
 """For each number of members. A round has one exchange with importance, and those without it that follow."""
 NUM_TIMED_STEPS = 8
-MAX_STEP_RATIO = 1.05
 
 
 class Wanderer:
@@ -151,17 +150,16 @@ def main() -> None:
     costs = {num_members: measure_exchange(alone, num_members) for num_members in NUM_ROUNDS}
     shares = {num_members: statistics.median(cost.shares) for num_members, cost in costs.items()}
     on = f"{sum(map(torch.numel, alone.trained))} trained weights, an exchange every {INTERVAL_STEPS} steps"
-    for num_members in (2, 8):
+    for num_members in NUM_ROUNDS:
         ratio, cost = 1 + shares[num_members], costs[num_members]
         print_figure(
             f"global_model_step_{num_members}",
             round(ratio, 3),
             "processor time of a step / that of a step alone",
-            f"at most {MAX_STEP_RATIO}",
-            holds=ratio <= MAX_STEP_RATIO,
             on=on,
             rounds=[round(1 + share, 3) for share in cost.shares],
             step_s=round(cost.step_s, 4),
+            site_mb=round(cost.num_bytes / 1e6, 1),
         )
     growths = {"time": shares, "memory": {num_members: cost.num_bytes for num_members, cost in costs.items()}}
     for what, amounts in growths.items():
@@ -170,8 +168,6 @@ def main() -> None:
             f"global_model_{what}_growth",
             round(ratio, 2),
             f"a site's {what} for the exchange with 32 members / with 8",
-            "at most 31 / 7",
-            holds=ratio <= 31 / 7,
             on=on,
             with_8=round(amounts[8], 3),
             with_32=round(amounts[32], 3),

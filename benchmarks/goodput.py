@@ -27,7 +27,6 @@ NUM_BYTES = 256 << 20
 NUM_ROUNDS = 7
 NUM_WARM_UPS = 1
 PIECES_BYTES = (256 << 10, 1 << 20)
-MIN_RATIO = 0.85
 _WINDOW_PIECES = 64
 _POLL_S = 0.1
 """Polling takes processor time away from the nodes, so it is rare; the event has the exact duration."""
@@ -53,8 +52,6 @@ def main() -> None:
         "goodput_ratio",
         value,
         "of the rate of plain pyzmq",
-        f"at least {MIN_RATIO}",
-        holds=value >= MIN_RATIO,
         on=f"{NUM_BYTES >> 20} MiB of random bytes between two nodes on loopback, CURVE, medians of {NUM_ROUNDS} rounds "
         f"that take turns, files on {file_system}",
         nodes_mb_s=round(NUM_BYTES / node_s / 1e6, 1),

@@ -17,7 +17,6 @@ from benchmarks.site_pair import SITES, running_nodes, write_node_files
 
 NUM_SITES = 8
 DURATION_S = 30.0
-MAX_RATIO = 0.03
 _SETTLE_S = 5.0
 
 
@@ -45,8 +44,6 @@ def main() -> None:
         "idle_core_ratio",
         value,
         "of a core, the busiest node",
-        f"at most {MAX_RATIO}",
-        holds=value <= MAX_RATIO,
         on=f"{NUM_SITES} nodes on a ring on loopback, {DURATION_S:g} s",
         ratios=[round(ratio, 4) for ratio in ratios],
     )

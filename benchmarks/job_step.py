@@ -23,8 +23,7 @@ from benchmarks.site_pair import SITES, write_node_files
 from p2pcodistill.errors import NamespaceError
 from p2pcodistill.simulation.processes.namespaces import SiteNetwork, require_namespaces
 
-FIGURE = "step of a job on two machines / launched on one, without an exchange"
-MAX_RATIO = 1.1
+UNIT = "step of a job on two machines / launched on one, without an exchange"
 NUM_RANKS, NUM_TURNS, TURN_STEPS = 4, 24, 30
 WIDTH, BATCH_SIZE = 256, 256
 TIMEOUT_S = 1500
@@ -137,9 +136,7 @@ def main() -> None:
     try:
         require_namespaces()
     except NamespaceError:
-        print_figure(
-            FIGURE, None, "x", f"<= {MAX_RATIO}", holds=None, on=on, why="not run: it needs root and iproute2"
-        )
+        print_figure("job_step", None, UNIT, on=on, why="not run: it needs root and iproute2")
         return
     network = SiteNetwork(["nodes", "first", "second"])
     with tempfile.TemporaryDirectory() as name:
@@ -156,8 +153,9 @@ def main() -> None:
     ratios = [job_s / launched_s for job_s, launched_s in zip(step_s[JOB], step_s[LAUNCHED], strict=True)]
     lower, ratio, upper = statistics.quantiles(ratios)
     print_figure(
-        *(FIGURE, round(ratio, 3), "x", f"<= {MAX_RATIO}"),
-        holds=ratio <= MAX_RATIO,
+        "job_step",
+        round(ratio, 3),
+        UNIT,
         on=on,
         quartiles=[round(lower, 3), round(upper, 3)],
         step_ms={site: round(1000 * statistics.median(step_s[site]), 2) for site in SITES},
@@ -166,8 +164,9 @@ def main() -> None:
     num_differing = sum(len(set(at_step)) > 1 for at_step in zip(*versions, strict=True))
     num_swaps = len(set(versions[0])) - 1
     print_figure(
-        *("steps at which the job's ranks have different teachers", num_differing, "steps", "0"),
-        holds=num_differing == 0 and num_swaps > 0,
+        "job_differing_steps",
+        num_differing,
+        "steps at which the job's ranks have different teachers",
         on=on,
         num_steps=len(versions[0]),
         num_swaps=num_swaps,

@@ -24,7 +24,6 @@ from p2pcodistill.telemetry.state.site import SiteState
 
 STORED_RUN = Path(__file__).parent.parent / "tests/report/stored-run"
 LOG_BYTES = 100_000_000
-MAX_S = {"status": 1.0, "report": 15.0}
 NUM_RUNS = 3
 _STEPS = ("step", "teacher_step")
 _COUNTERS = ("num_bytes_sent", "num_bytes_received")
@@ -45,7 +44,7 @@ def main() -> None:
                 log.write_record(record)
                 single.write(json.dumps(record, separators=(",", ":")) + "\n")
         log.close()
-        for command, bound_s in MAX_S.items():
+        for command in ("status", "report"):
             for which, folder in folders.items():
                 runs = sorted(_run(command, folder) for _ in range(NUM_RUNS))
                 median_s, processor_s = runs[len(runs) // 2]
@@ -53,9 +52,8 @@ def main() -> None:
                     f"{command}_long_log_s",
                     round(median_s, 2),
                     "s",
-                    f"at most {bound_s:g} s",
-                    holds=median_s <= bound_s,
                     on=f"a log of {LOG_BYTES / 1e6:g} MB, {which}",
+                    case=folder.name,
                     runs_s=[round(run_s, 2) for run_s, _ in runs],
                     processor_s=round(processor_s, 2),  # hardly depends on what else the machine does
                 )

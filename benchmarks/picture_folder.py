@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from PIL import Image
 
+from benchmarks.figure import print_figure
 from benchmarks.growth import measure
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import parse_model
@@ -53,11 +54,15 @@ def main(num_pictures: int) -> None:
         for count in (num_pictures // 10, num_pictures):
             time_s, num_bytes = measure(read, write_folder(Path(temporary, str(count)), count), warm_up=few)
             times_s.append(time_s)
-            print(
-                f"{count:,} pictures: {time_s:.1f} s, {num_bytes / 1e6:.0f} MB more memory than 1,000",
-                flush=True,
+            print_figure(
+                "picture_read",
+                round(time_s, 1),
+                "s of processor time",
+                on=f"a folder of {count:,} pictures, one thread; the memory is that beyond 1,000 pictures",
+                case=str(count),
+                time_growth=round(time_s / times_s[0], 1),
+                memory_mb=round(num_bytes / 1e6),
             )
-        print(f"ten times the pictures take {times_s[1] / times_s[0]:.1f} times as long")
 
 
 if __name__ == "__main__":

@@ -49,9 +49,8 @@ BASE = "google/bert_uncased_L-2_H-128_A-2"
 TEXTS = {"name": "text-classification", "pretrained": BASE, "classes": ["0", "1"]}
 NUM_TEXTS, NUM_UNUSED, NUM_HELD_OUT = 1500, 1500, 32
 POSITIVE_SHARES = (0.85, 0.5, 0.15)
-MIN_PERCENT = {8.0: 68.0, 3.0: 66.0}
-MIN_LEAD_POINTS = {"like": 1.0, "skewed": 8.0}
-MAX_STEP_RATIO, STEP_BATCH_SIZES, NUM_TIMED_STEPS = 1.4, (32, 150), 20
+LABELS = ("like", "skewed")
+STEP_BATCH_SIZES, NUM_TIMED_STEPS = (32, 150), 20
 
 SCALES = {
     "age": [55, 10],
@@ -80,7 +79,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument(
         "--epsilons", type=float, nargs="+", default=[8.0, 3.0, math.inf], help="inf: without [privacy]"
     )
-    parser.add_argument("--labels", nargs="+", choices=[*MIN_LEAD_POINTS], default=[*MIN_LEAD_POINTS])
+    parser.add_argument("--labels", nargs="+", choices=LABELS, default=LABELS)
     parser.add_argument(
         "--lone",
         choices=("all", "one", "none"),
@@ -143,15 +142,14 @@ def _sst2(options: argparse.Namespace) -> None:
                 if lone and epsilon < math.inf:
                     alone.append(statistics.fmean(score([site]) for site in lone))
             name = f"{labels}_epsilon_{epsilon:g}"
-            least = MIN_PERCENT.get(epsilon) if labels == "like" else None
             if together:
-                _print_mean(f"private_sst2_{name}", together, "% accuracy", least, on)
+                _print_mean(f"private_sst2_{name}", together, "% accuracy", on)
             if alone:
-                _print_mean(f"private_sst2_alone_{name}", alone, "% accuracy", None, on)
+                _print_mean(f"private_sst2_alone_{name}", alone, "% accuracy", on)
             if together and alone:
                 leads = [ours - theirs for ours, theirs in zip(together, alone, strict=True)]
                 unit = "points above lone private sites"
-                _print_mean(f"private_sst2_lead_{name}", leads, unit, MIN_LEAD_POINTS[labels], on)
+                _print_mean(f"private_sst2_lead_{name}", leads, unit, on)
 
 
 def _heart(options: argparse.Namespace) -> None:
@@ -171,7 +169,7 @@ def _heart(options: argparse.Namespace) -> None:
             for seed in options.seeds
         ]
         on = f"{options.data.name}, seeds {options.seeds}"
-        _print_mean(f"private_heart_epsilon_{epsilon:g}", values, "% accuracy", None, on)
+        _print_mean(f"private_heart_epsilon_{epsilon:g}", values, "% accuracy", on)
 
 
 def _step(options: argparse.Namespace) -> None:
@@ -190,8 +188,6 @@ def _step(options: argparse.Namespace) -> None:
             f"private_step_{batch_size}",
             round(private_s / plain_s, 2),
             "times the processor time of a step without [privacy]",
-            f"at most {MAX_STEP_RATIO}",
-            holds=private_s / plain_s <= MAX_STEP_RATIO,
             on=f"{NUM_TIMED_STEPS} steps of {batch_size} sentences, {BASE}, one thread",
             private_ms=round(1000 * private_s),
             plain_ms=round(1000 * plain_s),
@@ -272,15 +268,12 @@ def _accuracy(spec: GroupSpec, test: Path) -> float:
     return float(model.evaluate([test], lambda _num_rows: None).metrics["accuracy"].value)
 
 
-def _print_mean(figure: str, values: Sequence[float], unit: str, least: float | None, on: str) -> None:
+def _print_mean(figure: str, values: Sequence[float], unit: str, on: str) -> None:
     mean = statistics.fmean(values)
     print_figure(
         figure,
         round(mean, 1),
         unit,
-        "none" if least is None else f"at least {least:g}",
-        holds=None if least is None else mean >= least,
-        why="it has no bound" if least is None else "",
         on=on,
         standard_deviation=round(statistics.stdev(values), 1) if len(values) > 1 else None,
         by_seed=[round(value, 2) for value in values],

@@ -15,12 +15,10 @@ from pathlib import Path
 from benchmarks.bulk import events_of, linked_nodes, publish, wait_for
 from benchmarks.figure import print_figure
 from benchmarks.site_pair import SITES, start_node
-from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES
 from p2pcodistill.simulation.processes.shaping import LinkShape
 
 NUM_BYTES = 64 << 20
 SHAPE = LinkShape(bandwidth_mbit=100.0, latency_ms=20.0)
-WINDOW_BYTES = int(2.25 * (100e6 / 8 * SHAPE.round_trip_s + DEFAULT_CHUNK_BYTES))
 
 
 def main() -> None:
@@ -47,8 +45,6 @@ async def _measure(folder: Path) -> None:
         "resent_bytes",
         num_resent_bytes,
         "bytes",
-        f"at most one window, {WINDOW_BYTES}",
-        holds=num_resent_bytes <= WINDOW_BYTES,
         on=f"{NUM_BYTES >> 20} MiB through a relay of 100 Mbit/s and 40 ms round trip; the receiving node killed after "
         "half, and restarted; headers and control messages in both directions count as sent twice",
         share_at_cut=round(num_bytes_at_cut / NUM_BYTES, 3),

@@ -7,7 +7,7 @@ programs?
 
 For a table of your own with 1500 or more texts for each of the labels 0 and 1, such as the sentences of SST-2:
 
-    python -m benchmarks.skewed_labels train.tsv sentence
+    python -m benchmarks skewed_labels train.tsv sentence
 """
 
 from __future__ import annotations
@@ -57,6 +57,7 @@ def main(arguments: list[str]) -> None:
     texts = _read(*arguments)
     data = _features_of(texts.texts), torch.tensor(texts.labels)
     on = f"{Path(arguments[0]).name if arguments else 'docstrings'}, a head on {BASE}, three seeds"
+    case = "table" if arguments else "docstrings"
 
     def measure(arm: Arm) -> tuple[float, Tensor]:
         """The best rate by loss; and for each seed and site, loss and accuracy at their best rates."""
@@ -66,7 +67,7 @@ def main(arguments: list[str]) -> None:
         return best[0], torch.stack([runs[rate][..., column] for column, rate in enumerate(best)], -1)
 
     pooled = measure(Arm(is_pooled=True))[1].mean(1)
-    for is_corrected, least in ((False, 0.7), (True, 0.4)):
+    for is_corrected in (False, True):
         rate, lone_sites = measure(Arm(is_corrected=is_corrected))
         alone, taught = lone_sites.mean(1), measure(Arm(is_taught=True, is_corrected=is_corrected))[1].mean(1)
         closed = (alone - taught) / (alone - pooled)
@@ -78,9 +79,8 @@ def main(arguments: list[str]) -> None:
                 f"skewed_gap_{'corrected_' * is_corrected}{of}",
                 round(float(value), 3),
                 f"of the gap in {of} between lone sites and pooled data",
-                f"at least {least}",
-                holds=bool(value >= least),
                 on=on,
+                case=case,
                 spread=round(float(spread), 3),
                 **{name: round(float(each[:, column].mean()), 3) for name, each in means.items()},
             )
@@ -88,7 +88,7 @@ def main(arguments: list[str]) -> None:
         beside = torch.stack([_train(misled, *data, rate, seed) for seed in SEEDS])
         worse = round(float((beside - lone_sites)[:, 0, 0].max()), 3)
         name = f"skewed_inverted{'_corrected' * is_corrected}"
-        print_figure(name, worse, "held-out loss above a lone site's", "at most 0", holds=worse <= 0, on=on)
+        print_figure(name, worse, "held-out loss above a lone site's", on=on, case=case)
 
 
 def _read(path: str = "", text_column: str = "text") -> LabelledTexts:

@@ -1,7 +1,7 @@
 """How time and memory of the task `table` grow with its rows: `python -m benchmarks.table_rows [ROWS]`.
 
 A table of ROWS is compared with one of a tenth, for reading it to train on; and a million rows, if there are so many, with a
-hundred thousand, for `predict`. Each measurement has a process of its own.
+hundred thousand, for `predict`. Each measurement has a process of its own. Without ROWS, there are ten million.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from pathlib import Path
 
 import torch
 
+from benchmarks.figure import print_figure
 from benchmarks.growth import measure
 from p2pcodistill.cli import main as command
 from p2pcodistill.config.site import GroupSpec, NodeConfig
@@ -72,13 +73,17 @@ def main(num_rows: int) -> None:
                 path = write_table(Path(folder, "table.csv"), rows)
                 time_s, num_bytes = measure(work, path, warm_up=few)
                 times_s.append(time_s)
-                print(
-                    f"{work.__name__} {rows:,} rows: {time_s:.1f} s, {num_bytes / 1e6:.0f} MB more memory, which is "
-                    f"{num_bytes / path.stat().st_size:.2f} times the file",
-                    flush=True,
+                print_figure(
+                    f"table_{work.__name__}",
+                    round(time_s, 1),
+                    "s of processor time",
+                    on=f"a CSV file of {rows:,} rows and 11 columns, one thread",
+                    case=str(rows),
+                    time_growth=round(time_s / times_s[0], 1),
+                    memory_mb=round(num_bytes / 1e6),
+                    memory_ratio=round(num_bytes / path.stat().st_size, 2),
                 )
-            print(f"{work.__name__}: ten times the rows take {times_s[1] / times_s[0]:.1f} times as long")
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]) if len(sys.argv) > 1 else 1_000_000)
+    main(int(sys.argv[1]) if len(sys.argv) > 1 else 10_000_000)

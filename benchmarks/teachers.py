@@ -35,9 +35,7 @@ NUM_SHARED, NUM_FEATURES, NUM_LABELLED = 2000, 20, 200
 def main() -> None:
     """Print the figures."""
     torch.set_num_threads(1)
-    _print(
-        "teacher_memory", _teacher_memory(), "of the trained tensors", 1.6, "distilgpt2, adapters of rank 8"
-    )
+    _print("teacher_memory", _teacher_memory(), "of the trained tensors", "distilgpt2, adapters of rank 8")
     for kind, num_layers in (("lstm", 1), ("transformer", 2)):
         ratios = _step_ratios(
             LanguageModelConfig(model=kind, num_layers=num_layers, hidden_size=128, window_tokens=32)
@@ -47,25 +45,27 @@ def main() -> None:
             "half_batch_step",
             ratios[0.5],
             "of a step without a teacher",
-            1.2,
             on,
+            case=kind,
             whole_batch=round(ratios[1.0], 3),
             forward_alone=round(ratios["forward"], 3),
         )
+    renewal_shares = []
     for num_classes in (2, 10):
         on = f"{NUM_SHARED} shared examples, {num_classes} classes"
         site = _train_pair(num_classes, seed=0)
         first, *later = (event.num_bytes for event in site.events if isinstance(event, FramePublished))
         _print(
             "prediction_bytes",
-            statistics.mean(later),
+            round(statistics.mean(later)),
             "bytes an exchange",
-            5000,
             on,
+            case=f"{num_classes} classes",
             first=first,
             largest=max(later),
         )
-        _print("renewal_share", site.renewal_s / site.total_s, "of the site's time", 0.05, on)
+        renewal_shares.append(site.renewal_s / site.total_s)
+    _print("renewal_share", max(renewal_shares), "of the site's time", "the worse of 2 and 10 classes")
     losses = {
         neighbour: [_train_pair(2, seed, neighbour).held_out_loss() for seed in range(3)]
         for neighbour in ("none", "inverted", "honest")
@@ -75,14 +75,13 @@ def main() -> None:
         "inverted_neighbour",
         worse,
         "held-out loss above a lone site's",
-        0.0,
         "2 classes, three seeds",
         **losses,
     )
 
 
-def _print(figure: str, value: float, unit: str, most: float, on: str, **details: Any) -> None:
-    print_figure(figure, round(value, 3), unit, f"at most {most}", holds=value <= most, on=on, **details)
+def _print(figure: str, value: float, unit: str, on: str, **details: Any) -> None:
+    print_figure(figure, round(value, 3), unit, on=on, **details)
 
 
 def _taught(

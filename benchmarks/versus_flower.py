@@ -3,7 +3,7 @@
 Four sites with label skew fine-tune a small BERT on banking77; `simulations/comparisons/banking77.toml` has the task, and
 says where the data are. `make bench-peers BANKING77=FOLDER` installs Flower, and runs this:
 
-    python -m benchmarks.versus_flower FOLDER
+    python -m benchmarks versus_flower FOLDER
 
 Processor time is that of all processes from their start. Flower's bytes are those of its weights alone, without headers.
 """
@@ -46,7 +46,7 @@ def main(arguments: list[str]) -> None:
     """Run both, and print the ratios."""
     if not arguments or not FLOWER.exists():
         why = "it needs Flower and banking77: run make bench-peers BANKING77=FOLDER"
-        print_figure("versus_flower", None, "", "", holds=None, why=why, on="nothing")
+        print_figure("versus_flower", None, "", why=why, on="nothing")
         return
     torch.set_num_threads(1)
     data = Path(arguments[0]).absolute()
@@ -59,16 +59,11 @@ def main(arguments: list[str]) -> None:
                 break
     on = "banking77 at four sites, Dirichlet 0.1, one seed; Flower 1.42 with long-lived clients"
     ratio = runs[NUM_STEPS]["bytes"] / flower["bytes"]
-    print_figure(
-        "bytes_versus_flower", round(ratio, 3), "ours / Flower's", "at most 0.25", holds=ratio <= 0.25, on=on
-    )
+    print_figure("bytes_versus_flower", round(ratio, 3), "ours / Flower's", on=on)
     enough = [run["processor_s"] for run in runs.values() if run["accuracy"] >= flower["accuracy"]]
     ratio = round(min(enough) / flower["processor_s"], 3) if enough else None
     unit = "processor time of our shortest run that reaches Flower's final accuracy / Flower's"
-    holds = ratio is not None and ratio <= 0.5
-    print_figure(
-        "time_versus_flower", ratio, unit, "at most 0.5", holds=holds, on=on, flower=flower, ours=runs
-    )
+    print_figure("time_versus_flower", ratio, unit, on=on, flower=flower, ours=runs)
 
 
 def _prepare(folder: Path, data: Path, num_steps: int) -> Path:

@@ -23,9 +23,6 @@ SCHEDULE = SyntheticSchedule(num_versions=50, interval_steps=50, step_time_s=0.0
 LINK = LinkShape(bandwidth_mbit=100, latency_ms=30)
 LARGE = ("exponential:1000", "ring:1000", "random-regular:1000,4,0")
 SMALL = "exponential:10"
-MAX_S = 120.0
-MAX_MIB = 4096.0
-MAX_GROWTH = 2.0
 _WHAT = f"one core, a model of a million parameters, {SCHEDULE.num_versions} versions each, links of 100 Mbit/s and 30 ms"
 
 
@@ -63,32 +60,32 @@ def measure(spec: str) -> None:
 
 def main() -> None:
     """Print the figures."""
-    cost_us = {}
+    cost_us, peak_mib = {}, 0.0
     for spec in (SMALL, *LARGE):
         command = [sys.executable, "-m", "benchmarks.virtual_1000", spec]
         result = json.loads(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
         cost_us[spec] = 1e6 * result["seconds"] / result["num_deliveries"]
         if spec == SMALL:
             continue
-        holds = result["seconds"] <= MAX_S and result["peak_mib"] <= MAX_MIB and result["is_complete"]
+        peak_mib, seconds = max(peak_mib, result["peak_mib"]), result.pop("seconds")
         print_figure(
             "virtual_1000_s",
-            round(result.pop("seconds"), 1),
+            round(seconds, 1) if result["is_complete"] else None,
             "seconds of one core",
-            f"<= {MAX_S:g}, {MAX_MIB / 1024:g} GiB",
-            holds=holds,
             on=_WHAT,
+            case=spec.partition(":")[0],
             topology=spec,
             microseconds_per_delivery=round(cost_us[spec], 1),
             **result,
         )
+    print_figure(
+        "virtual_1000_gib", round(peak_mib / 1024, 2), "GiB at the peak of the largest run", on=_WHAT
+    )
     growth = cost_us[LARGE[0]] / cost_us[SMALL]
     print_figure(
         "virtual_cost_growth",
         round(growth, 2),
         "seconds per delivered version at 1000 sites / at 10",
-        f"<= {MAX_GROWTH:g}",
-        holds=growth <= MAX_GROWTH,
         on=f"{_WHAT}, exponential graphs",
         microseconds_at_1000=round(cost_us[LARGE[0]], 1),
         microseconds_at_10=round(cost_us[SMALL], 1),

@@ -46,7 +46,6 @@ from p2pcodistill.trainer.optimizer import make_optimizer, set_step
 
 NUM_MODELS = 8
 BATCH_SIZES = (32, 128, 512)
-WORTHWHILE_RATIO = 1.5
 NUM_ROUNDS, NUM_STEPS = 9, 4
 _CPU = torch.device("cpu")
 
@@ -248,10 +247,9 @@ def _print(batch_size: int, has_teachers: bool, folder: Path) -> None:
         "virtual_steps_s",
         round(ratio, 2),
         "ratio of steps per second, batched to one by one",
-        f"a comparison: {WORTHWHILE_RATIO} in virtual runs would be worth building in",
-        holds=None,
         on=f"one core, {NUM_MODELS} click networks of 248,449 parameters, batches of {batch_size}, "
         f"{NUM_MODELS - 1 if has_teachers else 0} teachers each, Adam, float32",
+        case=f"{batch_size} {'taught' if has_teachers else 'alone'}",
         in_virtual_runs=round(in_run, 2),
         one_by_one_ms=round(statistics.median(rounds_ms["OneByOne"]), 1),
         batched_ms=round(statistics.median(rounds_ms["Batched"]), 1),

@@ -1,0 +1,73 @@
+"""The stored summaries of benchmarks. `summaries/NAME.json` lists the runs that a benchmark's current figures come from."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+from benchmarks.rows import name_of
+from tools.origin import current_commit, processor
+
+FOLDER = Path(__file__).parent / "summaries"
+_NOT_STORED = ("figure", "case", "bound", "holds")  # verdicts follow the bounds of the day
+
+
+@dataclass(frozen=True)
+class Run:
+    """What one command measured. `figures` has the printed lines, by `rows.name_of`."""
+
+    command: str
+    commit: str
+    hardware: str
+    figures: dict[str, dict[str, Any]]
+    is_carried_over: bool = False
+    """If so, no run wrote this: its rounded figures are those that `commit` put on a page."""
+    note: str = ""
+
+    def with_lines(self, lines: Iterable[Mapping[str, Any]]) -> Run:
+        """This run with the figures in these lines, except those that say `why` they were not measured."""
+        figures = {
+            name_of(line): {key: value for key, value in line.items() if key not in _NOT_STORED}
+            for line in lines
+            if "why" not in line
+        }
+        return replace(self, figures=figures)
+
+
+def begin(benchmark: str, arguments: Sequence[str]) -> Run:
+    """A run that starts now, still without figures. Its command names data without the folders that they are in."""
+    shown = [Path(each).name if os.sep in each and Path(each).exists() else each for each in arguments]
+    described = Path("/proc/cpuinfo")
+    vectors = " with AVX-512" * (described.exists() and "avx512f" in described.read_text())
+    load = f"under a load of {os.getloadavg()[0]:.1f} before the run"
+    return Run(
+        command=shlex.join(["python", "-m", "benchmarks", benchmark, *shown]),
+        commit=current_commit("benchmarks/*.py"),
+        hardware=f"{os.cpu_count()} cores of {processor()}{vectors}, torch {version('torch')}, {load}",
+        figures={},
+    )
+
+
+def stored(benchmark: str) -> list[Run]:
+    """The runs in a benchmark's summary; none if it has no summary."""
+    file = FOLDER / f"{benchmark}.json"
+    return [Run(**run) for run in json.loads(file.read_text(encoding="utf-8"))] if file.exists() else []
+
+
+def store(benchmark: str, run: Run) -> Path:
+    """Add a run to the summary. It replaces runs of the same command, and the figures of the same name in others."""
+    others = [
+        replace(old, figures={name: line for name, line in old.figures.items() if name not in run.figures})
+        for old in stored(benchmark)
+        if old.command != run.command
+    ]
+    runs = [asdict(each) for each in (*others, run) if each.figures]
+    file = FOLDER / f"{benchmark}.json"
+    file.write_text(json.dumps(runs, indent=2) + "\n", encoding="utf-8")
+    return file

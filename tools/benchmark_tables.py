@@ -1,0 +1,94 @@
+"""Writes the tables of benchmarks/RESULTS.md from the stored summaries of the benchmarks: `make docs`.
+
+`python -m benchmarks --store NAME` stores a summary in `benchmarks/summaries/`. `benchmarks/rows.toml` has the words and the
+bound of each row, and no result. The page asks for what stands between two comments:
+
+    <!-- benchmarks: frames -->    a table of rows.toml, `flower-runs`, or `origins`
+    <!-- end of benchmarks -->
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TypeAlias
+
+from benchmarks import rows, summary
+from benchmarks.__main__ import BENCHMARKS
+from tools import blocks
+
+PAGE = Path(__file__).parent.parent / "benchmarks/RESULTS.md"
+NO_RECORD = "not on record"
+
+Summaries: TypeAlias = Mapping[str, Sequence[summary.Run]]
+
+
+def stored() -> Summaries:
+    """The runs of each benchmark."""
+    return {name: summary.stored(name) for name in BENCHMARKS}
+
+
+def with_benchmarks(text: str, summaries: Summaries) -> str:
+    """The text of the page, with the figures of these summaries."""
+    worded, special = rows.tables(), {"origins": _origins, "flower-runs": _flower_runs}
+
+    def block(name: str) -> list[str]:
+        return blocks.table(
+            *(special[name](summaries) if name in special else _rows(worded[name], summaries))
+        )
+
+    return blocks.with_blocks(text, "benchmarks", block)
+
+
+def _rows(table: Sequence[rows.Row], summaries: Summaries) -> Iterator[list[str]]:
+    yield ["benchmark", "what is measured", "bound", "measured", "commit"]
+    sources = {
+        figure: (name, run) for name, runs in summaries.items() for run in runs for figure in run.figures
+    }
+    above = ""
+    for row in table:
+        try:
+            name, run = sources[row.figure]
+            line = run.figures[row.figure]
+            value = row.value_in(line)
+        except KeyError:
+            yield ["", row.what, row.bound, NO_RECORD, ""]
+            continue
+        figure = row.written(value, line.get("spread") if row.field == "value" else None)
+        yield [
+            "" if name == above else f"`{name}`",
+            row.what,
+            row.bound,
+            figure if row.holds(value) else f"**{figure}**",
+            blocks.commits_as_code(run.commit),
+        ]
+        above = name
+
+
+def _flower_runs(summaries: Summaries) -> Iterator[list[str]]:
+    """Which runs there are depends on how soon the global model reaches Flower's accuracy."""
+    yield ["run", "test accuracy", "bytes sent", "processor time"]
+    line = summaries["versus_flower"][-1].figures["time_versus_flower"]
+    steps = sorted(map(int, line["ours"]), reverse=True)
+    runs = {f"Flower, {steps[0]} steps": line["flower"]}
+    runs |= {f"the global model, {count} steps": line["ours"][str(count)] for count in steps}
+    for name, run in runs.items():
+        yield [name, f"{run['accuracy']:.1%}", f"{run['bytes'] / 1e6:.1f} MB", f"{run['processor_s']:.0f} s"]
+
+
+def _origins(summaries: Summaries) -> Iterator[list[str]]:
+    yield ["`python -m benchmarks …`", "origin", "commit", "hardware", "note"]
+    for run in (run for runs in summaries.values() for run in runs):
+        yield [
+            f"`{run.command.removeprefix('python -m benchmarks ')}`",
+            "carried over" if run.is_carried_over else "written by its run",
+            blocks.commits_as_code(run.commit),
+            run.hardware,
+            run.note,
+        ]
+
+
+if __name__ == "__main__":
+    PAGE.write_text(with_benchmarks(PAGE.read_text(encoding="utf-8"), stored()), encoding="utf-8")
+    print(f"wrote {PAGE}", file=sys.stderr)
