@@ -42,28 +42,25 @@ def with_benchmarks(text: str, summaries: Summaries) -> str:
 
 
 def _rows(table: Sequence[rows.Row], summaries: Summaries) -> Iterator[list[str]]:
-    yield ["benchmark", "what is measured", "bound", "measured", "commit"]
+    """A row with the benchmark and the commit stands above the figures of each run."""
+    yield ["what is measured", "bound", "measured"]
     sources = {
         figure: (name, run) for name, runs in summaries.items() for run in runs for figure in run.figures
     }
-    above = ""
+    above = None
     for row in table:
         try:
             name, run = sources[row.figure]
             line = run.figures[row.figure]
             value = row.value_in(line)
         except KeyError:
-            yield ["", row.what, row.bound, NO_RECORD, ""]
+            yield [row.what, row.bound, NO_RECORD]
             continue
+        if run is not above:
+            yield [f"`{name}`, *at commit* {blocks.commits_as_code(run.commit)}", "", ""]
         figure = row.written(value, line.get("spread") if row.field == "value" else None)
-        yield [
-            "" if name == above else f"`{name}`",
-            row.what,
-            row.bound,
-            figure if row.holds(value) else f"**{figure}**",
-            blocks.commits_as_code(run.commit),
-        ]
-        above = name
+        yield [row.what, row.bound, figure if row.holds(value) else f"**{figure}**"]
+        above = run
 
 
 def _flower_runs(summaries: Summaries) -> Iterator[list[str]]:
@@ -78,7 +75,7 @@ def _flower_runs(summaries: Summaries) -> Iterator[list[str]]:
 
 
 def _origins(summaries: Summaries) -> Iterator[list[str]]:
-    yield ["`python -m benchmarks …`", "origin", "commit", "hardware", "note"]
+    yield ["benchmark", "origin", "commit", "hardware", "note"]
     for run in (run for runs in summaries.values() for run in runs):
         yield [
             f"`{run.command.removeprefix('python -m benchmarks ')}`",

@@ -109,7 +109,7 @@ def test_a_run_replaces_only_its_figures_and_a_miss_is_bold(
     program("print('other output'); print_figure('lost_gain', 0.251, '', on='', case=sys.argv[1])")
     assert runner.main(["--store", "faults", "flood", "--into", str(tmp_path)]) == 0
     assert sorted(name for run in summary.stored("faults") for name in run.figures) == sorted(before)
-    assert "`flood` | at most 25% | **25.1%** | `aaaaaaa` |" in shown()
+    assert "`aaaaaaa` |  |  |\n| the gain that is lost with `flood` | at most 25% | **25.1%** |" in shown()
     assert f"| `faults flood --into {tmp_path.name}` | written by its run | `aaaaaaa` | " in shown()
 
 
