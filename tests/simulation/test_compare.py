@@ -162,3 +162,20 @@ def test_the_task_decides_on_the_correction_for_label_shift_alike_at_sites_and_i
         )
         for found in (config.global_model, scenario.of_arm(scenario.arms[0]).global_model):
             assert found is not None and found.corrects_label_shift == expected
+
+
+@pytest.mark.parametrize(
+    ("tables", "intervals"),
+    [({}, (25, 15)), ({"codistillation": {"exchange_interval_steps": 40}}, (40, 40))],
+)
+def test_a_text_classifier_exchanges_more_often_with_a_global_model_unless_the_file_says(
+    tables: dict[str, Any], intervals: tuple[int, int]
+) -> None:
+    task = {"name": "text-classification", "pretrained": "some/model", "classes": ["a", "b"]}
+    site = {"name": "a", "task": task, **tables}
+    at_sites = [parse_model(NodeConfig, site | more, source="test") for more in ({}, {"global_model": {}})]
+    arms = [{"name": kind, "kind": kind} for kind in ("codistilled", "global-model")]
+    sites = [{"name": "a"}, {"name": "b"}]
+    scenario = parse_model(ScenarioConfig, site | {"sites": sites, "arms": arms}, source="test")
+    for configs in (at_sites, map(scenario.of_arm, scenario.arms)):
+        assert tuple(config.codistillation.exchange_interval_steps for config in configs) == intervals

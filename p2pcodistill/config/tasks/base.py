@@ -140,6 +140,10 @@ class DataSource(StrictModel):
         """By table, values for keys that the user leaves out, where the usual defaults do not suit this task."""
         return {}
 
+    def suggested_with_global_model(self) -> Mapping[str, Mapping[str, Any]]:
+        """By table, values that take the place of those of `suggested` at a site with `[global_model]`."""
+        return {}
+
     def of_member(self, index: int, num_members: int) -> Self:
         """This task for member `index` of `num_members`, which gets its share of the data unless it lists data or shards."""
         if self.data or self.shards:
@@ -188,10 +192,13 @@ def require_distinct(key: str, names: Iterable[str]) -> None:
 def take_suggestions(tables: Model) -> Model:
     """A validator for models with a `task`: let it choose the keys of their other tables that the user has left out. Raises
     ConfigError if the others do not fit it."""
-    for name, defaults in tables.task.suggested().items():  # type: ignore[attr-defined]
-        if (
-            table := getattr(tables, name, None)
-        ) is not None:  # a default does not switch the global model on
+    task: DataSource = tables.task  # type: ignore[attr-defined]
+    suggestions = [*task.suggested().items()]
+    if getattr(tables, "global_model", None) is not None:
+        suggestions += task.suggested_with_global_model().items()
+    for name, defaults in suggestions:
+        # A default does not switch the global model on.
+        if (table := getattr(tables, name, None)) is not None:
             tables.__dict__[name] = with_defaults(table, defaults)
     if tables.task.exchanges_predictions:  # type: ignore[attr-defined]
         tables.codistillation.require_no_weights()  # type: ignore[attr-defined]

@@ -82,6 +82,10 @@ class TextClassificationConfig(DataSource):
             return {**tables, "codistillation": {"burn_in_steps": 100, "exchange_interval_steps": 100}}
         return tables
 
+    def suggested_with_global_model(self) -> Mapping[str, Mapping[str, Any]]:
+        """Sites with different labels drift apart quickly, and the adapters of a classifier are small to send."""
+        return {"codistillation": {"exchange_interval_steps": 15}} if self.adapter_rank else {}
+
     @model_validator(mode="after")
     def _check_classes(self) -> Self:
         require_distinct("classes", self.classes)

@@ -58,7 +58,9 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
             "a copy without the table [privacy]"
         )
     tables = {name: file[name] for name in _TABLES if name in file}
-    config = parse_model(NodeConfig, {"name": "site", **tables}, source=str(comparison.file))
+    config = parse_model(
+        NodeConfig, {"name": "site", "global_model": {}, **tables}, source=str(comparison.file)
+    )
     task = config.task.located_in(comparison.file.parent.absolute())
     table_format = getattr(task, "format", None)
     if not isinstance(table_format, TableFormat) or offered(task.name, "saved", "load") is None:
@@ -145,6 +147,8 @@ def _scenario(
     num_steps = config.training.num_steps
     rarely = {"evaluation_interval_steps": max(1, num_steps // 3), "checkpoint_interval_steps": num_steps}
     training = rarely | {key: value for key, value in tables.get("training", {}).items() if key != "seed"}
+    # The baselines exchange as often as the global model, whose default may be another.
+    interval = {"exchange_interval_steps": config.codistillation.exchange_interval_steps}
     return tables | {
         "name": "arms",
         "mode": "virtual",
@@ -156,6 +160,7 @@ def _scenario(
         "data": {"held_out": [str(validation)]},
         "group": {"num_threads": 1},
         "training": training,
+        "codistillation": tables.get("codistillation", {}) | interval,
         "arms": [
             {"name": "alone", "kind": "alone"},
             {"name": "fedavg", "kind": "fedavg", "weighting": "size"},

@@ -14,7 +14,7 @@ from pydantic import Field, model_validator
 
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupConfig, TrainingConfig
-from p2pcodistill.config.strict import NonNegativeInt, StrictModel, parse_model, with_defaults
+from p2pcodistill.config.strict import NonNegativeInt, StrictModel, parse_model
 from p2pcodistill.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.arms.kinds import KINDS, OF_GROUPS, POOLED_SITE
@@ -58,6 +58,7 @@ class _Sections(StrictModel):
     task: TaskConfig
     codistillation: CodistillationConfig
     frames: FramesConfig
+    global_model: GlobalModelConfig | None = None
 
     _take_suggestions = model_validator(mode="after")(take_suggestions)
 
@@ -134,18 +135,9 @@ class ScenarioConfig(StrictModel):
                 "topology": arm.topology or self.topology,
                 "links": self.links if arm.links is None else arm.links,
                 "faults": faults if arm.kind == "codistilled" else (),
-                "global_model": self._global_model_of(arm),
                 **dict(self._sections_of(arm)),
             }
         )
-
-    def _global_model_of(self, arm: ArmConfig) -> GlobalModelConfig | None:
-        if arm.global_model is None:
-            return self.global_model if arm.kind == "codistilled" else None
-        common = {} if self.global_model is None else self.global_model.model_dump(exclude_unset=True)
-        source = f"global_model of the arm {arm.name!r}"
-        table = parse_model(GlobalModelConfig, common | arm.global_model, source=source)
-        return with_defaults(table, self.task.suggested().get("global_model", {}))
 
     def of_site(self, arm: ArmConfig, site: str) -> ScenarioConfig:
         """The scenario as this site runs it in the arm."""
@@ -164,12 +156,16 @@ class ScenarioConfig(StrictModel):
         return self.model_copy(update={"topology": map_files(self.topology, change), "arms": tuple(arms)})
 
     def _sections_of(self, arm: ArmConfig) -> _Sections:
-        overrides = {section: getattr(arm, section) for section in _Sections.model_fields}
-        if not any(overrides.values()):
-            return _Sections(**{section: getattr(self, section) for section in overrides})
+        sections = {name: getattr(self, name) for name in _Sections.model_fields}
+        if arm.global_model is not None:
+            sections["global_model"] = self.global_model or GlobalModelConfig()
+        elif self.global_model is None or arm.kind != "codistilled":
+            del sections["global_model"]
+        if not any(getattr(arm, name) for name in sections):
+            return _Sections(**sections)
         tables = {
-            section: lay_over(getattr(self, section).model_dump(mode="json", exclude_unset=True), own)
-            for section, own in overrides.items()
+            name: lay_over(table.model_dump(mode="json", exclude_unset=True), getattr(arm, name) or {})
+            for name, table in sections.items()
         }
         return parse_model(_Sections, tables, source=f"the arm {arm.name!r}")
 
