@@ -6,12 +6,9 @@ import argparse
 import math
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.errors import ConfigError
-
-if TYPE_CHECKING:
-    from p2pcodistill.cli.tools import Commands
 
 _EPILOG = """\
 examples:

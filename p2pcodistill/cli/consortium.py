@@ -6,10 +6,8 @@ import argparse
 import importlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from p2pcodistill.cli.tools import Commands
+from p2pcodistill.cli.parsing import Commands
 
 _NEW_EPILOG = """\
 examples:

@@ -8,11 +8,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.cli.using import add_arguments, data_of, load_model, progress_bar
 from p2pcodistill.errors import escaped
 
 if TYPE_CHECKING:
-    from p2pcodistill.cli.tools import Commands
     from p2pcodistill.metrics.scores import Estimate, Scores
 
 _MAX_MATRIX_CLASSES = 12

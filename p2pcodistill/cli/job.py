@@ -7,12 +7,9 @@ import logging
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.errors import UserError
-
-if TYPE_CHECKING:
-    from p2pcodistill.cli.tools import Commands
 
 _EPILOG = """\
 example, on each machine, with its own --node-rank:

@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.cli.using import add_arguments, data_of, load_model, progress_bar
 from p2pcodistill.errors import ConfigError, DataError, escaped
 
 if TYPE_CHECKING:
-    from p2pcodistill.cli.tools import Commands
     from p2pcodistill.data.writing import Part
     from p2pcodistill.tasks.saved import Predicted
 

@@ -8,10 +8,10 @@ import textwrap
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
-    from p2pcodistill.cli.tools import Commands
     from p2pcodistill.config.privacy import PrivacySpec
     from p2pcodistill.privacy.ledger import Balance
 

@@ -5,18 +5,14 @@ from __future__ import annotations
 import argparse
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from p2pcodistill.cli.compare import add_compare
 from p2pcodistill.cli.evaluate import add_evaluate
 from p2pcodistill.cli.job import add_job
+from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.cli.predict import add_predict
 from p2pcodistill.cli.privacy import add_privacy
 from p2pcodistill.topology.density import CODEC_BITS, NUM_EXCHANGES, adaptive_bits
-
-if TYPE_CHECKING:
-    # The type of what `add_subparsers` returns has no public name.
-    Commands = argparse._SubParsersAction[argparse.ArgumentParser]
 
 _REPORT_EPILOG = """\
 A run folder is what 'p2pcodistill simulate' or 'p2pcodistill node' writes, such as
