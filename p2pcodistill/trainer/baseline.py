@@ -2,30 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig, GroupSpec
 from p2pcodistill.files.atomic import write_durably
-from p2pcodistill.group.joining import Join, make_codistiller
+from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.runfolder import BASELINE_FOLDER, CONFIG_FILE
 from p2pcodistill.tasks.base import pinned
 from p2pcodistill.telemetry.training_events import BaselineAdvanced, BaselineCompared
-
-if TYPE_CHECKING:
-    from p2pcodistill.trainer.loop import Training
+from p2pcodistill.trainer.loop import Training
 
 
-def train_baseline(
-    finished: Training, spec: GroupSpec, make: Callable[[GroupSpec, Join], Training], *, is_lead: bool
-) -> None:
+def train_baseline(finished: Training, spec: GroupSpec) -> None:
     """On every rank: train what `finished` has trained with `spec`, without peers, and report the comparison.
 
     The baseline has the same seeds, steps and batches, and a folder of its own, from which it resumes after a stop.
     """
+    config, is_lead = spec.training, finished.is_lead
     folder = spec.model_path.parent / BASELINE_FOLDER
     own = {"training_folder": folder / "training", "model_path": folder / spec.model_path.name}
     own["training_folder"].mkdir(parents=True, exist_ok=True)
@@ -36,7 +32,7 @@ def train_baseline(
         "global_model": None,
         "teacher_tasks": {},
     }
-    alone, config = make(pinned(spec).model_copy(update=own | lone), _join_nobody), spec.training
+    alone = finished.another(pinned(spec).model_copy(update=own | lone), _join_nobody)
     finished.report(BaselineAdvanced(alone.num_steps, config.num_steps))
     alone.begin()
     while alone.is_under_way and not finished.is_told_to_stop():

@@ -49,7 +49,6 @@ from p2pcodistill.telemetry.training_events import (
     TrainingEnded,
     TrainingStarted,
 )
-from p2pcodistill.trainer.baseline import train_baseline
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.meter import Meter
@@ -188,11 +187,12 @@ class Training:
         self._saving_took_s = [0.0]
         self._meter = Meter(clock, self._codistiller.exchange_s)
 
-    def run(self) -> None:
+    def run(self, afterwards: Callable[[], None] | None = None) -> None:
         """Train until the last step or the agreed stop, save what a restart needs, and close the exchange.
 
         When resumed from the checkpoint of the last step, this only evaluates, publishes and writes the model again, because
-        all of these may have been lost if the process was killed.
+        all of these may have been lost if the process was killed. Unless training is stopped early, `afterwards` is called
+        at its end, while the node still listens.
         """
         try:
             self.begin()
@@ -201,18 +201,24 @@ class Training:
                 if self.seeks_start or self.seeks_mean or self.seeks_members:
                     time.sleep(SEEK_INTERVAL_S)
             self.end()
-            if self._spec.trains_baseline and not self._codistiller.stop_requested:
-                self._optimizer.state.clear()  # the checkpoint has it, and the baseline needs the memory
-                train_baseline(self, self._spec, self._another, is_lead=self._rank == 0)
+            if afterwards is not None and not self._codistiller.stop_requested:
+                self._optimizer.state.clear()  # the checkpoint has it, and what follows may need the memory
+                afterwards()
         finally:
             self._codistiller.close()
 
-    def _another(self, spec: GroupSpec, join: Join) -> Training:
+    def another(self, spec: GroupSpec, join: Join) -> Training:
+        """On every rank: a second training on the same devices."""
         return Training(spec, self._device, self._control_group, join=join)
 
     def is_told_to_stop(self) -> bool:
         """After `end`, on every rank: whether the node wants the ranks to stop; they agree on this."""
         return not self._checkpoints.all_agree(not self._codistiller.hears_stop())
+
+    @property
+    def is_lead(self) -> bool:
+        """Whether this is rank 0."""
+        return self._rank == 0
 
     @property
     def predicts_classes(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 import random
@@ -29,6 +30,7 @@ from p2pcodistill.tasks.base import Predictions
 from p2pcodistill.telemetry.log import EventTail
 from p2pcodistill.telemetry.state.global_model import event_in_words
 from p2pcodistill.telemetry.training_events import BaselineAdvanced, BaselineCompared
+from p2pcodistill.trainer.baseline import train_baseline
 from p2pcodistill.trainer.loop import Training
 from p2pcodistill.trainer.own_model import is_clearly_better
 
@@ -69,7 +71,6 @@ def test_a_baseline_is_the_same_training_and_resumes_after_a_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spec = spec_of(task_of(tmp_path, "berlin", 60), tmp_path, num_steps=20, evaluation_interval_steps=10)
-    spec = spec.model_copy(update={"trains_baseline": True})
     spec.training_folder.mkdir()
     events: list[Any] = []
     stops = iter([False] * 13 + [True] + [False] * 7)
@@ -77,7 +78,8 @@ def test_a_baseline_is_the_same_training_and_resumes_after_a_stop(
     monkeypatch.setattr(Codistiller, "hears_stop", lambda _: next(stops))
     for _ in range(2):
         assert not any(isinstance(event, BaselineCompared) for event in events)
-        Training(spec, torch.device("cpu"), None).run()
+        training = Training(spec, torch.device("cpu"), None)
+        training.run(functools.partial(train_baseline, training, spec))
     assert [event.step for event in events if isinstance(event, BaselineAdvanced)] == [0, 10, 13, 20]
     assert (events[-1].num_paired, events[-1].num_won, events[-1].num_lost) == (60, 0, 0)
     together, alone = (
