@@ -32,8 +32,9 @@ from p2pcodistill.group.joining import Join as Join
 from p2pcodistill.group.joining import join
 from p2pcodistill.metrics.scores import FEW_ROWS
 from p2pcodistill.runfolder import CONFIG_FILE, OWN_MODEL_FILE, PREDICTIONS_FILE
-from p2pcodistill.strategies.global_model import harm, own_model
+from p2pcodistill.strategies.global_model import harm
 from p2pcodistill.strategies.global_model.description import describe_global_model
+from p2pcodistill.strategies.global_model.own_model import OwnModel, is_better
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import Evaluation, FineTuning, Predictions, Task, load_task
 from p2pcodistill.teachers.bank import State, map_tensors
@@ -51,11 +52,11 @@ from p2pcodistill.telemetry.training_events import (
 )
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
+from p2pcodistill.trainer.logit_bias import LogitBias
 from p2pcodistill.trainer.meter import Meter
 from p2pcodistill.trainer.model_file import folder_of, remove_model, require_writable, save_model
 from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_step
-from p2pcodistill.trainer.own_model import OwnModel, is_clearly_better
-from p2pcodistill.trainer.predictions import save_predictions
+from p2pcodistill.trainer.predictions import is_clearly_better, save_predictions
 from p2pcodistill.trainer.private import make_private
 from p2pcodistill.trainer.rng import random_states, restore_random_states, seed_random_states
 
@@ -178,7 +179,8 @@ class Training:
         """Whether training is over but for a mean with the teachers' last weights."""
         self.seeks_members = self._codistiller.has_global_model
         """Whether training still waits for the other members of the global model, and for their contributions."""
-        self._own_model = OwnModel(self._model, lambda: self.predict(self._model))
+        self._own_model: OwnModel | None = None
+        self._bias = LogitBias(self._model, lambda: self.predict(self._model))
         self._student: nn.Module = self._model
         if control_group is not None:
             device_ids = [device.index] if device.type == "cuda" else None
@@ -264,7 +266,7 @@ class Training:
         """Do what comes before the first update. `run` is this, then `advance` while training `is_under_way`, then `end`."""
         if self.seeks_members:
             if self._step >= self._config.num_steps and self._rank == 0:
-                self._own_model.keep()
+                self._own_model = OwnModel(self._codistiller.exchanging)
             self._report_start()
             return
         if self._step >= self._config.num_steps:
@@ -353,24 +355,26 @@ class Training:
         shift_K, counts = self._codistiller.logit_shift, getattr(self._task, "class_counts", None)
         if shift_K is None and self._codistiller.has_global_model and counts and not all(counts):
             shift_K = harm.without_absent_classes(counts)
-        with self._own_model.with_class_frequencies(shift_K):
+        with self._bias.shifted(shift_K):
             return float(self.evaluate(self._model).loss)
 
     def _save_own_model(self, global_loss: float) -> None:
         """Save the site's own model beside the global one, if it is better on the site's validation data."""
         path = self._model_path.with_name(OWN_MODEL_FILE)
-        with self._own_model.in_place(self._codistiller.logit_shift):
+        # Without a training checkpoint of the last step, only the class frequencies are left of it.
+        kept = contextlib.nullcontext() if self._own_model is None else self._own_model.in_place()
+        with kept, self._bias.shifted(self._codistiller.logit_shift):
             own = self.evaluate(self._model)
-            if is_better := own_model.is_better(own.loss, global_loss):
+            if is_saved := is_better(own.loss, global_loss):
                 save_model(self._model, path, self._fine_tuning)
             else:
                 remove_model(path)
-            is_paired = is_better and "accuracy" in own.metrics and self.predicts_classes
+            is_paired = is_saved and "accuracy" in own.metrics and self.predicts_classes
             predicted = self.predict(self._model) if is_paired else None
         is_clear = predicted is not None and is_clearly_better(predicted, self.predict(self.kept_model))
         metrics = {name: float(value) for name, value in own.metrics.items()}
         self.report(
-            OwnModelCompared(float(own.loss), global_loss, is_better, metrics, is_clear, self._num_held_out)
+            OwnModelCompared(float(own.loss), global_loss, is_saved, metrics, is_clear, self._num_held_out)
         )
 
     def note_replacement(self) -> None:
@@ -394,7 +398,7 @@ class Training:
         if is_last and not self._codistiller.has_global_model:
             self._save_results()
         elif is_last and self._rank == 0:
-            self._own_model.keep()
+            self._own_model = OwnModel(self._codistiller.exchanging)
         if is_last or (self._step % config.checkpoint_interval_steps == 0 and self._may_save()):
             self._save_checkpoint()
         self.seeks_mean = is_last and (self._may_take_mean or self._codistiller.has_global_model)

@@ -15,16 +15,21 @@ from typing import Any
 import pytest
 import tomli_w
 import torch
+from codistill.scripted import ScriptedExchange
 from lone_sites import spec_of
 from node.worlds import IDENTITIES, KEYS
 from patience import GENEROUS_S
 from ports import free_ports
+from torch import nn
 
 from p2pcodistill.cli.commands import main
 from p2pcodistill.cli.frame import _decode_store
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.gossip.codec import decode_message
 from p2pcodistill.gossip.messages import Statement
+from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.strategies.global_model.contribution import NOTE, Note
 from p2pcodistill.tasks.base import Predictions
 from p2pcodistill.telemetry.log import EventTail
@@ -32,7 +37,7 @@ from p2pcodistill.telemetry.state.global_model import event_in_words
 from p2pcodistill.telemetry.training_events import BaselineAdvanced, BaselineCompared
 from p2pcodistill.trainer.baseline import train_baseline
 from p2pcodistill.trainer.loop import Training
-from p2pcodistill.trainer.own_model import is_clearly_better
+from p2pcodistill.trainer.predictions import is_clearly_better
 
 TAPPED_NODE = """
 import sys
@@ -65,6 +70,19 @@ def task_of(folder: Path, name: str, num_held_out: int, classes: str = "abc") ->
         write_rows(folder / f"{name}-held.csv", num_held_out),
     )
     return {"name": "table", "classes": [*"abc"], "data": [data], "held_out": [held_out]}
+
+
+def join_as_only_member(model: nn.Module, **options: Any) -> Codistiller:
+    """The global model is not corrected for label shift."""
+    return make_codistiller(
+        model,
+        CodistillationConfig(),
+        exchange=ScriptedExchange(),
+        teachers=[{}],
+        site="berlin",
+        global_model=GlobalModelConfig(corrects_label_shift=False, wait_s=0.0),
+        **options,
+    )
 
 
 def test_a_baseline_is_the_same_training_and_resumes_after_a_stop(
@@ -108,8 +126,7 @@ def test_the_own_model_is_only_recommended_on_enough_rows(
     spec.training_folder.mkdir()
     events: list[Any] = []
     monkeypatch.setattr(Codistiller, "report", lambda _, event: events.append(event))
-    (training := Training(spec, torch.device("cpu"), None)).run()
-    training._own_model.keep()
+    (training := Training(spec, torch.device("cpu"), None, join=join_as_only_member)).run()
     for parameter in training.kept_model.parameters():  # a global model that knows nothing
         parameter.detach().zero_()
     training._save_own_model(math.log(3))

@@ -1,4 +1,4 @@
-"""A site's own model in a library's loop: its last weights and running statistics, and its class frequencies."""
+"""A site's own model, beside the global one: its last weights and running statistics, and its class frequencies."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class OwnModel:
         self._kept = self._copy()
 
     @contextlib.contextmanager
-    def in_place(self, shift_K: Tensor | None) -> Iterator[None]:
+    def in_place(self, shift_K: Tensor | None = None) -> Iterator[None]:
         """Give the student what was kept for a while, with the correction for label shift in the bias of its logits.
 
         That is taken to be its last trained vector with a number for each class. A wrong guess shows in the validation loss.

@@ -1,4 +1,4 @@
-"""A site's own model, beside the global one: its last weights and running statistics, and its class frequencies."""
+"""Gives a task's model the site's class frequencies for a while, through the bias of its logits."""
 
 from __future__ import annotations
 
@@ -9,50 +9,20 @@ from collections.abc import Callable, Iterator
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.metrics.intervals import mean_of
-from p2pcodistill.metrics.scores import FEW_ROWS
 from p2pcodistill.tasks.base import Predictions
 
 _TOLERANCE = 0.05
 """Of probabilities, which may have been computed in bfloat16."""
 
 
-def is_clearly_better(own: Predictions, other: Predictions) -> bool:
-    """Whether `own` has the lower log loss beyond chance: on enough rows, and by the 95 % interval of the row-wise gain."""
-    if len(own.labels_N) < FEW_ROWS:
-        return False
-    own_N, other_N = (
-        of.probabilities_NC.gather(1, of.labels_N[:, None])[:, 0].clamp_min(1e-12).log()
-        for of in (own, other)
-    )
-    low = mean_of((own_N - other_N).numpy()).low
-    return low is not None and low > 0
-
-
-class OwnModel:
-    """Turns `model` into the site's own for a while. `predict` runs it, as it is then, on validation data."""
+class LogitBias:
+    """Finds that bias in `model` by trial. `predict` runs the model, as it is then, on validation data."""
 
     def __init__(self, model: nn.Module, predict: Callable[[], Predictions]) -> None:
         self._model, self._predict = model, predict
-        self._kept: list[Tensor] | None = None
         self._find_bias = functools.cache(self._try_biases)
 
-    def keep(self) -> None:
-        """The model is now the site's own, and is about to become the global one."""
-        self._kept = self._copy()
-
-    @contextlib.contextmanager
-    def in_place(self, shift_C: Tensor | None) -> Iterator[None]:
-        """Give the model what was kept, if anything was, and the site's class frequencies."""
-        before = self._copy()
-        try:
-            self._put(self._kept or before)
-            with self.with_class_frequencies(shift_C):
-                yield
-        finally:
-            self._put(before)
-
-    def with_class_frequencies(self, shift_C: Tensor | None) -> contextlib.AbstractContextManager[None]:
+    def shifted(self, shift_C: Tensor | None) -> contextlib.AbstractContextManager[None]:
         """Add the correction for label shift to the bias of the model's logits, if there are both."""
         bias_C = None if shift_C is None else self._find_bias(len(shift_C))
         return contextlib.nullcontext() if bias_C is None or shift_C is None else _shifted(bias_C, shift_C)
@@ -76,18 +46,6 @@ class OwnModel:
                 if torch.allclose(self._predict().probabilities_NC, expected_NC, atol=_TOLERANCE):
                     return bias_C
         return None
-
-    def _tensors(self) -> list[Tensor]:
-        trained = [own.detach() for own in self._model.parameters() if own.requires_grad]
-        saved = self._model.state_dict().keys()
-        return [*trained, *(buffer for name, buffer in self._model.named_buffers() if name in saved)]
-
-    def _copy(self) -> list[Tensor]:
-        return [tensor.to("cpu", copy=True) for tensor in self._tensors()]
-
-    def _put(self, tensors: list[Tensor]) -> None:
-        for own, tensor in zip(self._tensors(), tensors, strict=True):
-            own.copy_(tensor)
 
 
 @contextlib.contextmanager
