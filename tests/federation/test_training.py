@@ -116,6 +116,15 @@ def test_harm_is_not_measured_on_few_rows(
     assert math.isfinite(training._measure_held_out_loss()) == is_measured
 
 
+def test_harm_is_measured_only_among_the_classes_that_the_site_has(tmp_path: Path) -> None:
+    task = task_of(tmp_path, "berlin", 60, "ab") | {"held_out": [write_rows(tmp_path / "ab.csv", 60, "ab")]}
+    training = Training(spec_of(task, tmp_path), torch.device("cpu"), None, join=join_as_only_member)
+    for parameter in training.model.parameters():  # it takes all three for equally likely
+        parameter.detach().zero_()
+    assert training._measure_held_out_loss() == pytest.approx(math.log(2), abs=0.01)
+    assert training.evaluate(training.model).loss == pytest.approx(math.log(3), abs=0.01)
+
+
 @pytest.mark.parametrize(
     ("num_rows", "told"), [(5, "on 5 validation rows. That may be chance"), (60, "Use own-model")]
 )

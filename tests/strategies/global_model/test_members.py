@@ -15,15 +15,20 @@ from strategies.global_model.hospitals import (
     train,
 )
 
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.checkpoint.codec.reference import Reference
+from p2pcodistill.errors import ConfigError, MalformedError, RefusedError, SchemaMismatchError
 from p2pcodistill.group.link_messages import TrustChanged
+from p2pcodistill.strategies.global_model.arrivals import Arrivals
+from p2pcodistill.strategies.global_model.contribution import Contribution
 from p2pcodistill.strategies.global_model.harm import without_absent_classes
+from p2pcodistill.strategies.global_model.member import REPAIR_WAIT_S
 from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.training_events import (
     ContributionLeftOut,
     GlobalModelFinished,
     MembersAwaited,
     MembersGivenUp,
+    TeacherRefused,
     TeacherSwapped,
 )
 
@@ -277,6 +282,28 @@ def test_a_member_with_another_start_is_refused_with_the_cause() -> None:
     assert run.copies.now_s < 60, "it is not waited for"
     assert "torch.manual_seed" in ending(run).refused["d"]
     assert run.differ() == ["d"]
+
+
+@pytest.mark.parametrize(
+    ("refusal", "waits_s"), [(SchemaMismatchError, REPAIR_WAIT_S), (MalformedError, 3 * REPAIR_WAIT_S)]
+)
+def test_a_member_is_awaited_briefly_if_its_model_does_not_fit_and_fully_if_its_frames_are_corrupted(
+    refusal: type[RefusedError], waits_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read = Arrivals._read
+
+    def refuse_b(arrivals: Arrivals, name: str, reference: Reference) -> Contribution:
+        if name == "b":
+            raise refusal("it is refused")
+        return read(arrivals, name, reference)
+
+    monkeypatch.setattr(Arrivals, "_read", refuse_b)
+    run = prepare(names=("a", "b"), wait_s=3 * REPAIR_WAIT_S)
+    run.copies.run(until_s=waits_s - 1)
+    assert run.students["a"].num_updates == 0
+    assert run.of(TeacherRefused, "a")[0].reason == refusal.reason
+    run.copies.network.clock.run(waits_s + 2)
+    assert run.students["a"].num_updates > 0
 
 
 def test_a_site_that_resumes_from_other_weights_is_told_so() -> None:
