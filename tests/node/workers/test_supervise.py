@@ -1,6 +1,7 @@
 """When the node gives up on its workers."""
 
 import asyncio
+import json
 import os
 import signal
 import subprocess
@@ -10,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
+from unittest import mock
 
 import psutil
 import pytest
@@ -197,6 +199,35 @@ async def test_a_script_that_is_gone_is_the_machines_fault_if_it_has_run_before(
     last.write_text(spec.group.model_dump_json(indent=2))
     with pytest.raises(MachineError, match="is its disk mounted"):
         await Group.start(spec, last, tmp_path / "group.log")
+
+
+async def test_accelerate_takes_a_model_on_several_devices_from_a_single_rank(tmp_path):
+    """It sees `LOCAL_RANK`, and refuses `device_map="auto"` in what it then takes for distributed training."""
+    import torch
+    from accelerate import Accelerator
+    from accelerate.state import AcceleratorState
+    from lone_sites import spec_of
+
+    script, log = tmp_path / "train.py", tmp_path / "group.log"
+    script.write_text("import json, os; print(json.dumps(dict(os.environ)))")
+    spec = spec_of({}, tmp_path).model_copy(update={"group": GroupConfig(script=script, device="cpu")})
+    group = await Group.start(spec, tmp_path / "group.json", log)
+    assert await group.wait() == 0
+    told = json.loads(log.read_text().splitlines()[-1]) | {"MASTER_PORT": "0"}
+    model = torch.nn.Linear(2, 2)
+    model.hf_device_map = {"weight": 0, "bias": 1}
+    AcceleratorState._reset_state(reset_partial_state=True)
+    try:
+        with mock.patch.dict(os.environ, told):
+            accelerator = Accelerator()
+            accelerator.prepare(model)
+            del os.environ["ACCELERATE_BYPASS_DEVICE_MAP"]
+            with pytest.raises(ValueError, match="device_map"):  # so its check does apply here
+                accelerator.prepare(model)
+    finally:
+        AcceleratorState._reset_state(reset_partial_state=True)
+        if torch.distributed.is_initialized():
+            torch.distributed.destroy_process_group()
 
 
 def test_restarts_are_delayed_longer_and_longer_up_to_a_minute():
