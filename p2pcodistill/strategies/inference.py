@@ -17,9 +17,10 @@ from torch.nn.modules.conv import _ConvNd
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context
 from p2pcodistill.teachers.outputs import CHOICES, Outputs
+from p2pcodistill.telemetry.training_events import WorkerWarned
 
 MAX_DOUBTFUL_BATCHES = 100
-"""So many batches are looked at while targets leave it open. Each look waits for the device."""
+"""So many batches are looked at while targets leave it open. Each look at targets waits for the device."""
 WHERE = "to p2pcodistill.join, codistil or the Lightning callback (a task has them as attributes)"
 _TOLERANCE = 0.01
 _logger = logging.getLogger("p2pcodistill")
@@ -29,7 +30,7 @@ class Inference:
     """Checks that the student's outputs are classes on the last axis. A site that never `distils` can do without."""
 
     def __init__(self, context: Context, *, distils: bool) -> None:
-        self._model, self._gate = context.model, context.gate
+        self._model, self._gate, self._report = context.model, context.gate, context.report
         self._distils = self._warns = distils
         # The squared error of the site's file is right for any outputs.
         self._num_left = 0 if context.config.loss == "squared-error" else MAX_DOUBTFUL_BATCHES
@@ -48,16 +49,32 @@ class Inference:
                 raise
             gate.outputs = Outputs("none")
             if gate.criterion is None and batch.targets is not None:
-                _logger.warning("the gate cannot compare losses, as %s", error)
+                self._warn(f"the gate cannot compare losses, as {error}")
             return
         if doubt and self._warns:
-            _logger.warning(
-                "the model's outputs are taken for logits of classes on the last axis, but %s: to confirm or correct this, "
-                "pass %s %s",
-                *(doubt, CHOICES, WHERE),
+            self._warn(
+                f"the model's outputs are taken for logits of classes on the last axis, but {doubt}: to confirm or correct "
+                f"this, pass {CHOICES} {WHERE}"
             )
             self._warns = False
         self._num_left = self._num_left - 1 if doubt and may_settle else 0
+
+    def check_beside_shared(self, batch: Batch) -> None:
+        """The same for a site that only distils on shared examples. Just the targets of its own batches can tell."""
+        logits, targets = batch.logits, batch.targets
+        if not (self._num_left and isinstance(targets, Tensor) and targets.shape == logits.shape):
+            return
+        if logits.ndim == 2 and not _are_distributions(targets):
+            raise ConfigError(
+                "shared= is for classifiers, but the targets are neither classes nor distributions over them: exchange "
+                "weights instead, and pass outputs=, or if they do stand for classes, give loss no targets"
+            )
+        self._num_left -= 1
+
+    def _warn(self, why: str) -> None:
+        """Also at the node, since few people read the log of a script that runs well."""
+        _logger.warning("%s", why)
+        self._report(WorkerWarned(why))
 
     def _doubt(self, logits: Tensor, targets: Any, mask: Tensor | None) -> tuple[str, bool]:
         """Why classes are not certain ("" if they are), and whether another batch may show more."""
@@ -88,7 +105,7 @@ class Inference:
                 f"outputs of the shape {tuple(shape)} come from a convolution, so their last axis is no class"
             )
         if not (is_tensor and targets.shape == shape):
-            return "no targets show that they are", False
+            return "no targets show that they are", targets is None
         return _doubt_of_rows(targets if mask is None else targets[mask[..., 0]]), True
 
     @torch.no_grad()
@@ -126,11 +143,15 @@ class Inference:
         return width != logits.shape[-1] and (logits.ndim > 3 or width == logits.shape[1])
 
 
+def _are_distributions(targets: Tensor) -> bool:
+    """Whether they add up to 1 at each position, or to 0 where there is no label."""
+    sums = targets.float().sum(-1)
+    return bool((((sums - 1).abs() < _TOLERANCE) | (sums == 0)).all() and (targets >= 0).all())
+
+
 def _doubt_of_rows(targets: Tensor) -> str:
-    """For targets of the shape of the logits. They add up to 1 at each position, or to 0 where there is no label."""
-    targets = targets.float()
-    sums = targets.sum(-1)
-    if not bool((((sums - 1).abs() < _TOLERANCE) | (sums == 0)).all() and (targets >= 0).all()):
+    """For targets of the shape of the logits."""
+    if not _are_distributions(targets):
         raise _refusal("the targets are neither classes nor distributions over them")
     is_soft = bool(((targets > 0) & (targets < 1)).any())
     return "" if is_soft else "targets of zeros and ones may also be independent labels"

@@ -39,6 +39,8 @@ class SharedDistillation(Distillation):
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
         """The term of some shared examples instead of `batch`. The student only runs on them if somebody teaches."""
+        if self._context.teachers.teachers:
+            self._inference.check_beside_shared(batch)
         if self._has_dry_run and not self.running(step):
             self.last_loss = None
             return None

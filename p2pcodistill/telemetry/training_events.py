@@ -10,7 +10,7 @@ from p2pcodistill.telemetry.event import Event
 
 @dataclass(frozen=True, slots=True)
 class WorkerWarned(Event):
-    """Rank 0 has logged this warning while it prepared to train, such as that it cannot use the GPU."""
+    """Rank 0 has a warning for the user, such as that it cannot use the GPU."""
 
     name: ClassVar[str] = "worker-warned"
     why: str

@@ -126,6 +126,8 @@ class Comparison:
         num_labels = None if labels is None else (labels != IGNORED_CLASS).sum()
         is_first, self.is_settled = not self.is_settled, True
         if self._is_shared:
+            if is_first and self._outputs.kind is None:
+                codistiller.set_outputs(self._kind_of_problem(step))  # which refuses all but classes
             return codistiller.loss(step.loss, None), num_labels
         if self._forward is not None:
             logits, _ = self._forward(self._model, dict(step.batch), None)
@@ -179,15 +181,20 @@ class Comparison:
         call = step.calls[0]
         if head_of(self._model).endswith("ForSemanticSegmentation"):
             return Outputs("classes" if getattr(self._config, "num_labels", 2) > 1 else "multi-label", 1)
-        own_loss = call.output.get("loss") if isinstance(call.output, Mapping) else None
-        if self._is_problem_declared or (isinstance(own_loss, Tensor) and depends_on(step.loss, own_loss)):
-            kind = _PROBLEM_TYPES.get(getattr(self._config, "problem_type", None))
-            if kind is not None:
-                return Outputs(kind)
+        if (kind := self._kind_of_problem(step)) is not None:
+            return Outputs(kind)
         has_classes = self.student.has_logits(call) and (
             self.student.align(call, observe()[0], step.labels) is not None
         )
         return Outputs("classes" if has_classes else None)
+
+    def _kind_of_problem(self, step: Step) -> OutputKind | None:
+        """The model's `problem_type`, if the script has declared it, or if the trainer uses the loss that it has chosen."""
+        output = step.calls[0].output if step.calls else None
+        own_loss = output.get("loss") if isinstance(output, Mapping) else None
+        if self._is_problem_declared or (isinstance(own_loss, Tensor) and depends_on(step.loss, own_loss)):
+            return _PROBLEM_TYPES.get(getattr(self._config, "problem_type", None))
+        return None
 
     def _targets(self, logits: Tensor, step: Step) -> Any:
         """The labels as the gate's criterion takes them; None if the default one cannot."""

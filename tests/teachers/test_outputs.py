@@ -16,10 +16,11 @@ from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.board import MemoryBoard
+from p2pcodistill.strategies.shared_examples import Shared, SharedPredictions
 from p2pcodistill.teachers.outputs import Baseline, Outputs
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import WeightsAveraged, WeightsKept
+from p2pcodistill.telemetry.training_events import WeightsAveraged, WeightsKept, WorkerWarned
 
 ROWS = torch.randn(6, 3, generator=torch.Generator().manual_seed(0))
 IMAGES = torch.randn(2, 3, 4, 6, generator=torch.Generator().manual_seed(0))
@@ -271,6 +272,54 @@ def test_labels_that_look_like_classes_at_first_are_refused_when_they_show(
     assert "may also be independent labels" in caplog.text
     with pytest.raises(ConfigError, match="multi-label"):
         codistiller.loss(model(ROWS), ROWS, 1 - ONE_HOT)
+
+
+def test_a_first_batch_without_targets_does_not_end_the_check() -> None:
+    model = nn.Linear(3, 4)
+    codistiller = taught(model)
+    codistiller.loss(model(ROWS), ROWS)
+    with pytest.raises(ConfigError, match="multi-label"):
+        codistiller.loss(model(ROWS), ROWS, 1 - ONE_HOT)
+
+
+def hinge(logits: Tensor, labels: Tensor) -> Tensor:
+    return (1 - logits.gather(1, labels[:, None])).relu().mean()
+
+
+@pytest.mark.parametrize(
+    ("model", "inputs", "targets", "criterion", "meant"),
+    [
+        (nn.Linear(3, 4), ROWS, None, None, {"outputs": "classes"}),
+        (nn.Linear(3, 4), ROWS, None, None, {"outputs": "numbers"}),
+        (nn.Linear(3, 4), ROWS, ONE_HOT, None, {"outputs": "classes"}),
+        (nn.Linear(3, 4), ROWS, ONE_HOT, None, {"outputs": "multi-label"}),
+        (nn.Linear(3, 4), ROWS, ONE_HOT.argmax(-1), hinge, {"outputs": "classes"}),
+        (nn.Conv1d(3, 6, 1), IMAGES[:, :, 0], PIXELS[:, 0, 0], None, {"outputs": "classes", "class_axis": 1}),
+    ],
+)
+def test_a_doubt_is_told_to_the_node_and_its_advice_gives_the_right_loss(
+    model: nn.Module, inputs: Tensor, targets: Any, criterion: Any, meant: dict[str, Any]
+) -> None:
+    for said, num_warnings in (({}, 1), (meant, 0)):
+        events, settings = list[Event](), {"gate_margin": 100.0}
+        codistiller = taught(model, settings=settings, events=events, criterion=criterion, **said)
+        logits = 2 * model(inputs)
+        found = codistiller.loss(logits, inputs, targets)
+        warnings = [event.why for event in events if isinstance(event, WorkerWarned)]
+        assert [f'"{meant["outputs"]}"' in why for why in warnings] == [True] * num_warnings
+    torch.testing.assert_close(
+        found, EXPECTED[meant["outputs"]](logits, codistiller.teacher_models["a"](inputs))
+    )
+
+
+def test_independent_labels_are_refused_with_shared_examples(exchange: ScriptedExchange) -> None:
+    model = nn.Linear(3, 4)
+    shared = SharedPredictions(model, Shared(ROWS))
+    codistiller = Codistiller(model, EACH_STEP, exchange=exchange, teachers=[{"a": 1.0}], shared=shared)
+    codistiller.loss(model(ROWS), ROWS, ONE_HOT)
+    with pytest.raises(ConfigError, match="shared= is for classifiers"):
+        codistiller.loss(model(ROWS), ROWS, 1 - ONE_HOT)
+    codistiller.loss(model(ROWS), ROWS)
 
 
 def test_the_squared_error_of_the_sites_file_still_compares_anything() -> None:

@@ -360,6 +360,14 @@ def test_shared_examples_are_keywords_of_the_model(site: Site, tmp_path: Path) -
     torch.testing.assert_close(table.softmax(-1), logits_of(rows, student)[0].softmax(-1))
 
 
+def test_shared_examples_are_refused_for_a_model_with_independent_labels(site: Site, tmp_path: Path) -> None:
+    rows = texts(lambda row: [float(row[0] % 3 == place) for place in range(3)])
+    trainer = Trainer(bert(BertForSequenceClassification), arguments(tmp_path), train_dataset=rows)
+    integration.codistil(trainer, shared=Shared({"input_ids": torch.ones(2, LENGTH, dtype=torch.int64)}))
+    with pytest.raises(ConfigError, match="shared= is for classifiers"):
+        trainer.train()
+
+
 @pytest.mark.parametrize("is_ruined", [False, True])
 def test_sites_that_only_average_judge_means_by_the_loss_of_dpo(
     is_ruined: bool, site: Site, tmp_path: Path
