@@ -18,7 +18,11 @@ torch.manual_seed(0)  # all sites start from the same weights
 model = torch.nn.Sequential(torch.nn.Linear(20, 64), torch.nn.ReLU(), torch.nn.Linear(64, 4))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 codistiller = p2pcodistill.join(
-    model, optimizer=optimizer, weight=len(inputs), class_counts=targets.bincount(minlength=4)
+    model,
+    outputs="classes",
+    optimizer=optimizer,
+    weight=len(inputs),
+    class_counts=targets.bincount(minlength=4),
 )
 
 while codistiller.skip_published_steps() < 300 and not codistiller.stop_requested:  # a restart goes on
