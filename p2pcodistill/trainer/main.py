@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import logging
 import os
 import signal
@@ -24,6 +25,10 @@ from p2pcodistill.runfolder import blame_machine_if_trained
 from p2pcodistill.telemetry.training_events import WorkerWarned
 from p2pcodistill.trainer.baseline import train_baseline
 from p2pcodistill.trainer.loop import Training
+
+_FULL_COLLECTION_THRESHOLD = 200
+"""Python's is 10, with which it searches all objects eight times while the libraries of a pretrained model are imported.
+That takes a second, and frees next to nothing. Young objects are collected as often as ever."""
 
 
 def main() -> int:
@@ -117,6 +122,7 @@ def _local_rank() -> int:
 
 def run_and_exit(run: Callable[[], int]) -> NoReturn:
     """End this rank with the status that `run` returns."""
+    gc.set_threshold(*gc.get_threshold()[:2], _FULL_COLLECTION_THRESHOLD)
     try:
         status = run()
     except BaseException:

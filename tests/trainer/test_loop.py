@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import shutil
 import threading
@@ -629,6 +630,17 @@ def test_the_node_does_not_retry_what_only_the_user_can_fix(
     launch(spec)
     assert main() == 2
     assert spec.error_path.exists() == is_the_users
+
+
+@pytest.mark.skipif(not gc.get_threshold()[2], reason="this Python collects old objects bit by bit")
+def test_a_rank_searches_its_old_objects_for_garbage_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    usual, seen = gc.get_threshold(), []
+    monkeypatch.setattr(os, "_exit", lambda _status: None)
+    try:
+        train_module.run_and_exit(lambda: seen.extend(gc.get_threshold()) or 0)
+    finally:
+        gc.set_threshold(*usual)
+    assert tuple(seen[:2]) == usual[:2] and seen[2] >= 10 * usual[2]
 
 
 def test_main_trains(spec: GroupSpec, launch: Launch, stub_node, monkeypatch: pytest.MonkeyPatch) -> None:
