@@ -7,9 +7,12 @@ follows from the entries alone, and both sides compute it with the same function
 
 from __future__ import annotations
 
+import functools
 import math
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import torch
 
@@ -37,8 +40,7 @@ _SMALL_SIZE = 1 << 18
 _FULL_SIZE = 1 << 20
 
 
-@dataclass(frozen=True, slots=True)
-class TensorEntry:
+class TensorEntry(NamedTuple):
     """How one tensor travels: its dtype at the origin and on the wire, and the size in bytes of each of its pieces in the
     body."""
 
@@ -75,7 +77,7 @@ class TensorEntry:
         return _PIECES_OF_SEGMENT.get(self.encoding, CODE_PIECES) * num_segments
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Bundle:
     """Tensors that share pieces, in the footer's order: several small ones, or a single one."""
 
@@ -86,7 +88,7 @@ class Bundle:
         """The encoding of all members."""
         return self.members[0].encoding
 
-    @property
+    @functools.cached_property
     def whole(self) -> TensorEntry:
         """The flat tensor that the members make together. For few-bit codes, each is padded to whole blocks."""
         if len(self.members) == 1:
@@ -111,13 +113,13 @@ def join_entries(entries: Sequence[TensorEntry], *, is_joining: bool) -> tuple[B
     tensors are on their own, and so is every tensor unless `is_joining`. A bundle never exceeds a segment or a raw piece.
     """
     bundles: dict[int, list[TensorEntry]] = {}
-    open_bundles: dict[tuple[str, torch.dtype], _Open] = {}
+    open_bundles: dict[tuple[str, torch.dtype], _Open] = defaultdict(_Open)
     for index, entry in enumerate(entries):
         if not (is_joining and is_small(entry)):
             bundles[index] = [entry]
             continue
         key = entry.encoding, entry.wire_dtype
-        bundle = open_bundles.setdefault(key, _Open())
+        bundle = open_bundles[key]
         bundle.members.append(entry)
         bundle.size += _size(entry)
         bundle.last = index

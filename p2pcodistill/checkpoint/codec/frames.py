@@ -10,7 +10,7 @@ import struct
 import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import BinaryIO
+from typing import BinaryIO, cast
 
 import msgpack
 import torch
@@ -241,14 +241,14 @@ def _check_entry(fields: object, *, is_keyframe: bool) -> TensorEntry:
     dtype, wire_dtype = _check_dtype(dtype_text), _check_dtype(wire_text)
     if wire_dtype != dtype and (dtype, wire_dtype) not in _NARROWINGS:
         raise MalformedError(f"a frame has {name!r} as {wire_dtype}, which is not how {dtype} travels")
-    shape = tuple(_check_int(size, "size of a dimension", _MAX_ELEMENTS) for size in _check_tuple(raw_shape))
-    if len(shape) > MAX_DIMS or math.prod(max(size, 1) for size in shape) > _MAX_ELEMENTS:
+    shape = _check_ints(raw_shape, "size of a dimension", _MAX_ELEMENTS)
+    if len(shape) > MAX_DIMS or math.prod(filter(None, shape)) > _MAX_ELEMENTS:
         raise OversizedError(f"a frame's tensor {name!r} has too many dimensions or elements")
     if type(encoding) is not str or encoding not in (KEYFRAME_ENCODINGS if is_keyframe else DELTA_ENCODINGS):
         raise MalformedError(f"a frame has {name!r} in an encoding that is unknown or not allowed there")
     if encoding not in (EXACT, SAME) and wire_dtype not in CODABLE_DTYPES:
         raise MalformedError(f"a frame has {name!r} as codes, which do not exist for {wire_dtype}")
-    pieces = tuple(_check_int(size, "size of a piece", _MAX_PIECE_BYTES) for size in _check_tuple(raw_pieces))
+    pieces = _check_ints(raw_pieces, "size of a piece", _MAX_PIECE_BYTES)
     return TensorEntry(name, dtype, wire_dtype, shape, encoding, pieces)
 
 
@@ -274,6 +274,13 @@ def _check_int(value: object, what: str, highest: int) -> int:
     if type(value) is not int or not 0 <= value <= highest:
         raise MalformedError(f"a frame's {what} must be a whole number from 0 to {highest}")
     return value
+
+
+def _check_ints(values: object, what: str, highest: int) -> tuple[int, ...]:
+    numbers = _check_tuple(values)
+    for number in numbers:
+        _check_int(number, what, highest)
+    return cast("tuple[int, ...]", numbers)
 
 
 def _check_name(value: object) -> str:

@@ -89,21 +89,24 @@ def num_blocks(num_elements: int) -> int:
 
 def join_in_blocks(tensors: Sequence[Tensor]) -> Tensor:
     """Flat tensors of one dtype and device as one, each padded with zeros to whole blocks."""
-    zeros, parts = tensors[0].new_zeros(BLOCK_ELEMENTS), []
-    for tensor in tensors:
-        num_padded = -tensor.numel() % BLOCK_ELEMENTS
-        parts += [tensor, zeros[:num_padded]] if num_padded else [tensor]
-    return torch.cat(parts)
+    return torch.cat(_with_padding(tensors))
 
 
 @contextlib.contextmanager
 def joined_in_blocks(tensors: Sequence[Tensor]) -> Iterator[Tensor]:
     """`join_in_blocks`, whose changes are copied back. For a small tensor, calling an operation costs more than its work."""
-    joined = join_in_blocks(tensors)
+    parts = _with_padding(tensors)
+    joined = torch.cat(parts)
     yield joined
-    parts = joined.split_with_sizes([num_blocks(tensor.numel()) * BLOCK_ELEMENTS for tensor in tensors])
-    for tensor, part in zip(tensors, parts, strict=True):
-        tensor.copy_(part[: tensor.numel()] if tensor.numel() % BLOCK_ELEMENTS else part)
+    torch.split_with_sizes_copy(joined, [part.numel() for part in parts], out=parts)
+
+
+def _with_padding(tensors: Sequence[Tensor]) -> list[Tensor]:
+    parts = []
+    for tensor in tensors:
+        num_padded = -tensor.numel() % BLOCK_ELEMENTS
+        parts += [tensor, tensor.new_zeros(num_padded)] if num_padded else [tensor]
+    return parts
 
 
 class _Buffers:

@@ -80,7 +80,7 @@ class Sample:
     @functools.cached_property
     def rms(self) -> float:
         """The root mean square of the differences."""
-        return float(self.values.square().mean().sqrt()) if len(self.values) else 0.0
+        return float(self.values.square().mean().sqrt()) if self.values.numel() else 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,8 +98,10 @@ class Plan:
     num_bytes: float
 
 
+@functools.lru_cache(maxsize=64)
 def sample_places(num_elements: int, num_samples: int) -> Tensor:
-    """Where to sample a flat tensor: `num_samples` indices that are always the same, or all if there are no more."""
+    """Where to sample a flat tensor: `num_samples` indices that are always the same, or all if there are no more.
+    Callers share the result, and must not change it."""
     if num_elements <= num_samples:
         return torch.arange(num_elements, device="cpu")
     # Multiples of the golden ratio, modulo 1: evenly spread, and in step with no width of a matrix.
@@ -111,13 +113,13 @@ def sample_difference(
     weights: Tensor, reference: Tensor, num_samples: int, tolerance: float | None = None
 ) -> Sample:
     """`num_samples` elements of `weights` - `reference` (flat), or `MIN_SAMPLES` if that is more, or all."""
-    num_elements = len(weights)
+    num_elements = weights.numel()
     if num_elements > max(num_samples, MIN_SAMPLES):
         places = sample_places(num_elements, max(num_samples, MIN_SAMPLES)).to(weights.device)
         weights, reference = weights.index_select(0, places), reference.index_select(0, places)
     # Rounded as receivers would hold them: a difference that only comes from rounding is no movement.
     weights = weights.to(reference.dtype).float()
-    weights_rms = float(weights.square().mean().sqrt()) if len(weights) else 0.0
+    weights_rms = float(weights.square().mean().sqrt()) if num_elements else 0.0
     return Sample(weights - reference.float(), weights_rms, num_elements, tolerance)
 
 
@@ -211,9 +213,9 @@ class _Pool:
         if not moving:
             return
         # NumPy takes a fraction of PyTorch's time for arrays of this size.
-        sizes = [len(sample.values) for sample, _ in moving]
+        sizes = [sample.values.numel() for sample, _ in moving]
         scales = np.repeat([rms for _, rms in moving], sizes)
-        shares = np.repeat([sample.num_elements / len(sample.values) for sample, _ in moving], sizes)
+        shares = np.repeat([sample.num_elements / sample.values.numel() for sample, _ in moving], sizes)
         magnitudes = np.abs(np.concatenate([sample.values.cpu().numpy() for sample, _ in moving])) / scales
         order = magnitudes.argsort()
         self._magnitudes, elements = magnitudes[order], shares[order]

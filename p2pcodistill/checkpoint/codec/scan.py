@@ -66,6 +66,8 @@ def scan_tensor(tensor: Tensor, source: Tensor | None = None) -> Scan:
 
 def find_largest(tensor: Tensor) -> float:
     """Only `Scan.largest`."""
+    if not (tensor.is_floating_point() or tensor.is_complex()):
+        return 0.0
     magnitude = _Magnitude(tensor)
     for chunk in _chunks(tensor):
         magnitude.add(chunk)
@@ -225,24 +227,33 @@ class _Checksum:
 
 def _is_small(tensor: Tensor) -> bool:
     """Whether preparing the chunks of a tensor would take longer than summing it. A frame may hold thousands of these."""
-    return tensor.nbytes <= _SMALL_BYTES and tensor.device.type == "cpu"
+    return tensor.nbytes <= _SMALL_BYTES and tensor.is_cpu
 
 
 def _checksum_small(tensors: Sequence[Tensor]) -> list[int]:
     """The checksums of small tensors, from one table with the rows of all. An empty tensor has a row of zeros."""
     num_rows = np.array([max(1, -(-tensor.nbytes // _ROW_BYTES)) for tensor in tensors])
     firsts = num_rows.cumsum() - num_rows
-    words = np.zeros((num_rows.sum(), _ROW_WORDS), np.int64)
-    raw = words.reshape(-1).view(np.uint8)
-    for tensor, start in zip(tensors, (firsts * _ROW_BYTES).tolist(), strict=True):
-        if tensor.nbytes:
-            raw[start : start + tensor.nbytes] = tensor.view(-1).view(torch.uint8).numpy()
+    words = np.frombuffer(bytearray().join(map(_whole_rows, tensors)), np.int64).reshape(-1, _ROW_WORDS)
     words += words >> 32
     mixed = words.view(np.uint64)
     odd_rows = (2 * (np.arange(len(words)) - firsts.repeat(num_rows)) + 1).astype(np.uint64)
     by_row = mixed.sum(1) * odd_rows + np.uint64(MIX) * (mixed @ _ODD_WORDS)
     checksums: list[int] = np.add.reduceat(by_row, firsts).tolist()
     return checksums
+
+
+def _whole_rows(tensor: Tensor) -> bytes:
+    """The bytes of a small tensor, padded with zeros to at least one row."""
+    if not tensor.nbytes:
+        return bytes(_ROW_BYTES)
+    # Each view takes as long as summing a row, so only those dtypes get one that NumPy may lack.
+    plain = (
+        tensor.detach()
+        if tensor.dtype in (torch.float16, torch.float32)
+        else tensor.view(-1).view(torch.uint8)
+    )
+    return plain.numpy().tobytes() + bytes(-tensor.nbytes % _ROW_BYTES)
 
 
 def _odd_numbers(like: Tensor) -> Tensor:
