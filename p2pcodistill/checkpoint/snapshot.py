@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeAlias
 from urllib.parse import unquote
@@ -182,19 +182,39 @@ def unwrap(model: nn.Module) -> nn.Module:
     return model
 
 
-def own_state(model: nn.Module) -> dict[str, Any]:
+def own_state(model: nn.Module, *, keep_vars: bool = False) -> dict[str, Any]:
     """The state dict of the user's own module, by its own names, even if it or parts of it are wrapped."""
     # `get_model_state_dict` of PyTorch does the same, but imports as much as PyTorch itself.
     model = unwrap(model)
     own_name = own_names(model)
-    return {own_name(name): value for name, value in model.state_dict().items()}
+    state = model.state_dict(keep_vars=True) if keep_vars else model.state_dict()
+    return {own_name(name): value for name, value in state.items()}
+
+
+def own_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
+    """The parameters and persistent buffers of the unwrapped `model`, by their own names, tied ones under each name."""
+    # The modules are searched only once, because that takes longer than copying adapters.
+    parts = [*model.named_modules(remove_duplicate=False)]
+    own_name = _own_names_among(parts)
+    for path, part in parts:
+        for name, parameter in part._parameters.items():
+            if parameter is not None:
+                yield own_name(f"{path}.{name}".lstrip(".")), parameter
+    for path, part in parts:
+        for name, buffer in part._buffers.items():
+            if buffer is not None and name not in part._non_persistent_buffers_set:
+                yield own_name(f"{path}.{name}".lstrip(".")), buffer
 
 
 def own_names(model: nn.Module) -> Callable[[str], str]:
     """The function that takes the prefixes of wrappers within the unwrapped `model` out of a tensor's name."""
+    return _own_names_among(model.named_modules(remove_duplicate=False))
+
+
+def _own_names_among(parts: Iterable[tuple[str, nn.Module]]) -> Callable[[str], str]:
     added = {
         f"{path}.{wrapped[0]}".replace(_RECOMPUTED, "")
-        for path, part in model.named_modules(remove_duplicate=False)
+        for path, part in parts
         if (wrapped := _wrapped_by(part)) is not None
     }
 
@@ -207,7 +227,8 @@ def own_names(model: nn.Module) -> Callable[[str], str]:
 
 def _wrapped_by(model: nn.Module) -> tuple[str, nn.Module] | None:
     """What DDP or `torch.compile` has wrapped, and the name under which it has it; None for any other module."""
-    if isinstance(model, DistributedDataParallel):
+    # The first test is only there for speed: this is asked of every module, at every exchange.
+    if "module" in model._modules and isinstance(model, DistributedDataParallel):
         return "module", model.module
     # Not `getattr`: some modules, such as those of `peft`, pass on what the module inside of them has.
     inner = model._modules["_orig_mod"] if "_orig_mod" in model._modules else vars(model).get("_orig_mod")

@@ -28,6 +28,7 @@ from p2pcodistill.checkpoint.snapshot import (
     copy_state,
     own_names,
     own_state,
+    own_tensors,
     read_state,
     unwrap,
 )
@@ -110,13 +111,16 @@ class ModelPart:
         """Whether each rank only holds a part of the weights. Then all ranks have to run it, and take its snapshots."""
         return has_shards(self.module)
 
-    def state(self) -> dict[str, Any]:
-        """The tensors that travel, by name: the module's own, as they are now. Of sharded ones, this rank's parts."""
-        return {name: own_part(tensor) for name, tensor in self._state().items()}
+    def state(self, *, keep_vars: bool = False) -> dict[str, Any]:
+        """The tensors that travel, by name: the module's own, as they are now. Of sharded ones, this rank's parts.
+
+        With `keep_vars`, other parameters are not detached, so they follow the module to another device or dtype.
+        """
+        return {name: own_part(tensor) for name, tensor in self._state(keep_vars=keep_vars).items()}
 
     def integers(self) -> dict[str, Tensor]:
         """Those of `state` that hold whole numbers. Unlike the others, one rank of FSDP2 may read these alone."""
-        tensors = self.state().items() if not self.is_sharded else _named_tensors(self.module)
+        tensors = self.state().items() if not self.is_sharded else own_tensors(self.module)
         return {
             name: own_part(tensor)
             for name, tensor in tensors
@@ -129,12 +133,16 @@ class ModelPart:
         own = self._state() if self.is_sharded else {}
         return ((name, cut_like(tensor, own.get(name))) for name, tensor in tensors.items())
 
-    def _state(self) -> dict[str, Any]:
+    def _state(self, *, keep_vars: bool = False) -> dict[str, Any]:
         if self.is_sharded:
             reshard(self.module)
         if self.names is None:
-            return own_state(self.module)
-        return {name: tensor.detach() for name, tensor in _named_tensors(self.module) if name in self.names}
+            return own_state(self.module, keep_vars=keep_vars)
+        return {
+            name: tensor if keep_vars else tensor.detach()
+            for name, tensor in own_tensors(self.module)
+            if name in self.names
+        }
 
     def read(self, step: int = 0) -> Snapshot:
         """A snapshot with the module's own tensors instead of copies. Raises like `checkpoint.snapshot.take_snapshot`."""
@@ -195,7 +203,8 @@ class ModelPart:
         """
         if self.names is None:
             return
-        reshard(self.module)
+        if self.is_sharded:
+            reshard(self.module)
         frozen = dict(_frozen_tensors(self.module, self.names))
         if any(isinstance(tensor, nn.Parameter) and tensor.requires_grad for tensor in frozen.values()):
             why = "now train"
@@ -210,17 +219,6 @@ class ModelPart:
             f"weights that were frozen when p2pcodistill.join was called {why}: call it when the model is as it will be "
             'trained, or with published="all"'
         )
-
-
-def _named_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """The parameters and persistent buffers, by their own names, tied ones under each name."""
-    own_name = own_names(module)
-    for name, parameter in module.named_parameters(remove_duplicate=False):
-        yield own_name(name), parameter
-    for path, part in module.named_modules(remove_duplicate=False):
-        for name, buffer in part._buffers.items():
-            if buffer is not None and name not in part._non_persistent_buffers_set:
-                yield own_name(f"{path}.{name}".lstrip(".")), buffer
 
 
 def _trained_names(module: nn.Module) -> Iterator[str]:
@@ -241,7 +239,7 @@ def _trained_names(module: nn.Module) -> Iterator[str]:
 
 
 def _frozen_tensors(module: nn.Module, names: frozenset[str]) -> Iterator[tuple[str, Tensor]]:
-    return ((name, tensor) for name, tensor in _named_tensors(module) if name not in names)
+    return ((name, tensor) for name, tensor in own_tensors(module) if name not in names)
 
 
 def _versions_of(tensors: Mapping[str, Tensor]) -> dict[str, int]:

@@ -69,9 +69,8 @@ class Note:
             values = unpacker.unpack()
         except (ValueError, msgpack.UnpackException):
             values = None
-        kinds = [type(field.default) for field in fields(cls)]
-        known = values[: len(kinds)] if type(values) is list else []
-        if [*map(type, known)] != kinds[: max(len(known), _NUM_FIRST_FIELDS)]:
+        known = values[: len(_FIELD_TYPES)] if type(values) is list else []
+        if [*map(type, known)] != _FIELD_TYPES[: max(len(known), _NUM_FIRST_FIELDS)]:
             raise MalformedError("the note of its contribution cannot be read")
         note = cls(*known)
         counts = (note.serial, note.step, note.num_exchanges, note.num_steps, note.interval_steps - 1)
@@ -83,6 +82,9 @@ class Note:
         ):
             raise MalformedError("the note of its contribution has an impossible weight or step")
         return note
+
+
+_FIELD_TYPES = [type(field.default) for field in fields(Note)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,21 +105,22 @@ class Layout:
 
     def __init__(self, state: Snapshot) -> None:
         names = sorted(state.tensors)
-        self.shapes = {name: state.tensors[name].shape for name in names if name not in state.buffers}
+        self.shapes = {name: tuple(state.tensors[name].shape) for name in names if name not in state.buffers}
         self._buffers = {
             name: (state.tensors[name].shape, state.tensors[name].dtype)
             for name in names
             if name in state.buffers
         }
         self._base_note = state.note
-        self._sizes = [shape.numel() for shape in self.shapes.values()]
+        self._sizes = [math.prod(shape) for shape in self.shapes.values()]
         self.num_weights = sum(self._sizes)
 
     def split(self, vector_N: Tensor) -> dict[str, Tensor]:
         """Views of `vector_N` in the shapes of the parameters."""
         parts = vector_N.split_with_sizes(self._sizes)
         return {
-            name: part.view(shape) for (name, shape), part in zip(self.shapes.items(), parts, strict=True)
+            name: part.view(size=shape)
+            for (name, shape), part in zip(self.shapes.items(), parts, strict=True)
         }
 
     def zeros(self, dtype: torch.dtype = torch.float32) -> Tensor:

@@ -31,7 +31,6 @@ class Weights:
         self.is_exact = all(dtype.itemsize >= 4 for dtype in self._dtypes.values())
         """Whether small changes can be added to the weights. In half precision, they would be rounded away."""
         self._written: dict[str, Tensor] = {}
-        self._addresses: list[tuple[Tensor, int]] = []
 
     def read(self) -> tuple[Tensor, dict[str, Tensor]]:
         """Copies of the weights, in float32, and of the buffers that travel."""
@@ -71,20 +70,18 @@ class Weights:
     @torch.no_grad()
     def write(self, vector_N: Tensor, buffers: Mapping[str, Tensor] | None = None) -> None:
         """Replace the weights, and the `buffers` that are given."""
-        own = self._part.state()
+        own = self._part.state(keep_vars=True)
         for name, values in self._part.cut({**self._layout.split(vector_N), **(buffers or {})}):
             if name in own:  # marks are no tensors of the model
                 own[name].copy_(values)
         if not self._part.is_sharded:
             self._written = own
-            self._addresses = [(each, each.data_ptr()) for each in self._part.module.parameters()]
 
     @torch.no_grad()
     def add(self, vector_N: Tensor) -> None:
         """Add to the weights, without waiting for their device."""
-        # Searching the modules takes longer than adding to adapters. It is only needed if the model has been moved.
-        is_in_place = self._written and all(each.data_ptr() == address for each, address in self._addresses)
-        own = self._written if is_in_place else self._part.state()
+        # Searching the modules takes longer than adding to adapters.
+        own = self._written or self._part.state()
         for name, values in self._part.cut(self._layout.split(vector_N)):
             target = own[name]
             staged = values.pin_memory() if target.is_cuda else values
