@@ -32,7 +32,7 @@ from typing import Any, TypeAlias
 import torch
 
 from benchmarks.figure import print_figure
-from benchmarks.private_sites import spec_of, train
+from benchmarks.private_sites import prepare, train
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import override, parse_model
 from p2pcodistill.data.tables import open_table
@@ -195,7 +195,7 @@ def _step(options: argparse.Namespace) -> None:
 
 
 def _alone(config: NodeConfig, folder: Path) -> Training:
-    spec = spec_of(config, folder)
+    spec = prepare(config, folder)
     join = functools.partial(
         make_codistiller,
         config=config.codistillation,

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.config.privacy import privacy_spec_of
+from benchmarks.specs import spec_of
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.privacy.accounting import noise_multiplier_for
@@ -18,34 +18,19 @@ from p2pcodistill.topology.build import build_topology
 from p2pcodistill.trainer.loop import Join
 
 
-def spec_of(config: NodeConfig, folder: Path) -> GroupSpec:
-    """What a node would tell its rank. Creates `folder`, and in it any ledger."""
-    (folder / "training").mkdir(parents=True)
-    if (privacy := privacy_spec_of(config, folder / "site.key")) is not None:
-        write_ledger(privacy, noise_multiplier_for(privacy.plan))
-    return GroupSpec(
-        site=config.name,
-        link_address="",
-        link_token="",
-        outbox_folder=folder,
-        training_folder=folder / "training",
-        model_path=folder / "model.safetensors",
-        error_path=folder / "error.txt",
-        teachers=({},),
-        num_students=1,
-        group=config.group,
-        task=config.task,
-        training=config.training.of_site(config.name, starts_alike=True),
-        codistillation=config.codistillation,
-        frames=config.frames,
-        privacy=privacy,
-    )
+def prepare(config: NodeConfig, folder: Path) -> GroupSpec:
+    """Create a site's `folder`, and in it any ledger."""
+    spec = spec_of(config, folder)
+    spec.training_folder.mkdir(parents=True)
+    if spec.privacy is not None:
+        write_ledger(spec.privacy, noise_multiplier_for(spec.privacy.plan))
+    return spec
 
 
 def train(tables: Sequence[Mapping[str, Any]], folder: Path) -> GroupSpec:
     """Train one global model at the sites with these `tables`, which agree in `[codistillation]`. Returns the first's."""
     configs = {table["name"]: parse_model(NodeConfig, dict(table), source="site.toml") for table in tables}
-    specs = {name: spec_of(config, folder / name) for name, config in configs.items()}
+    specs = {name: prepare(config, folder / name) for name, config in configs.items()}
     first = next(iter(configs.values()))
 
     def launch(name: str, join: Join) -> ReferenceStudent:

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from benchmarks import specs
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.runfolder import CONFIG_FILE
@@ -19,22 +20,7 @@ def spec_of(task: dict[str, Any], folder: Path = Path("unused"), **training: Any
     config = parse_model(
         NodeConfig, {"name": "berlin", "task": task, "training": training}, source="site.toml"
     )
-    return GroupSpec(
-        site=config.name,
-        link_address="",
-        link_token="",
-        outbox_folder=folder,
-        training_folder=folder / "training",
-        model_path=folder / "model.safetensors",
-        error_path=folder / "error.txt",
-        teachers=({},),
-        num_students=1,
-        group=config.group,
-        task=config.task,
-        training=config.training,
-        codistillation=config.codistillation,
-        frames=config.frames,
-    )
+    return specs.spec_of(config, folder).model_copy(update={"training": config.training})
 
 
 def train_alone(task: dict[str, Any], folder: Path, **training: Any) -> Training:

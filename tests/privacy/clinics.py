@@ -12,10 +12,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.private_sites import prepare
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.privacy import PrivacyPlan, PrivacySpec, privacy_spec_of
-from p2pcodistill.config.site import CodistillationConfig, GroupSpec, NodeConfig
+from p2pcodistill.config.privacy import PrivacyPlan, PrivacySpec
+from p2pcodistill.config.site import CodistillationConfig, NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.privacy.accounting import noise_multiplier_for
@@ -136,7 +137,7 @@ class Run:
         self, folder: Path, tables: Sequence[Mapping[str, Any]], faults: Sequence[Mapping[str, Any]] = ()
     ) -> None:
         configs = [parse_model(NodeConfig, dict(table), source="site.toml") for table in tables]
-        self.specs = {config.name: _spec_of(config, folder / config.name) for config in configs}
+        self.specs = {config.name: prepare(config, folder / config.name) for config in configs}
         self.events: list[tuple[str, Event]] = []
         self.copies = Copies(
             build_topology("full", [*self.specs]),
@@ -160,26 +161,3 @@ class Run:
 
     def of(self, kind: type[Any], site: str) -> list[Any]:
         return [event for name, event in self.events if name == site and isinstance(event, kind)]
-
-
-def _spec_of(config: NodeConfig, folder: Path) -> GroupSpec:
-    (folder / "training").mkdir(parents=True)
-    if (privacy := privacy_spec_of(config, folder / "site.key")) is not None:
-        write_ledger(privacy, noise_multiplier_for(privacy.plan))
-    return GroupSpec(
-        site=config.name,
-        link_address="",
-        link_token="",
-        outbox_folder=folder,
-        training_folder=folder / "training",
-        model_path=folder / "model.safetensors",
-        error_path=folder / "error.txt",
-        teachers=({},),
-        num_students=1,
-        group=config.group,
-        task=config.task,
-        training=config.training.of_site(config.name, starts_alike=True),
-        codistillation=config.codistillation,
-        frames=config.frames,
-        privacy=privacy,
-    )

@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks import specs
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import parse_model
@@ -38,22 +39,8 @@ def spec_of(task: dict[str, Any], folder: Path, *, place: int = 0, **tables: Any
     config = parse_model(NodeConfig, {"name": f"site-{place}", "task": task, **tables}, source="site.toml")
     folder = folder / config.name
     (folder / "training").mkdir(parents=True, exist_ok=True)
-    return GroupSpec(
-        site=config.name,
-        link_address="",
-        link_token="",
-        outbox_folder=folder,
-        training_folder=folder / "training",
-        model_path=folder / "model.safetensors",
-        error_path=folder / "error.txt",
-        teachers=({},),
-        num_students=1,
-        group=config.group,
-        task=config.task.of_member(place, 2),
-        training=config.training,
-        codistillation=config.codistillation,
-        frames=config.frames,
-    )
+    own = {"task": config.task.of_member(place, 2), "training": config.training}
+    return specs.spec_of(config, folder).model_copy(update=own)
 
 
 def load(task: dict[str, Any], folder: Path, place: int = 0) -> Task:

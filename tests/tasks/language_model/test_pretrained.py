@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 import torch
 
-from p2pcodistill.config.site import GroupSpec, NodeConfig
+from benchmarks.specs import spec_of
+from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.tasks.language_model import pretrained as pretrained_language
@@ -41,22 +42,7 @@ def test_a_language_model_is_fine_tuned_on_a_column(table: Path, tmp_path: Path)
     from peft import AutoPeftModelForCausalLM
 
     config = configure(table)
-    spec = GroupSpec(
-        site="berlin",
-        link_address="",
-        link_token="",
-        outbox_folder=tmp_path,
-        training_folder=tmp_path,
-        model_path=tmp_path / "model.safetensors",
-        error_path=tmp_path,
-        teachers=({},),
-        num_students=1,
-        group=config.group,
-        task=config.task,
-        training=config.training,
-        codistillation=config.codistillation,
-        frames=config.frames,
-    )
+    spec = spec_of(config, tmp_path)
     task = LanguageModelTask(spec, rank=0, num_ranks=1, device=torch.device("cpu"))
     model = task.make_model()
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]

@@ -11,8 +11,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from benchmarks.specs import spec_of
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.config.site import GroupSpec, NodeConfig
+from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.data.labelled_texts import read_labelled_texts
 from p2pcodistill.errors import ConfigError, DataError, SchemaMismatchError
@@ -57,25 +58,6 @@ def configure(
     task = {"name": "text-classification", "pretrained": TINY, "data": [notes], "classes": CLASSES, **keys}
     return parse_model(
         NodeConfig, {"name": site, "task": task, "training": training or {}}, source="site.toml"
-    )
-
-
-def spec_of(config: NodeConfig, folder: Path = Path("unused")) -> GroupSpec:
-    return GroupSpec(
-        site=config.name,
-        link_address="",
-        link_token="",
-        outbox_folder=folder,
-        training_folder=folder / "training",
-        model_path=folder / "model.safetensors",
-        error_path=folder / "error.txt",
-        teachers=({},),
-        num_students=1,
-        group=config.group,
-        task=config.task,
-        training=config.training.of_site(config.name, starts_alike=config.task.starts_alike),
-        codistillation=config.codistillation,
-        frames=config.frames,
     )
 
 
