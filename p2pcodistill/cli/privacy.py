@@ -43,9 +43,9 @@ def _privacy(options: argparse.Namespace) -> int:
     from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
     from p2pcodistill.config.strict import load_toml, override, parse_model
     from p2pcodistill.consortium.standing import among_members, with_run_file
-    from p2pcodistill.data.formats.guesses import refuse_guesses
     from p2pcodistill.privacy.ledger import all_ledgers, read_ledger
     from p2pcodistill.privacy.statement import describe
+    from p2pcodistill.tasks.guesses import refuse_guesses
 
     base_folder, source = options.file.parent, str(options.file)
     table = with_run_file(override(load_toml(options.file), options.set), base_folder, source=source)

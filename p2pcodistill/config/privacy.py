@@ -11,6 +11,8 @@ from pydantic import Field, model_validator
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.strict import PositiveFloat, PositiveInt, StrictModel, with_defaults
 from p2pcodistill.config.table_format import simplified
+from p2pcodistill.config.tasks.fine_tuning import SequenceTaskConfig
+from p2pcodistill.config.tasks.images import ImagesConfig
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.config.tasks.text_classification import TextClassificationConfig
 from p2pcodistill.errors import ConfigError
@@ -21,6 +23,14 @@ if TYPE_CHECKING:
 MAX_STEPS = 100_000
 """The accountant's memory grows with the steps."""
 ROW = "row"
+_TASK_DEFAULTS: dict[str, dict[str, Any]] = {
+    "table": {"clip_norm": 2.0},
+    "text-classification": {},
+    "token-classification": {"clip_norm": 2.0},
+    "chat": {"clip_norm": 1.0, "max_rows_at_once": 1},
+    "images": {"max_rows_at_once": 16},
+}
+"""The tasks that are covered, each with its own defaults for the table."""
 
 
 class PrivacyConfig(StrictModel):
@@ -37,10 +47,11 @@ class PrivacyConfig(StrictModel):
     unit_column: Annotated[str, Field(min_length=1)] | None = None
     """The column that says whose row it is, such as a patient's id: all rows that agree in it are protected together."""
     clip_norm: PositiveFloat = 6.0
-    """Each row's gradient is clipped to this norm, and the noise is in proportion to it. For the task `table`, the default
-    is 2."""
+    """Each row's gradient is clipped to this norm, and the noise is in proportion to it. The default is 2 for the tasks
+    `table` and `token-classification`, and 1 for `chat`."""
     max_rows_at_once: PositiveInt = 64
-    """A batch is computed in parts of at most this many rows, each with a gradient of its own. Lower it to save memory."""
+    """A batch is computed in parts of at most this many rows, each with a gradient of its own. Lower it to save memory.
+    With 1, no row can influence another, and more models work. The default is 16 for the task `images`, and 1 for `chat`."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -137,8 +148,8 @@ def fit_to_privacy(config: NodeConfig) -> NodeConfig:
     tables["training"] = with_defaults(config.training, training)
     tables["codistillation"] = with_defaults(config.codistillation, {"exchange_interval_steps": 10})
     tables["global_model"] = without_private_paths(config.global_model, privacy.num_units)
-    if is_table:
-        tables["privacy"] = with_defaults(privacy, {"clip_norm": 2.0})
+    if config.uses_task:
+        tables["privacy"] = with_defaults(privacy, _TASK_DEFAULTS.get(config.task.name, {}))
     if config.uses_task and privacy.unit_column and hasattr(config.task, "group_column"):
         tables["task"] = with_defaults(config.task, {"group_column": privacy.unit_column})
     if why := next(_uncovered(config, privacy), None):
@@ -161,8 +172,8 @@ def _uncovered(config: NodeConfig, privacy: PrivacyConfig) -> Iterator[str]:
     if not config.uses_task:
         return
     task = config.task
-    if not isinstance(task, TableConfig | TextClassificationConfig):
-        yield f"the task {task.name} is not covered: use text-classification, table, or a script of your own"
+    if not isinstance(task, TableConfig | TextClassificationConfig | SequenceTaskConfig | ImagesConfig):
+        yield f"the task {task.name} is not covered: use {', '.join(_TASK_DEFAULTS)}, or a script of your own"
         return
     if not task.data or not task.held_out:
         yield (
@@ -184,13 +195,28 @@ def _uncovered(config: NodeConfig, privacy: PrivacyConfig) -> Iterator[str]:
         yield f'unit = "row" would not protect a whole {task.group_column!r}: set privacy.unit_column to it instead'
     if isinstance(task, TableConfig):
         yield from _uncovered_of_table(task)
-    else:
-        if task.shared is not None:
-            yield "task.shared is not covered: remove it"
-        if task.balances_classes:
-            yield "task.balances_classes would pass on how frequent the classes are: remove it"
-        if not task.adapter_rank:
-            yield "only adapters can be trained: remove task.adapter_rank = 0"
+        return
+    if task.shared is not None:
+        yield "task.shared is not covered: remove it"
+    if isinstance(task, TextClassificationConfig) and task.balances_classes:
+        yield "task.balances_classes would pass on how frequent the classes are: remove it"
+    if isinstance(task, ImagesConfig):
+        yield from _uncovered_of_images(task)
+    if not task.adapter_rank and not (isinstance(task, ImagesConfig) and task.head_only):
+        yield "only adapters can be trained: remove task.adapter_rank = 0"
+
+
+def _uncovered_of_images(task: ImagesConfig) -> Iterator[str]:
+    if task.pretrained is None:
+        yield (
+            f"the new model {task.model} is not covered, since its batch norm mixes the pictures of a batch: at all sites, "
+            'set task.pretrained in place of task.model, such as "microsoft/resnet-18"'
+        )
+    if not task.classes:
+        yield "the classes must not follow from the data: list them in task.classes"
+    for key in ("crop_padding", "flip"):
+        if getattr(task, key):
+            yield f"task.{key} is not covered, since one picture would change how the others are augmented: remove it"
 
 
 def _uncovered_of_table(task: TableConfig) -> Iterator[str]:

@@ -1,4 +1,5 @@
-"""The sum of a batch's gradients, each row's clipped by itself. Opacus computes the gradients of single rows.
+"""The sum of a batch's gradients, each row's clipped by itself. Opacus computes the gradients of several rows
+at once; one row at a time needs none of its hooks, and so works for more models.
 
 Axes of tensors: B rows, N trained weights.
 """
@@ -23,16 +24,19 @@ _NUM_PROBED_ROWS = 5
 _TOLERANCE, _ROUGH_TOLERANCE = 0.002, 0.05
 """How far rounding may move a row's gradient between a batch and that row alone, relative to its norm: in float32 on the
 CPU, and with fewer bits, which GPUs may also use for float32."""
+_ONE_BY_ONE = "set privacy.max_rows_at_once = 1 to compute each row by itself"
 _REPLACED = {nn.RNNBase: "DPLSTM, DPGRU or DPRNN", nn.MultiheadAttention: "DPMultiheadAttention"}
 
 
 class RowGradients:
     """The gradients of `losses` for the `trained` parameters of `model`. Between calls, the model is as it was."""
 
-    def __init__(self, model: nn.Module, trained: Sequence[nn.Parameter], losses: Losses) -> None:
-        """Raises ConfigError for layers that Opacus cannot handle."""
+    def __init__(
+        self, model: nn.Module, trained: Sequence[nn.Parameter], losses: Losses, max_rows: int
+    ) -> None:
+        """At most `max_rows` are computed together. Raises ConfigError for layers that Opacus cannot handle."""
         self._hooks = import_opacus().grad_sample.grad_sample_module.GradSampleHooks
-        self._model, self._trained, self._losses = model, trained, losses
+        self._model, self._trained, self._losses, self._max_rows = model, trained, losses, max_rows
         known = {*trained}
         self._others = [each for each in model.parameters() if each.requires_grad and each not in known]
         self._layers = {
@@ -48,14 +52,13 @@ class RowGradients:
                         "opacus.layers at all sites"
                     )
 
-    def clipped_sum(self, rows_B: Tensor, clip_norm: float, max_rows: int) -> tuple[Tensor, Tensor]:
+    def clipped_sum(self, rows_B: Tensor, clip_norm: float) -> tuple[Tensor, Tensor]:
         """(sum_N in float64, losses_B). No row adds more than `clip_norm`, and one that is not finite adds nothing."""
         device = self._trained[0].device
         sum_N = torch.zeros(sum(each.numel() for each in self._trained), dtype=torch.float64, device=device)
         losses = [torch.zeros(0, device=device)]
         with self._without_chance(), self._hooked():
-            for part_B in rows_B.tensor_split(-(-len(rows_B) // max_rows)) if len(rows_B) else ():
-                gradients_BN, losses_B = self._of_rows(part_B)
+            for gradients_BN, losses_B in self._in_parts(rows_B):
                 sum_N += _clipped(gradients_BN, clip_norm).sum(dim=0)
                 losses.append(losses_B.to(device))
         return sum_N, torch.cat(losses)
@@ -65,14 +68,15 @@ class RowGradients:
 
         Clipping bounds a row's influence only if that holds for all rows. This finds mistakes, but proves nothing.
         """
-        rows_B = torch.arange(num_rows, device="cpu")[:: max(1, num_rows // _NUM_PROBED_ROWS)]
-        rows_B = rows_B[:_NUM_PROBED_ROWS]
+        # With the first and the last: rows may be sorted by length, and the longest decides about the padding.
+        places_B = torch.arange(_NUM_PROBED_ROWS, device="cpu")
+        rows_B = (places_B * (num_rows - 1) // (_NUM_PROBED_ROWS - 1)).unique()
         with self._without_chance():
             with self._hooked():
-                together_BN, _ = self._of_rows(rows_B)
+                together_BN = torch.cat([part_BN for part_BN, _ in self._in_parts(rows_B)])
             try:
                 with self._noting_precision() as is_rough:
-                    alone_BN = torch.stack([self._plain_gradient(row) for row in torch.split(rows_B, 1)])
+                    alone_BN = torch.cat([self._of_one_row(row)[0] for row in torch.split(rows_B, 1)])
             except ValueError as error:  # as from a batch norm
                 raise _coupled(f"a single row cannot be computed ({error})") from None
         for gradients_BN in (together_BN, alone_BN):  # as in a step; and NaN would pass any comparison
@@ -81,11 +85,19 @@ class RowGradients:
             dim=1
         ) + 1e-4 * clip_norm
         if bool(((together_BN - alone_BN).norm(dim=1) > limits_B).any()):
-            raise _coupled("a row's gradient in a batch is not that of the row alone")
+            advice = f"; {_ONE_BY_ONE}" if self._max_rows > 1 else ""
+            raise _coupled("a row's gradient in a batch is not that of the row alone", advice)
 
-    def _plain_gradient(self, row: Tensor) -> Tensor:
-        parts = torch.autograd.grad(self._losses_of(row).sum(), self._trained, materialize_grads=True)
-        return torch.cat([part.flatten().float().to(parts[0].device) for part in parts])
+    def _in_parts(self, rows_B: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        for part_B in rows_B.tensor_split(-(-len(rows_B) // self._max_rows)) if len(rows_B) else ():
+            yield self._of_rows(part_B) if self._max_rows > 1 else self._of_one_row(part_B)
+
+    def _of_one_row(self, row_1: Tensor) -> tuple[Tensor, Tensor]:
+        """Like `_of_rows`, without hooks."""
+        loss_1 = self._losses_of(row_1)
+        parts = torch.autograd.grad(loss_1.sum(), self._trained, materialize_grads=True)
+        gradient_N = torch.cat([part.flatten().float().to(parts[0].device) for part in parts])
+        return gradient_N[None], loss_1.detach().float()
 
     def _losses_of(self, rows_B: Tensor) -> Tensor:
         losses_B = self._losses(rows_B)
@@ -109,7 +121,7 @@ class RowGradients:
                 name = next(name for name, each in self._model.named_parameters() if each is parameter)
                 raise ConfigError(
                     f"{name!r} has no gradient for each row: its layer has to be called with the rows on the first axis; "
-                    "freeze it, or choose another model"
+                    f"freeze it, or {_ONE_BY_ONE}"
                 )
             parts.append(part.reshape(len(rows_B), -1).float().to(device))
             parameter.grad = parameter.grad_sample = None  # type: ignore[attr-defined]
@@ -117,12 +129,12 @@ class RowGradients:
 
     @contextlib.contextmanager
     def _without_chance(self) -> Iterator[None]:
-        """Only the trained layers are in training mode, which Opacus needs. So norms keep their running statistics, and
-        there is no dropout, whose seeded masks would shift for all rows when one is added."""
+        """Only layers with Opacus's hooks are in training mode, which these need. So norms keep their running statistics,
+        and there is no dropout, whose seeded masks would shift for all rows when one is added."""
         modes = {layer: layer.training for layer in self._model.modules()}
         try:
             for layer in modes:
-                layer.training = layer in self._layers
+                layer.training = self._max_rows > 1 and layer in self._layers
             for parameter in self._others:
                 parameter.requires_grad_(False)
             with torch.enable_grad():
@@ -151,6 +163,9 @@ class RowGradients:
     @contextlib.contextmanager
     def _hooked(self) -> Iterator[None]:
         self._model.zero_grad()
+        if self._max_rows == 1:
+            yield
+            return
         try:
             hooks = self._hooks(self._model, loss_reduction="sum", strict=False)
         except NotImplementedError:
@@ -180,8 +195,8 @@ def _clipped(gradients_BN: Tensor, clip_norm: float) -> Tensor:
     return gradients_BN.nan_to_num_(0.0, 0.0, 0.0).mul_(factors_B[:, None])
 
 
-def _coupled(what: str) -> ConfigError:
+def _coupled(what: str, advice: str = "") -> ConfigError:
     return ConfigError(
         f"{what}, so clipping would not protect it: a row's loss must depend neither on other rows (statistics of the "
-        "batch, padding without a mask) nor on chance (random augmentation)"
+        f"batch, padding without a mask) nor on chance (random augmentation){advice}"
     )

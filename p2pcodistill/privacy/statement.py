@@ -11,6 +11,11 @@ from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.privacy.ledger import Balance
 
 _FALSE_ALARMS = 0.01
+_ROWS = {
+    "images": "A row is one picture with its labels.",
+    "token-classification": "A row is one row of a table or one sentence of a CoNLL file, however long it is.",
+    "chat": "A row is one chat with all its messages.",
+}
 
 
 def max_found_share(plan: PrivacyPlan) -> float:
@@ -23,7 +28,7 @@ def describe(config: NodeConfig, own: Balance, runs: Sequence[Balance]) -> Itera
     """The statement's headings, each with its paragraphs. `runs` are the ledgers of all runs of the site."""
     plan = own.header.plan
     yield "What leaves this site", [*_what_leaves(config, plan)]
-    yield "The guarantee", [*_guarantee(own)]
+    yield "The guarantee", [*_guarantee(config, own)]
     yield "What is spent", [*_spent(own, runs)]
     yield "What is not covered", [*_not_covered(config, plan)]
 
@@ -42,7 +47,7 @@ def _what_leaves(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
     yield (
         f"It also sends what counts as public: its name and address, counts of steps, its rough size "
         f"(num_units = {plan.num_units}), samples of the initial weights, and settings of the model, such as the names "
-        "and given scales of columns."
+        "of classes, or the names and given scales of columns."
     )
     if config.global_model is not None and (weight := config.global_model.weight) != plan.num_units:
         yield f"In place of that size, it sends global_model.weight = {weight:.15g}, which counts as public too."
@@ -50,7 +55,7 @@ def _what_leaves(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
         yield f"Its card tells all members {'; '.join(FIELDS[name] for name in config.cards.fields)}."
 
 
-def _guarantee(balance: Balance) -> Iterator[str]:
+def _guarantee(config: NodeConfig, balance: Balance) -> Iterator[str]:
     plan = balance.header.plan
     yield (
         f"The contents of all that it sends in this run, and the model that it saves, are differentially private with "
@@ -58,6 +63,8 @@ def _guarantee(balance: Balance) -> Iterator[str]:
         f"than {math.exp(plan.epsilon):,.1f} times as likely, plus delta. This holds even if all recipients cooperate and "
         "know all other records, and however often training is restarted."
     )
+    if config.uses_task and config.task.name in _ROWS:
+        yield _ROWS[config.task.name]
     if (found := math.ceil(100 * max_found_share(plan))) < 100:
         yield (
             "A test for whether somebody's records were used that wrongly flags 1 in 100 people finds at most "
@@ -98,6 +105,7 @@ def _not_covered(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
         "with several rows" if plan.unit_column is None else f"under several values of {plan.unit_column!r}"
     )
     yield f"- A person {whom}, or with records at other sites too: the guarantee is weaker for them."
+    yield "- What the records of other people say or show of a person, as when a note names a relative."
     yield (
         "- When messages are sent, and whether training crashes or refuses its data. Steps take longer for more and longer "
         "records. Other members can see that, also in the weights, which show when their contributions were taken in."

@@ -45,6 +45,9 @@ class PrivateTraining:
     loss must depend neither on other rows nor on chance. Give `units`, such as the patient of each row, if the site's file
     has `unit_column`, and otherwise `num_rows`. The parameters in `untrained` belong to the global model, but this site
     leaves them to others and adds no noise to them, as is best for the first matrix of LoRA.
+
+    If `unit = "row"` and long rows of the data are cut into several, give the row that each piece is from as `units`, and
+    set `units_are_rows`.
     """
 
     def __init__(
@@ -53,6 +56,7 @@ class PrivateTraining:
         *,
         num_rows: int | None = None,
         units: Sequence[Hashable] | Tensor | None = None,
+        units_are_rows: bool = False,
         untrained: Iterable[nn.Parameter] = (),
     ) -> None:
         if units is not None and num_rows is None:
@@ -61,7 +65,8 @@ class PrivateTraining:
             self._units = Units(operator.index(num_rows))
         else:
             raise ConfigError("PrivateTraining takes either units=, the patient of each row, or num_rows=")
-        self._losses, self._has_units, self._untrained = losses, units is not None, {*untrained}
+        self._losses, self._untrained = losses, {*untrained}
+        self._has_units = units is not None and not units_are_rows
         self._codistiller: Codistiller | None = None
         self._balance: Balance
         self._trained: list[nn.Parameter]
@@ -104,7 +109,7 @@ class PrivateTraining:
         """The only way from the rows to the model."""
         plan = self._spec.plan
         rows_B = self._units.draw(plan.sampling_rate)
-        sum_N, losses_B = self._gradients.clipped_sum(rows_B, plan.clip_norm, self._spec.max_rows_at_once)
+        sum_N, losses_B = self._gradients.clipped_sum(rows_B, plan.clip_norm)
         if len(rows_B):
             self._loss = losses_B.mean().cpu()
         deviation = self._balance.header.noise_multiplier * plan.clip_norm
@@ -149,7 +154,7 @@ class PrivateTraining:
             raise ConfigError(
                 "the optimizer has none of the model's trained parameters: make it for this model"
             )
-        self._gradients = RowGradients(model, self._trained, self._losses)
+        self._gradients = RowGradients(model, self._trained, self._losses, spec.max_rows_at_once)
         self._guard = GuardedGlobalModel(config, roster, plan, lambda: self._balance.num_charged)
         optimizer.register_step_pre_hook(self._before_step)
         optimizer.register_step_post_hook(lambda *_: self._guard.accept())

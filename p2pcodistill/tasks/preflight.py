@@ -30,7 +30,7 @@ def require_own_data(config: NodeConfig, base_folder: Path) -> None:
             num_ranks=config.group.num_ranks,
         )
         if config.privacy is not None:
-            from p2pcodistill.data.formats.guesses import refuse_guesses  # late: few nodes need the readers
+            from p2pcodistill.tasks.guesses import refuse_guesses  # late: few nodes need the readers
 
             refuse_guesses(task, [path for path in task.data if not is_hub_source(path)])
 

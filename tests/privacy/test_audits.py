@@ -15,12 +15,15 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from privacy.clinics import PLAN, TABLE, Alone, Run, make_ledger, site_table
+from privacy.clinics import PLAN, PRIVACY, TABLE, Alone, Run, make_ledger
+from privacy.wards import LONG_WORDS, NAMES, files_of, task_named, visit, write_visits
 from scipy import optimize, stats
-from tiny_models import save_encoder
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.specs import spec_of
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.privacy import chance, gradients, training
 from p2pcodistill.privacy.accounting import noise_multiplier_for
 from p2pcodistill.privacy.chance import Units
@@ -28,12 +31,16 @@ from p2pcodistill.privacy.gradients import RowGradients
 from p2pcodistill.privacy.guard import GuardedGlobalModel
 from p2pcodistill.privacy.training import PrivateTraining
 from p2pcodistill.simulation.virtual.transport import VirtualTransport
+from p2pcodistill.tasks.base import load_task
 from p2pcodistill.tasks.table import task as table_task
+from p2pcodistill.trainer.private import make_private
 
 # --- 1. sensitivity ------------------------------------------------------------------------------------------------------
 
 
-def largest_move(prepare: Callable[[Tensor], Tensor] = lambda inputs_BF: inputs_BF) -> float:
+def largest_move(
+    prepare: Callable[[Tensor], Tensor] = lambda inputs_BF: inputs_BF, max_rows: int = 16
+) -> float:
     """How far one more row, however absurd, moves the clipped sum, in clip norms."""
     torch.manual_seed(0)
     frozen = nn.BatchNorm1d(8).requires_grad_(False)
@@ -46,18 +53,57 @@ def largest_move(prepare: Callable[[Tensor], Tensor] = lambda inputs_BF: inputs_
     def losses(rows_B: Tensor) -> Tensor:
         return functional.cross_entropy(model(prepare(inputs_NF[rows_B])), labels_N[rows_B], reduction="none")
 
-    rows = RowGradients(model, [each for each in model.parameters() if each.requires_grad], losses)
+    rows = RowGradients(model, [each for each in model.parameters() if each.requires_grad], losses, max_rows)
     batches = [[*range(40)], *([extra, *range(40)] for extra in range(40, 47))]
-    base_N, *others = (rows.clipped_sum(torch.tensor(batch), 0.5, 16)[0] for batch in batches)
+    base_N, *others = (rows.clipped_sum(torch.tensor(batch), 0.5)[0] for batch in batches)
     return float(torch.stack([(other_N - base_N).norm() for other_N in others]).max()) / 0.5
 
 
-def test_one_more_row_moves_the_sum_by_one_clip_norm_at_most() -> None:
-    assert 0.99 < largest_move() <= 1.0001
+@pytest.mark.parametrize("max_rows", [1, 16])
+def test_one_more_row_moves_the_sum_by_one_clip_norm_at_most(max_rows: int) -> None:
+    assert 0.99 < largest_move(max_rows=max_rows) <= 1.0001
 
 
 def test_the_audit_of_sensitivity_finds_statistics_of_the_batch() -> None:
     assert largest_move(lambda inputs_BF: inputs_BF - inputs_BF.mean(0)) > 2
+
+
+def sums_of(folder: Path, task: dict[str, Any], privacy: dict[str, Any], visits: list[Any]) -> Tensor:
+    """The sum of a step of a built-in task that takes every unit: with all rows clipped to 0.001, and with none clipped."""
+    files = {"data": write_visits(folder / "visits.jsonl", visits)}
+    files["held_out"] = write_visits(folder / "held-out.jsonl", [visit("other", 0, num_words=2)])
+    table = {"name": "north", "task": task | files, "training": {"batch_size": 1}, "global_model": {}}
+    spec = spec_of(parse_model(NodeConfig, table | {"privacy": privacy}, source="north.toml"))
+    loaded = load_task(spec, rank=0, num_ranks=1, device=torch.device("cpu"))
+    torch.manual_seed(0)
+    model = loaded.make_model()
+    private = make_private(loaded, spec.task, model, spec.privacy)
+    trained = [each for each in model.parameters() if each.requires_grad and each not in private._untrained]
+    rows, rows_B = RowGradients(model, trained, private._losses, 4), private._units.draw(1.0)
+    return torch.stack([rows.clipped_sum(rows_B, clip_norm)[0] for clip_norm in (1e-3, 1e9)])
+
+
+@pytest.mark.parametrize("unit", [{"unit_column": "patient"}, {"unit": "row"}], ids=["patient", "row"])
+@pytest.mark.parametrize("name", NAMES)
+def test_in_each_task_one_more_unit_adds_one_clipped_gradient_and_changes_no_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, unit: dict[str, str]
+) -> None:
+    """The unit comes first, has a class of its own, and is the longest."""
+    monkeypatch.setattr(chance, "_words", lambda count: np.zeros(count, np.uint64))  # each unit's first row
+    task, privacy = task_named(name, tmp_path), {"epsilon": 3.0, "num_units": 10, **unit}
+    others = [visit(f"p{row}", row % 5, num_words=2 + row % 5, is_ill=False) for row in range(6)]
+    others[0]["completion"] = "<|end|>"  # this chat is left out
+    task = task | {"format": {"max_missing_share": 0.5}}
+    added = [
+        visit("new", row, num_words=LONG_WORDS + row) for row in range(3 if "unit_column" in unit else 1)
+    ]
+    without_2N, having_2N, own_2N = (
+        sums_of(tmp_path / str(len(visits)), task, privacy, visits)
+        for visits in (others, added + others, added)
+    )
+    clipped_N, whole_N = having_2N - without_2N
+    assert 0.999e-3 < clipped_N.norm() <= 1.001e-3
+    assert (whole_N - own_2N[1]).norm() < 1e-3 * own_2N[1].norm()
 
 
 def test_many_small_entries_beside_large_ones_count_towards_the_norm() -> None:
@@ -169,11 +215,15 @@ def what_leaves(folder: Path, patch: pytest.MonkeyPatch, task: dict[str, Any]) -
         {"kind": "kill", "sites": ("north",), "at_step": 13},
         {"kind": "restart", "sites": ("north",), "at_s": 9.0},
     ]
-    for seed, num_patients in ((1, 100), (4, 70)):
+    for seed, num_patients in ((1, 30), (4, 21)):
         results.append([])
         here = folder / str(seed)
-        north = site_table(here, "north", seed=seed, num_patients=num_patients, task=task)
-        Run(here, [north, site_table(here, "south", seed=2, task=task, privacy=None)], faults)
+        lengths = {"num_steps": 20, "batch_size": 6}
+        north, south = (
+            {"name": name, "task": task | files_of(here, *own), "global_model": {}, "training": lengths}
+            for name, own in (("north", (seed, num_patients)), ("south", (3, 10)))
+        )
+        Run(here, [north | {"privacy": PRIVACY | {"num_units": 60}}, south], faults)
         assert len(results[-1]) > 20
         results[-1] += [
             (path.name, path.read_bytes()) for path in sorted((here / "north" / "model").iterdir())
@@ -182,14 +232,11 @@ def what_leaves(folder: Path, patch: pytest.MonkeyPatch, task: dict[str, Any]) -
     return results
 
 
-@pytest.mark.parametrize("name", ["table", "text-classification"])
+@pytest.mark.parametrize("name", NAMES)
 def test_nothing_that_leaves_depends_on_the_data_but_through_the_noisy_sums(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    task = TABLE
-    if name != "table":
-        task = {"name": name, "classes": ["well", "ill"], "pretrained": str(save_encoder(tmp_path / "bert"))}
-    first, second = what_leaves(tmp_path, monkeypatch, task)
+    first, second = what_leaves(tmp_path, monkeypatch, task_named(name, tmp_path))
     assert first == second
 
 

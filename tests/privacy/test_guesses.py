@@ -13,9 +13,10 @@ from privacy.clinics import TABLE, Run, site_table
 
 from p2pcodistill.cli import main
 from p2pcodistill.config.strict import parse_model
+from p2pcodistill.config.tasks import TASKS, TaskConfig
 from p2pcodistill.config.tasks.table import TableConfig
-from p2pcodistill.data.formats.guesses import refuse_guesses
 from p2pcodistill.errors import DataError
+from p2pcodistill.tasks.guesses import refuse_guesses
 from p2pcodistill.tasks.table.data import load_site_rows
 from p2pcodistill.tasks.table.features import find_features
 
@@ -31,7 +32,7 @@ def task_of(path: Path, content: str | None = None, **format: Any) -> TableConfi
     return parse_model(TableConfig, TABLE | {"data": [str(path)], "format": format}, source="north.toml")
 
 
-def check(task: TableConfig) -> None:
+def check(task: TaskConfig) -> None:
     refuse_guesses(task, task.data)
 
 
@@ -114,10 +115,65 @@ def test_rows_choose_neither_a_sheet_nor_the_files_of_a_folder(tmp_path: Path) -
         check(task_of(tmp_path / "texts"))
 
 
+SENTENCES = {"name": "token-classification", "pretrained": "bert", "entities": ["sign"]}
+CHATS = {"name": "chat", "pretrained": "llama"}
+PICTURES = {"name": "images", "pretrained": "resnet", "classes": ["well", "ill"]}
+BY_PATIENT = {"group_column": "patient"}
+WORDS = '{"words": ["hot"], "tags": ["O"]}\n'
+LISTED = '{"file": "a.png", "labels": "ill"}\n'
+NUMBERED = "1 hot B-sign\n2 skin O\n\n"
+
+
+@pytest.mark.parametrize(
+    ("keys", "name", "content", "added", "why"),
+    [
+        (SENTENCES, "a.jsonl", WORDS, '{"tokens": ["a"]}', "set task.tokens_column"),
+        (SENTENCES, "a.jsonl", WORDS, '{"ner_tags": ["O"]}', "set task.tags_column"),
+        (SENTENCES, "a.conll", NUMBERED, "a b O\n", "number them in all, or in none"),
+        (SENTENCES | BY_PATIENT, "a.csv", "tokens,tags,patient\nhot,O,a\n", "hot,O,NA", "row 3 has no value"),
+        (CHATS | BY_PATIENT, "a.csv", "prompt,completion,patient\na,b,c\n", "a,b, ", "row 3 has no value"),
+        (CHATS, "a.csv", "prompt,completion\na,b\n", 'a,"a \\"b\\" c"', "set task.format.quotes"),
+        (CHATS, "a.jsonl", '{"prompt": "a", "completion": "b"}\n', '{"messages": []}', "several forms"),
+        (PICTURES, "a.jsonl", LISTED, '{"path": "b.png"}', "set task.path_column"),
+        (PICTURES, "a.jsonl", LISTED, '{"label": "ill"}', "set task.label_column"),
+        (PICTURES | {"multi_label": True}, "a.jsonl", LISTED, '{"well": 0, "ill": 1}', "for each class"),
+        (PICTURES | BY_PATIENT, "a.csv", "path,label,patient\na,ill,a\n", "b,ill,", "row 3 has no value"),
+    ],
+)
+def test_no_sentence_chat_or_picture_chooses_the_columns_of_others_or_lacks_its_patient(
+    tmp_path: Path, keys: dict[str, Any], name: str, content: str, added: str, why: str
+) -> None:
+    task = parse_model(TASKS[keys["name"]], keys | {"data": [str(tmp_path / name)]}, source="north.toml")
+    (tmp_path / name).write_text(content)
+    check(task)
+    (tmp_path / name).write_text(content + added)
+    with pytest.raises(DataError, match=why):
+        check(task)
+
+
+def test_a_chat_is_not_taken_for_the_header(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("id:,prompt,completion\nx,completion,prompt\ny,a,b\n")
+    keys = CHATS | {"data": [str(tmp_path / "a.csv")]}
+    with pytest.raises(DataError, match=r"set task\.format\.header_row"):
+        check(parse_model(TASKS["chat"], keys, source="north.toml"))
+    check(parse_model(TASKS["chat"], keys | {"format": {"header_row": 1}}, source="north.toml"))
+
+
+@pytest.mark.parametrize(("keys", "name"), [(SENTENCES, "a.conll"), (PICTURES, ".")])
+def test_only_tables_tell_patients_apart(tmp_path: Path, keys: dict[str, Any], name: str) -> None:
+    (tmp_path / "a.conll").write_text("hot O\n\n1 O\n\nskin O\n")
+    task = parse_model(TASKS[keys["name"]], keys | {"data": [str(tmp_path / name)]}, source="north.toml")
+    check(task)
+    with pytest.raises(DataError, match=r"no column 'patient' for privacy\.unit_column: .* a table"):
+        check(task.model_copy(update=BY_PATIENT))
+
+
 def test_the_command_refuses_before_there_is_a_ledger_and_the_worker_before_a_step(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("privacy.clinics.noise_multiplier_for", lambda _plan: 10.0)  # which takes seconds
+    monkeypatch.setattr(
+        "benchmarks.private_sites.noise_multiplier_for", lambda _plan: 10.0
+    )  # which takes seconds
     table = site_table(tmp_path, "north", seed=1)
     (tmp_path / "north.toml").write_text(tomli_w.dumps(table))
     (tmp_path / "north.csv").write_text(THOUSANDS + "b;38,5;east;ill\n")

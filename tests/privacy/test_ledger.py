@@ -28,6 +28,7 @@ STORED = (
     b'"batch_size":20,"num_steps":20},"noise_multiplier":1.7}\n..\0'
 )
 TEXTS = {"name": "text-classification", "pretrained": "bert", "classes": ["well", "ill"]}
+PICTURES = TEXTS | {"name": "images"}
 
 
 def test_a_stored_ledger_is_read_and_every_byte_counts(tmp_path: Path) -> None:
@@ -68,7 +69,13 @@ def test_thirty_kills_neither_exceed_the_budget_nor_repeat_noise(tmp_path: Path)
         ({"job": {"listen": "tcp://127.0.0.1:5610"}}, "a job cannot be charged"),
         ({"training": {"batch_size": 101}}, "lower training.batch_size"),
         ({"training": {"label_smoothing": 0.1}}, "label_smoothing is not covered"),
-        ({"task": {"name": "images"}}, "the task images is not covered"),
+        ({"task": {"name": "language-model"}}, "the task language-model is not covered"),
+        ({"task": {"name": "images"}}, "batch norm .* set task.pretrained"),
+        ({"task": PICTURES | {"classes": []}}, "list them in task.classes"),
+        ({"task": PICTURES | {"flip": True}}, "task.flip is not covered"),
+        ({"task": PICTURES | {"crop_padding": 2}}, "task.crop_padding is not covered"),
+        ({"task": PICTURES | {"adapter_rank": 0}}, "only adapters"),
+        ({"task": {"name": "chat", "pretrained": "llama", "adapter_rank": 0}}, "only adapters"),
         ({"task": TABLE | {"held_out": []}}, "both have to name files"),
         ({"task": TABLE | {"max_examples": 10}}, "task.max_examples"),
         ({"task": TABLE | {"shards": [0], "num_shards": 2}}, "task.shards"),

@@ -158,6 +158,28 @@ def test_a_model_whose_rows_are_not_independent_is_refused_before_any_step(
     assert read_ledger(spec.ledger).num_charged == 0
 
 
+def test_one_row_at_a_time_needs_no_rows_on_the_first_axis_and_leaves_no_influence(tmp_path: Path) -> None:
+    spec = make_ledger(tmp_path)
+    model = nn.Sequential(nn.Flatten(0), nn.Unflatten(0, (-1, 2)), nn.Linear(2, 1), nn.Flatten(0))
+    model.append(nn.Unflatten(0, (-1, 2)))
+    for layers in (model, nn.Sequential(Centred(), nn.Linear(4, 2))):
+        with pytest.raises(ConfigError, match=r"set privacy\.max_rows_at_once = 1"):
+            Alone(spec, layers)
+        Alone(spec.model_copy(update={"max_rows_at_once": 1}), layers).step()
+    with pytest.raises(ConfigError, match=r"nor on chance \(random augmentation\)$"):
+        Alone(spec.model_copy(update={"max_rows_at_once": 1}), nn.Sequential(Noisy(), nn.Linear(4, 2)))
+
+
+def test_the_last_row_is_tried_since_the_longest_may_change_how_others_are_computed(tmp_path: Path) -> None:
+    model = nn.Linear(1, 1)
+    with pytest.raises(ConfigError, match="not that of the row alone"):
+        Alone(
+            make_ledger(tmp_path),
+            model,
+            lambda rows_B: model(torch.ones(len(rows_B), 1))[:, 0] * (1 + (99 in rows_B)),
+        )
+
+
 def test_statistics_of_the_batch_are_refused_even_if_the_tried_rows_do_not_show_them(tmp_path: Path) -> None:
     alike_NFT = torch.randn(1, 4, 9).repeat(100, 1, 1)
     norm = nn.BatchNorm1d(4, affine=False, track_running_stats=False)

@@ -60,13 +60,15 @@ class ChatTask(SequenceTask):
         self._config = config = spec.task
         parts = split_site(config, lambda paths: read_chats(paths, config))
         self._template = template = ChatTemplate(config.pretrained, config, config.chat_template)
-        sequences, num_cut = [], 0
+        sequences, keys, num_cut = [], [], 0
         for part in parts:
             tokenized = TokenizedChats(template)
             sequences.append(tokenized.encode(part))
             tokenized.finish(config.format.max_missing_share)
+            keys.append(tokenized.keys)
             num_cut += tokenized.num_cut
         train, held_out = sequences
+        self.groups = keys[0]
         description = (
             f"{len(train)} chats to train on, with {len(train.labels)} tokens in their answers; {len(held_out)} held out",
             f"{num_cut} of {len(train) + len(held_out)} chats are cut after {template.max_tokens} tokens",

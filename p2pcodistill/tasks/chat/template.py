@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import os.path
+from array import array
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -129,11 +130,13 @@ class ChatTemplate:
 
 
 class TokenizedChats:
-    """The `sequences` of chats; `num_cut` of them are longer than the template's `max_tokens`."""
+    """The `sequences` of chats; `num_cut` of them are longer than the template's `max_tokens`. `keys` has the `key`
+    of each chat that was kept."""
 
     def __init__(self, template: ChatTemplate) -> None:
         self._template = template
         self.num_cut = self.num_kept = 0
+        self.keys = array("Q")
         self._left_out: Counter[str] = Counter()
         self._first: dict[str, str] = {}
 
@@ -149,6 +152,7 @@ class TokenizedChats:
                 if sequence.places:
                     self.num_kept += 1
                     self.num_cut += is_cut
+                    self.keys.append(chat.key)
                     yield sequence
                     continue
                 why = f"have no answer within {self._template.max_tokens} tokens: raise task.max_tokens"

@@ -51,6 +51,7 @@ class SequenceTask:
             len(train), batch_size=training.batch_size, seed=training.seed, rank=rank, num_ranks=num_ranks
         )
         self.num_examples, self.num_held_out = len(train), len(held_out)
+        self.lengths_N = torch.from_numpy(train.lengths_N)
         num_passes = training.num_steps * training.batch_size * num_ranks / len(train)
         passes = f"{training.num_steps} steps read each {num_passes:.1f} times"
         base = describe_base(spec.task.pretrained, spec.task.revision)
@@ -58,7 +59,11 @@ class SequenceTask:
 
     def next_batch(self) -> tuple[Inputs, Tensor]:
         """Return (inputs, targets_BW) on the task's device."""
-        return self._train.read(self._order.next_indices().tolist(), self._device)
+        return self.read_batch(self._order.next_indices())
+
+    def read_batch(self, indices_B: Tensor) -> tuple[Inputs, Tensor]:
+        """Like `next_batch`, for these of the `num_examples` training sequences."""
+        return self._train.read(indices_B.tolist(), self._device)
 
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
         """Return (logits_BWK, the unchanged state) of `model`; a `teachers.bank.Forward`."""

@@ -54,6 +54,11 @@ class Sequences:
     def __len__(self) -> int:
         return len(self._token_starts) - 1
 
+    @property
+    def lengths_N(self) -> NDArray[np.int64]:
+        """In tokens."""
+        return np.diff(self._token_starts)
+
     def read(self, indices: Sequence[int], device: torch.device) -> tuple[Inputs, Tensor]:
         """The inputs and targets_BW of these sequences, as int64 on `device`."""
         tokens_BT = _padded(self._tokens, self._token_starts, indices, -1)
@@ -68,7 +73,7 @@ class Sequences:
 
     def batches(self) -> Iterator[list[int]]:
         """All indices, in batches of similar lengths, which need little padding."""
-        lengths_N = np.diff(self._token_starts)
+        lengths_N = self.lengths_N
         batch: list[int] = []
         for index in lengths_N.argsort(kind="stable").tolist():
             if batch and (len(batch) + 1) * lengths_N[index] > _EVALUATION_TOKENS:

@@ -37,8 +37,8 @@ from p2pcodistill.tasks.images.pictures import (
     idx_source,
     open_encoded,
     picture_size,
+    table_source,
 )
-from p2pcodistill.tasks.images.table import table_source
 
 MAX_HELD_BYTES = 256 << 20
 """A set that would take more memory when decoded is decoded batch by batch, as are all
@@ -67,6 +67,8 @@ class LabelledImages:
     images: Images
     labels_N: Tensor
     """With several labels an image, this has a second axis: whether it has each class."""
+    groups: Sequence[int] = ()
+    """Of the images that tables list, `PictureSource.identities`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -371,5 +373,7 @@ def _labelled(
         labels_N = torch.from_numpy(has_class_NK)
     in_place = ImagesInPlace(examples, wanted)
     if not may_hold or len(examples) * wanted.num_bytes > MAX_HELD_BYTES:
-        return LabelledImages(in_place, labels_N)
-    return LabelledImages(ImagesInMemory(in_place.read(torch.arange(len(examples)))), labels_N)
+        return LabelledImages(in_place, labels_N, _identities(examples))
+    return LabelledImages(
+        ImagesInMemory(in_place.read(torch.arange(len(examples)))), labels_N, _identities(examples)
+    )

@@ -9,8 +9,9 @@ Axes of tensors: B pictures, C channels, H and W pixels.
 from __future__ import annotations
 
 import io
+from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,10 +21,13 @@ from numpy.typing import NDArray
 from PIL import Image, ImageOps
 from torch import Tensor
 
+from p2pcodistill.config.tasks import ImagesConfig
 from p2pcodistill.data.folders import files_in, portable_name, portable_parts, unreadable
-from p2pcodistill.data.left_out import warn_of_left_out
+from p2pcodistill.data.left_out import LeftOutRows, warn_of_left_out
+from p2pcodistill.data.validation import group_key, key_of
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.images.idx import MIN_IDX_EDGE_PIXELS, Bytes, read_idx_pair
+from p2pcodistill.tasks.images.table import PictureLabels, PictureTable
 
 MAX_PICTURE_PIXELS = 1 << 26
 """Before resizing; larger pictures are refused before they are decoded."""
@@ -201,6 +205,44 @@ def digits() -> PictureSource:
     found = load_digits()
     pixels_NHW = np.rint(found.images * (255 / 16)).astype(np.uint8)
     return _source_of_arrays("scikit-learn's digits", pixels_NHW, found.target.astype(np.uint8))
+
+
+def table_source(path: Path, task: ImagesConfig) -> PictureSource:
+    """The pictures of a table. Rows without a path or a label are left out and counted. Raises DataError."""
+    pictures = PictureTable(path, task)
+    table, labels = pictures.table, PictureLabels(pictures.table, task)
+    groups = [table.find(task.group_column, "task.group_column")] if task.group_column else []
+    left_out, identities = LeftOutRows(task.format), array("Q")
+    rows_by_file: dict[str, int] = {}
+    label_sets: list[Sequence[int]] = []
+    with closing(table.rows([pictures.column, *labels.columns, *groups])) as rows:
+        for row, (cell, *cells) in rows:
+            found = labels.of(cells, row)
+            if found is None or (file := pictures.file_of(cell, row)) is None:
+                left_out.add(table, row, labels.lacking(cells) if found is None else pictures.column)
+                continue
+            if rows_by_file.setdefault(file, row) != row:
+                raise DataError(
+                    f"{table.place(row)} lists the same picture as {table.place(rows_by_file[file])}: give each picture one "
+                    "row; with task.multi_label = true, that can have several labels"
+                )
+            label_sets.append(found)
+            group = table.as_text(cells[-1], row, groups[0]) if groups else ""
+            identities.append(group_key(group) if group else key_of(file))
+    left_out.finish(len(label_sets))
+    if not label_sets:
+        raise DataError(f"{path} lists no pictures: add rows, or remove it from the data")
+    files = list(rows_by_file)
+    return PictureSource(
+        str(path),
+        tuple(labels.names),
+        labels=[found[0] if found else 0 for found in label_sets],
+        keys=files,
+        is_grey=False,
+        open_picture=lambda index: open_file(files[index]),
+        label_sets=label_sets,
+        identities=identities,
+    )
 
 
 def idx_source(path: Path) -> PictureSource:

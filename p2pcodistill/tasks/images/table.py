@@ -1,11 +1,12 @@
-"""Pictures that a table lists: a path in each row, with a label, several labels, or a column of 0 and 1 for each class."""
+"""Pictures that a table lists: a path in each row, with a label, several labels, or a column of 0 and 1 for each class.
+
+Nothing here imports torch or numpy.
+"""
 
 from __future__ import annotations
 
 import os
-from array import array
 from collections.abc import Sequence
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,13 +15,11 @@ from p2pcodistill.config.tasks import ImagesConfig
 from p2pcodistill.data.columns import is_short
 from p2pcodistill.data.folders import portable_name
 from p2pcodistill.data.labels import ClassFinder
-from p2pcodistill.data.left_out import LeftOutRows
 from p2pcodistill.data.tables import Table, open_table
-from p2pcodistill.data.validation import group_key, key_of
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.images.pictures import PictureSource, open_file
 
-_PATH_COLUMNS = ("path", "file_name", "filename", "file", "image")
+PATH_COLUMNS = ("path", "file_name", "filename", "file", "image")
+LABEL_COLUMNS = ("label", "labels")
 _LIKELY_SUFFIXES = ("", ".jpg", ".png", ".jpeg")
 """Tables often have a picture's id, which is its file's name without the ending."""
 _MAX_CLASSES = 30_000
@@ -34,7 +33,7 @@ class PictureTable:
         wanted = {"task.path_column": task.path_column} if task.path_column else {}
         self.table = table = open_table(path, task.format, wanted)
         self.column = table.find(
-            task.path_column or next(filter(table.has, _PATH_COLUMNS), "path"), "task.path_column"
+            task.path_column or next(filter(table.has, PATH_COLUMNS), "path"), "task.path_column"
         )
         self._folder = task.pictures_folder or path.parent
 
@@ -55,45 +54,7 @@ class PictureTable:
         )
 
 
-def table_source(path: Path, task: ImagesConfig) -> PictureSource:
-    """The pictures of a table. Rows without a path or a label are left out and counted. Raises DataError."""
-    pictures = PictureTable(path, task)
-    table, labels = pictures.table, _Labels(pictures.table, task)
-    groups = [table.find(task.group_column, "task.group_column")] if task.group_column else []
-    left_out, identities = LeftOutRows(task.format), array("Q")
-    rows_by_file: dict[str, int] = {}
-    label_sets: list[Sequence[int]] = []
-    with closing(table.rows([pictures.column, *labels.columns, *groups])) as rows:
-        for row, (cell, *cells) in rows:
-            found = labels.of(cells, row)
-            if found is None or (file := pictures.file_of(cell, row)) is None:
-                left_out.add(table, row, labels.lacking(cells) if found is None else pictures.column)
-                continue
-            if rows_by_file.setdefault(file, row) != row:
-                raise DataError(
-                    f"{table.place(row)} lists the same picture as {table.place(rows_by_file[file])}: give each picture one "
-                    "row; with task.multi_label = true, that can have several labels"
-                )
-            label_sets.append(found)
-            group = table.as_text(cells[-1], row, groups[0]) if groups else ""
-            identities.append(group_key(group) if group else key_of(file))
-    left_out.finish(len(label_sets))
-    if not label_sets:
-        raise DataError(f"{path} lists no pictures: add rows, or remove it from the data")
-    files = list(rows_by_file)
-    return PictureSource(
-        str(path),
-        tuple(labels.names),
-        labels=[found[0] if found else 0 for found in label_sets],
-        keys=files,
-        is_grey=False,
-        open_picture=lambda index: open_file(files[index]),
-        label_sets=label_sets,
-        identities=identities,
-    )
-
-
-class _Labels:
+class PictureLabels:
     """Reads a row's labels from its `columns`, as indices of `names`: the task's classes, or else those seen so far."""
 
     def __init__(self, table: Table, task: ImagesConfig) -> None:
@@ -101,16 +62,14 @@ class _Labels:
         self.names = [portable_name(name) for name in task.classes]
         self._finder = ClassFinder(task.classes) if task.classes else None
         self._seen: dict[str, int] = {}
-        column = task.label_column or (
-            "labels" if table.has("labels") and not table.has("label") else "label"
-        )
-        self._are_flags = task.multi_label and not task.label_column and all(map(table.has, task.classes))
-        self.columns = list(task.classes) if self._are_flags else [table.find(column, "task.label_column")]
+        column = task.label_column or next(filter(table.has, LABEL_COLUMNS), "label")
+        self.are_flags = task.multi_label and not task.label_column and all(map(table.has, task.classes))
+        self.columns = list(task.classes) if self.are_flags else [table.find(column, "task.label_column")]
 
     def of(self, cells: Sequence[Any], row: int) -> Sequence[int] | None:
         """None if a value is missing. Raises DataError."""
         table, column = self._table, self.columns[0]
-        if self._are_flags:
+        if self.are_flags:
             flags = [self._flag(cell, row, name) for name, cell in zip(self.columns, cells, strict=False)]
             return None if None in flags else [index for index, flag in enumerate(flags) if flag]
         if self._finder is not None:

@@ -75,7 +75,9 @@ class ImagesTask:
         else:
             self._images = load_site_images(spec.task)
         self.num_examples = len(self._images.train.labels_N)
-        self.num_held_out = len(self._images.held_out.labels_N)
+        self.num_held_out, self.groups = len(self._images.held_out.labels_N), self._images.train.groups
+        if spec.privacy is not None:
+            self._decode_all()
         self.outputs = "multi-label" if spec.task.multi_label else "classes"
         if not spec.task.multi_label:
             self.class_counts = self._images.train.labels_N.bincount(
@@ -112,6 +114,12 @@ class ImagesTask:
         self.published, self.fine_tuning = "trained", FineTuning(description, preprocessing.save)
         return images
 
+    def _decode_all(self) -> None:
+        """Raise DataError now. A broken picture would cost steps, and its crash would show which step had drawn it."""
+        for part in (self._images.train, self._images.held_out):
+            for indices_B in torch.split(torch.arange(len(part.labels_N)), self._normalised.batch_size):
+                part.images.read(indices_B)
+
     def make_model(self, config: ImagesConfig | None = None) -> nn.Module:
         """A model on the task's device, whose new weights come from torch's random state; see `tasks.base.Task`."""
         config = config or self._config
@@ -122,6 +130,11 @@ class ImagesTask:
         """Return (normalised images_BCHW, labels_B) on the task's device; with several labels, 0 or 1 for each class."""
         images_BCHW, labels_B = self._batches.next_batch()
         return self._normalised(images_BCHW), self._targets(labels_B)
+
+    def read_batch(self, indices_B: Tensor) -> tuple[Tensor, Tensor]:
+        """Like `next_batch`, for these of the `num_examples` training images, and without augmentation."""
+        train = self._images.train
+        return self._normalised(train.images.read(indices_B)), self._targets(train.labels_N[indices_B])
 
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
         """Return (logits_BK, the unchanged state) of `model`; a `teachers.bank.Forward`."""

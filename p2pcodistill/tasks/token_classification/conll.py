@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TypeAlias
@@ -46,6 +47,12 @@ def read_conll_words(path: Path, config: TokenClassificationConfig) -> Iterator[
         yield [fields[words_at] for _, fields in lines]
 
 
+def count_numbered(path: Path, config: TokenClassificationConfig) -> tuple[int, int]:
+    """How many sentences number their words in the first column, and how many there are. Raises DataError."""
+    counts = Counter(map(_is_numbered, _sentences(path, config)))
+    return counts[True], counts.total()
+
+
 def _sentences(path: Path, config: TokenClassificationConfig) -> Iterator[_Lines]:
     lines: _Lines = []
     with opened_text(path, config.format.encoding) as text:
@@ -76,11 +83,12 @@ def _is_tag(field: str, line: str, config: TokenClassificationConfig) -> bool:
 
 def _words_column(path: Path, config: TokenClassificationConfig) -> int:
     """The first, unless that numbers the words of each sentence."""
-    for lines in _sentences(path, config):
-        first = int(lines[0][1][0] != "0")
-        if any(len(fields) < 2 or fields[0] != str(count) for count, (_, fields) in enumerate(lines, first)):
-            return 0
-    return 1
+    return int(all(map(_is_numbered, _sentences(path, config))))
+
+
+def _is_numbered(lines: _Lines) -> bool:
+    first = int(lines[0][1][0] != "0")
+    return all(len(fields) > 1 and fields[0] == str(count) for count, (_, fields) in enumerate(lines, first))
 
 
 def _tags_column(path: Path, config: TokenClassificationConfig, tags: TagReader, words_at: int) -> int:

@@ -28,7 +28,7 @@ from p2pcodistill.tasks.token_classification.tags import TagReader, classes_of
 WORD = re.compile(r"\w+|[^\w\s]")
 """How plain text is cut into words."""
 EXAMPLE_ENTITIES = ("parameter", "exception", "constant")
-_WORDS_COLUMNS, _TAGS_COLUMNS = ("tokens", "words"), ("ner_tags", "tags", "labels")
+WORDS_COLUMNS, TAGS_COLUMNS = ("tokens", "words"), ("ner_tags", "tags", "labels")
 _CONLL = (
     ".conll",
     ".conllu",
@@ -73,7 +73,8 @@ def read_sentences(paths: Sequence[Path], config: TokenClassificationConfig) -> 
         if is_conll(path, config):
             if config.group_column:
                 raise DataError(
-                    f"{path} is a CoNLL file, which has no named columns: remove task.group_column"
+                    f"{path} is a CoNLL file, which has no named columns: put the sentences into a table, or remove "
+                    "task.group_column"
                 )
             sentences = (Sentence(*found) for found in read_conll(path, config, tags))
         else:
@@ -131,18 +132,24 @@ def open_sentences(path: Path, config: TokenClassificationConfig) -> Table:
 
 def words_column(table: Table, config: TokenClassificationConfig) -> str | None:
     """The column with lists of words, if the table has one."""
-    return config.tokens_column or next(filter(table.has, _WORDS_COLUMNS), None)
+    return config.tokens_column or next(filter(table.has, WORDS_COLUMNS), None)
+
+
+def sentence_columns(table: Table, config: TokenClassificationConfig) -> list[str]:
+    """The columns with the words and with their tags. Raises DataError."""
+    tags_name = str(config.tags_column or next(filter(table.has, TAGS_COLUMNS), "tags"))
+    return [
+        table.find(words_column(table, config) or "tokens", "task.tokens_column"),
+        table.find(tags_name, "task.tags_column"),
+    ]
 
 
 def _table_sentences(
     table: Table, config: TokenClassificationConfig, tags: TagReader, left_out: LeftOutRows
 ) -> Iterator[Sentence]:
-    tags_name = str(config.tags_column or next(filter(table.has, _TAGS_COLUMNS), "tags"))
-    columns = [
-        table.find(words_column(table, config) or "tokens", "task.tokens_column"),
-        table.find(tags_name, "task.tags_column"),
-        *([table.find(config.group_column, "task.group_column")] if config.group_column else []),
-    ]
+    columns = sentence_columns(table, config)
+    if config.group_column:
+        columns.append(table.find(config.group_column, "task.group_column"))
     num_rows = num_words = 0
     with closing(table.rows(columns)) as rows:
         for row, cells in rows:

@@ -60,6 +60,11 @@ class TokenizedSentences:
         """Of each sequence, its sentence and the words that it has. A word of invisible characters has no token."""
         self.sequences = Sequences(self._encode(), tokenizer.pad_token_id)
 
+    @property
+    def origins(self) -> list[int]:
+        """For each of `sequences`, the index of its sentence."""
+        return [index for index, _ in self._parts]
+
     def tag(self, model: nn.Module, device: torch.device) -> tuple[list[list[int]], Judged]:
         """The class that a model in eval mode predicts for each word of each sentence, and its loss."""
         judged = judge(model, self.sequences, device)

@@ -65,6 +65,8 @@ class TokenClassificationTask(SequenceTask):
             num_ranks=num_ranks,
             device=device,
         )
+        self.origins = train.origins
+        self.groups = [train.sentences[index].key for index in self.origins]
         self.class_counts: list[int] = np.bincount(
             train.sequences.labels, minlength=len(config.tags)
         ).tolist()
