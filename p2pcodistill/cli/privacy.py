@@ -68,7 +68,7 @@ def _privacy(options: argparse.Namespace) -> int:
         for paragraph in paragraphs:
             indent = " " * (4 if paragraph.startswith("- ") else 2)
             print(textwrap.fill(escaped(paragraph), _WIDTH, initial_indent="  ", subsequent_indent=indent))
-    print(escaped(f"\nLedger: {spec.ledger}"))
+    print(f"\nLedger: {escaped(str(spec.ledger))}")
     return 0
 
 

@@ -135,11 +135,10 @@ def fit_to_privacy(config: NodeConfig) -> NodeConfig:
         raise ConfigError(
             "[privacy] needs the table [global_model] at all sites, since teachers are judged and run on private data"
         )
-    is_table = config.uses_task and isinstance(config.task, TableConfig)
     training = {
         "num_steps": 100,
         "batch_size": max(1, round(privacy.num_units / 10)),
-        "learning_rate": 0.05 if is_table and not getattr(config.task, "hidden_sizes", ()) else 0.02,
+        "learning_rate": _learning_rate_of(config),
         "warmup_steps": 0,
         "checkpoint_interval_steps": 10,
         "precision": "float32",
@@ -155,6 +154,13 @@ def fit_to_privacy(config: NodeConfig) -> NodeConfig:
     if why := next(_uncovered(config, privacy), None):
         raise ConfigError(f"with [privacy], {why}")
     return config
+
+
+def _learning_rate_of(config: NodeConfig) -> float:
+    if config.uses_task and config.task.name == "chat":
+        return 0.002  # at the rate of the others, the noise ruins a language model
+    is_linear = config.uses_task and isinstance(config.task, TableConfig) and not config.task.hidden_sizes
+    return 0.05 if is_linear else 0.02
 
 
 def _uncovered(config: NodeConfig, privacy: PrivacyConfig) -> Iterator[str]:

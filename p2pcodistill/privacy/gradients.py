@@ -69,8 +69,8 @@ class RowGradients:
         Clipping bounds a row's influence only if that holds for all rows. This finds mistakes, but proves nothing.
         """
         # With the first and the last: rows may be sorted by length, and the longest decides about the padding.
-        places_B = torch.arange(_NUM_PROBED_ROWS, device="cpu")
-        rows_B = (places_B * (num_rows - 1) // (_NUM_PROBED_ROWS - 1)).unique()
+        rows = {place * (num_rows - 1) // (_NUM_PROBED_ROWS - 1) for place in range(_NUM_PROBED_ROWS)}
+        rows_B = torch.tensor(sorted(rows), device="cpu")
         with self._without_chance():
             with self._hooked():
                 together_BN = torch.cat([part_BN for part_BN, _ in self._in_parts(rows_B)])
