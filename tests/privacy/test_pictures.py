@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -31,8 +32,9 @@ def num_charged(folder: Path) -> int:
 
 def test_a_broken_picture_is_found_before_the_first_step(tmp_path: Path) -> None:
     site = site_of(tmp_path)
-    [picture] = tmp_path.glob("data-1/data2-*.png")  # which is not among those that are looked at anyway
-    picture.write_text("no picture")
+    table = Path(site["task"]["data"][0])
+    row = json.loads(table.read_text().splitlines()[2])  # not among the few that are looked at anyway
+    table.with_name(row["path"]).write_text("no picture")
     with pytest.raises(DataError, match="cannot read picture"):
         Run(tmp_path, [site])
     assert num_charged(tmp_path) == 0
