@@ -23,6 +23,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 # And each rank would import PyTorch's compiler: see the `sitecustomize` there. The tests themselves have the real one.
 sys.modules.pop("torch._dynamo", None)
+sys.modules.pop("bitsandbytes", None)
 _CHILDREN = str(Path(__file__).with_name("children"))
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [_CHILDREN, os.environ.get("PYTHONPATH")]))
 # No test cuts the power, and those that ask what is synced put their own function here.

@@ -33,6 +33,8 @@ class _IdleCompiler(ModuleType):
 
 
 sys.modules["torch._dynamo"] = _IdleCompiler("torch._dynamo")
+# peft imports this if it is installed, and with it the compiler's back end. Only the tests themselves quantise.
+sys.modules["bitsandbytes"] = None  # type: ignore[assignment]
 
 # No test cuts the power: what a killed process has written is there without this.
 os.fsync = os.fstat  # type: ignore[assignment]
