@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import sys
@@ -15,6 +14,7 @@ import tomli_w
 from ports import free_ports
 from privacy.clinics import PLAN, PRIVACY, TABLE, make_ledger, site_table
 from privacy.killed import NUM_KILLS, NUM_STEPS
+from ranks import ranks_environment
 
 from p2pcodistill.cli import main
 from p2pcodistill.config.site import NodeConfig
@@ -49,10 +49,7 @@ def test_launches_that_share_a_ledger_share_its_budget(tmp_path: Path) -> None:
 
 
 def test_thirty_kills_neither_exceed_the_budget_nor_repeat_noise(tmp_path: Path) -> None:
-    here = Path(__file__).parent
-    paths = os.pathsep.join([str(here.parent), str(here.parent.parent)])
-    environment = os.environ | {"PYTHONPATH": paths, "OMP_NUM_THREADS": "1"}
-    subprocess.run([sys.executable, "-m", "privacy.killed", tmp_path], env=environment, check=True)
+    subprocess.run([sys.executable, "-m", "privacy.killed", tmp_path], env=ranks_environment(), check=True)
     drawn = (tmp_path / "noise").read_text().splitlines()
     assert read_ledger(tmp_path / "run.ledger").num_charged == NUM_STEPS
     assert NUM_STEPS - NUM_KILLS <= len({*drawn}) == len(drawn) <= NUM_STEPS
