@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from typing import Any
 
 import torch
@@ -28,7 +29,7 @@ def choose_device(config: GroupConfig, *, num_local_ranks: int, local_rank: int)
             'group.num_ranks or set group.device to "cpu"'
         )
     if num_gpus == 0:
-        return torch.device("cpu")
+        return _the_cpu()
     gpu = torch.device("cuda", local_rank)
     obstacle = _find_obstacle(gpu)
     if obstacle is None:
@@ -39,6 +40,13 @@ def choose_device(config: GroupConfig, *, num_local_ranks: int, local_rank: int)
             'group.device to "cpu"'
         )
     _logger.warning("training on the CPU, because this PyTorch cannot use the GPU: %s", obstacle)
+    return _the_cpu()
+
+
+def _the_cpu() -> torch.device:
+    """Adam initialises CUDA if `torch.cuda.is_available()`, even for weights on the CPU. With this variable, which
+    simulations and Lightning set, that is also true of a GPU whose driver is too old, and the first step would fail."""
+    os.environ.pop("PYTORCH_NVML_BASED_CUDA_CHECK", None)
     return torch.device("cpu")
 
 

@@ -363,6 +363,7 @@ def _cuda_functions(machine: Machine) -> dict[str, Any]:
         machine.thread.index = machine.resolve(device).index
 
     return {
+        "is_available": lambda: False,  # a CUDA build may answer from `device_count`
         "Event": of_machine(Event),
         "Stream": of_machine(Stream),
         "stream": stream,

@@ -704,7 +704,9 @@ def test_the_node_hears_that_the_gpu_cannot_be_used(
 ) -> None:
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(device_module, "_find_obstacle", lambda _: "the driver is too old")
+    monkeypatch.setenv("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # with it, a CUDA build takes the GPU for usable
     run(spec.model_copy(update={"group": GroupConfig(device="auto")}))
+    assert "PYTORCH_NVML_BASED_CUDA_CHECK" not in os.environ
     warned, started = stub_node.events[:2]
     assert warned == WorkerWarned(
         "training on the CPU, because this PyTorch cannot use the GPU: the driver is too old"
