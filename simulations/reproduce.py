@@ -67,7 +67,7 @@ CLAIMS = (
     "shared_predictions_unlike",
 )
 """The scenarios, in the order in which they run."""
-WITH_OWN_DATA = ("fig3_photos", "table1_fine_tuning")
+WITH_OWN_DATA = ("fig3_photos", "table1_fine_tuning", "table1_banking77")
 """Scenarios with claims that only run if they are named: their first lines say which data to download for them."""
 
 
