@@ -169,6 +169,11 @@ def test_a_site_says_why_it_could_not_publish_until_it_can():
     assert progress_of(ruined, published).unpublished is None
 
 
+def test_frames_that_are_numbered_past_the_last_step_are_no_steps():
+    closing = FramePublished(1, 101, "keyframe", 10, 100)
+    assert "step 100/100" in describe(progress_of(NODE_STARTED, TRAINING_STARTED, closing))
+
+
 def test_a_key_that_was_refused_matters_until_its_peer_has_connected():
     unknown, malformed = Refused("tokyo", "unknown-peer", "add this"), Refused("tokyo", "malformed", "x")
     assert progress_of(NODE_STARTED, unknown).refusals.last_open == "unknown-peer: from tokyo: add this"

@@ -219,7 +219,7 @@ class SiteState:
             case FramePublished():  # a user's own script may report nothing else
                 self.state = "training" if self.state == "starting" else self.state
                 if not self.has_finished:  # the last checkpoint may be numbered one past the last step
-                    self.step = max(self.step, event.step)
+                    self.step = max(self.step, min(event.step, self.num_steps or event.step))
                 self.num_published += 1
                 self.published_s = self.time_s
                 self.unpublished = None
