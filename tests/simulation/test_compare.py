@@ -179,3 +179,17 @@ def test_a_text_classifier_exchanges_more_often_with_a_global_model_unless_the_f
     scenario = parse_model(ScenarioConfig, site | {"sites": sites, "arms": arms}, source="test")
     for configs in (at_sites, map(scenario.of_arm, scenario.arms)):
         assert tuple(config.codistillation.exchange_interval_steps for config in configs) == intervals
+
+
+def test_what_every_model_finds_in_the_test_rows_is_said_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, in_process: Callable[..., int]
+) -> None:
+    (file := tmp_path / "task.toml").write_text(
+        '[task]\nname = "table"\nclasses = ["well", "ill"]\ncategories = { ward = [] }\n[training]\nnum_steps = 3\n'
+        '[[arms]]\nname = "alone"\nkind = "alone"\n'
+    )
+    (data := tmp_path / "data.csv").write_text("ward,label\n" + "north,well\nsouth,ill\n" * 50)
+    (test := tmp_path / "test.csv").write_text("ward,label\nnorth,well\nwest,ill\n")
+    comparison = Comparison(file, [data], Dealing(sizes=(60, 40)), test=[test])
+    assert in_process(compare, comparison, run_root=tmp_path / "runs", stream=io.StringIO()) == 0
+    assert sum("a category or gap in 'ward'" in message for message in caplog.messages) == 1

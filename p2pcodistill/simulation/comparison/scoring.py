@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import logging
 import statistics
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,6 +33,24 @@ class Results:
     values: dict[str, dict[str, list[float]]]
 
 
+@contextlib.contextmanager
+def _each_warning_once() -> Iterator[None]:
+    """All models read the same rows, and would each warn of the same ones."""
+    said: Counter[str] = Counter()
+
+    def is_new(record: logging.LogRecord) -> bool:
+        said[record.getMessage()] += 1
+        return said[record.getMessage()] == 1
+
+    logger = logging.getLogger("p2pcodistill")
+    logger.addFilter(is_new)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_new)
+
+
+@_each_warning_once()
 def score_arms(
     scenario: ScenarioConfig, folder: Path, task: TaskConfig, tests: Mapping[str, Sequence[Path]]
 ) -> Results:
