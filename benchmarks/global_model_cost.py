@@ -33,7 +33,7 @@ from p2pcodistill.tasks.pretrained import load_network
 from p2pcodistill.topology.build import build_topology
 
 BASE = "google/bert_uncased_L-2_H-128_A-2"
-INTERVAL_STEPS = 25
+INTERVAL_STEPS = 15
 STEP_TIME_S = 0.05
 """The virtual time of the slowest member's step."""
 SPREAD = 0.15
