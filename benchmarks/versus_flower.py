@@ -1,6 +1,6 @@
 """`versus_flower`: real nodes with a global model against real processes of Flower with FedAvg, on loopback, in one run.
 
-Four sites with label skew fine-tune a small BERT on banking77; `simulations/comparisons/banking77.toml` has the task, and
+Four sites with label skew fine-tune a small BERT on banking77; `simulations/comparisons/banking77_task.toml` has the task, and
 says where the data are. `make bench-peers BANKING77=FOLDER` installs Flower, and runs this:
 
     python -m benchmarks versus_flower FOLDER
@@ -71,7 +71,7 @@ def _prepare(folder: Path, data: Path, num_steps: int) -> Path:
     folder.mkdir()
     units = read_units([data / "train.csv"], TableFormat(), Columns(label="category"))
     sites = deal(units, Dealing(len(SITES), alpha=0.1, max_units=4000), keeps_test=False)
-    tables = tomllib.loads((ROOT / "simulations" / "comparisons" / "banking77.toml").read_text())
+    tables = tomllib.loads((ROOT / "simulations" / "comparisons" / "banking77_task.toml").read_text())
     training = tables["training"] | {"num_steps": num_steps, "evaluation_interval_steps": num_steps}
     settings = {"group": {}, "topology": "full", "training": training, "global_model": {}}
     write_node_files(folder, "", settings, sites=SITES)
