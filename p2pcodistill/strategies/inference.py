@@ -64,12 +64,18 @@ class Inference:
         logits, targets = batch.logits, batch.targets
         if not (self._num_left and isinstance(targets, Tensor) and targets.shape == logits.shape):
             return
-        if logits.ndim == 2 and not _are_distributions(targets):
-            raise ConfigError(
-                "shared= is for classifiers, but the targets are neither classes nor distributions over them: exchange "
-                "weights instead, and pass outputs=, or if they do stand for classes, give loss no targets"
-            )
         self._num_left -= 1
+        if logits.ndim != 2 or _are_distributions(targets):
+            return
+        why = (
+            "shared= is for classifiers, but the targets are neither classes nor distributions over them: exchange "
+            "weights instead, and pass outputs=, or if they do stand for classes, give loss no targets"
+        )
+        if bool(((targets == 0) | (targets == 1)).all()):
+            raise ConfigError(why)
+        # Nothing here uses the targets, and a classifier's may be votes, weights or signs.
+        self._warn(why)
+        self._num_left = 0
 
     def _warn(self, why: str) -> None:
         """Also at the node, since few people read the log of a script that runs well."""

@@ -322,6 +322,20 @@ def test_independent_labels_are_refused_with_shared_examples(exchange: ScriptedE
     codistiller.loss(model(ROWS), ROWS)
 
 
+@pytest.mark.parametrize(
+    "targets", [0.9 * ONE_HOT + 0.1, 3 * ONE_HOT, 2 * ONE_HOT - 1], ids=["smoothed", "weighted", "signs"]
+)
+def test_a_classifier_with_shared_examples_may_write_its_targets_in_any_way(
+    exchange: ScriptedExchange, targets: Tensor, caplog: pytest.LogCaptureFixture
+) -> None:
+    model = nn.Linear(3, 4)
+    shared = SharedPredictions(model, Shared(ROWS))
+    codistiller = Codistiller(model, EACH_STEP, exchange=exchange, teachers=[{"a": 1.0}], shared=shared)
+    for _ in range(2):
+        codistiller.loss(model(ROWS), ROWS, targets)
+    assert caplog.text.count("shared= is for classifiers") == 1
+
+
 def test_the_squared_error_of_the_sites_file_still_compares_anything() -> None:
     student = nn.Linear(3, 3)
     settings = {"loss": "squared-error", "gate_margin": 100.0}
