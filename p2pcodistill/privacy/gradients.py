@@ -45,6 +45,8 @@ class RowGradients:
         for name, layer in model.named_modules():
             if isinstance(layer, nn.modules.batchnorm._BatchNorm) and layer.running_mean is None:
                 raise _coupled(f"{name!r} takes its statistics from the batch")
+            if max_rows == 1 and isinstance(layer, nn.MultiheadAttention):
+                continue  # unlike a recurrent layer on a GPU, it has a backward pass in eval mode
             for kind, replacement in _REPLACED.items():
                 if layer in self._layers and isinstance(layer, kind):
                     raise ConfigError(

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 import p2pcodistill
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.privacy.chance import Units
+from p2pcodistill.privacy.gradients import RowGradients
 from p2pcodistill.privacy.ledger import read_ledger
 from p2pcodistill.strategies.base import Strategy
 from p2pcodistill.telemetry.training_events import (
@@ -168,6 +169,20 @@ def test_one_row_at_a_time_needs_no_rows_on_the_first_axis_and_leaves_no_influen
         Alone(spec.model_copy(update={"max_rows_at_once": 1}), layers).step()
     with pytest.raises(ConfigError, match=r"nor on chance \(random augmentation\)$"):
         Alone(spec.model_copy(update={"max_rows_at_once": 1}), nn.Sequential(Noisy(), nn.Linear(4, 2)))
+
+
+def test_one_row_at_a_time_trains_the_attention_of_pytorch(tmp_path: Path) -> None:
+    spec = make_ledger(tmp_path)
+    attention = nn.TransformerEncoderLayer(2, 2, 4, batch_first=True)
+    model = nn.Sequential(nn.Unflatten(1, (2, 2)), attention, nn.Flatten())
+    with pytest.raises(ConfigError, match="DPMultiheadAttention"):
+        Alone(spec, model)
+    Alone(spec.model_copy(update={"max_rows_at_once": 1}), model).step()
+    losses = Alone(spec.model_copy(update={"max_rows_at_once": 1}), model).losses
+    sum_N, _ = RowGradients(model, [attention.self_attn.in_proj_weight], losses, 1).clipped_sum(
+        torch.arange(2), 1.0
+    )
+    assert sum_N.any()
 
 
 def test_the_last_row_is_tried_since_the_longest_may_change_how_others_are_computed(tmp_path: Path) -> None:
