@@ -266,6 +266,24 @@ def test_an_answer_that_arrives_in_parts_is_one_answer(
         worker.end()
 
 
+def test_numexpr_does_not_complain_if_the_user_has_set_a_number_of_threads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program = "import blosc2; input(); print(0, flush=True); input()"
+    monkeypatch.setattr(pool, "WORKER_COMMAND", (*pool.WORKER_COMMAND[:1], "-c", program))
+    monkeypatch.setenv("OMP_NUM_THREADS", "2")
+    log = tmp_path / "log"
+    with (tmp_path / pool.WORKERS_LOCK).open("ab") as lock:
+        worker = pool.Worker(tmp_path, log, 0, lock)
+    try:
+        worker.begin(0, num_threads=1, log=log)
+        while worker.poll() is None:
+            assert worker.is_alive
+        assert "NUMEXPR" not in log.read_text()
+    finally:
+        worker.end()
+
+
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_every_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, signum: signal.Signals

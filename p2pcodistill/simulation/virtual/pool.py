@@ -29,7 +29,12 @@ WORKERS_LOCK = "workers.lock"
 """Workers and their jobs inherit the lock on this file, so it is free only when the last of them has ended."""
 MAX_DYING_S = 60.0
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
-_FORKABLE = {"OPENBLAS_NUM_THREADS": "1", "NUMEXPR_MAX_THREADS": "1", "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
+_FORKABLE = {
+    "OPENBLAS_NUM_THREADS": "1",
+    "NUMEXPR_MAX_THREADS": "1",
+    "NUMEXPR_NUM_THREADS": "1",
+    "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
+}
 """Environment for processes that will fork: keeps libraries from starting threads or initialising CUDA beforehand."""
 
 
