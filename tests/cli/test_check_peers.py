@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from cli.measuring import measure_briefly
 from ports import free_ports
 
 from p2pcodistill.cli import check_peers as peer_check
@@ -30,7 +31,7 @@ from p2pcodistill.transport.zeromq import ZeroMQTransport
 
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer_check, "MEASURE_S", 0.2)
+    measure_briefly(monkeypatch)
     monkeypatch.setattr(peer_check, "HELLO_TIMEOUT_S", 0.5)
 
 

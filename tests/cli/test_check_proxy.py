@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cli.measuring import measure_briefly
 from integration.conftest import free_ports
 from patience import GENEROUS_S
 from transport.proxies import PASSWORD, USER, SmallProxy
@@ -62,7 +63,7 @@ class Members:
 
 @pytest.fixture
 def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Members:
-    monkeypatch.setattr(check_peers, "MEASURE_S", 0.2)
+    measure_briefly(monkeypatch)
     return Members(tmp_path)
 
 
