@@ -82,7 +82,7 @@ class Network(RuleBasedStateMachine):
         self.num_delivered = 0
         self.num_restarts = 0
         self.steps = dict.fromkeys(SITES, 0)
-        self.num_restarts = dict.fromkeys(NODES, 0)
+        self.num_disks_lost = dict.fromkeys(NODES, 0)
         self.is_blocked = False
         self.queues: dict[tuple[str, str], dict[Lane, deque[Payload]]] = {
             link: {lane: deque() for lane in Lane} for link in LINKS
@@ -245,7 +245,7 @@ class Network(RuleBasedStateMachine):
             self.steps[site],
             incarnation=node.store.incarnation,
             num_chunks=num_chunks if base is None else (num_chunks + 1) // 2,
-            content=f"life {self.num_restarts[site]}",
+            content=f"life {self.num_disks_lost[site]}",
             base=base,
             num_fp16_bytes=8 * MIN_CHUNK_BYTES,
         )
@@ -264,7 +264,7 @@ class Network(RuleBasedStateMachine):
             version.step,
             incarnation=node.store.incarnation,
             num_chunks=num_chunks,
-            content=f"life {self.num_restarts[site]}, on request",
+            content=f"life {self.num_disks_lost[site]}, on request",
             num_fp16_bytes=8 * MIN_CHUNK_BYTES,
         )
         self.faults["keyframe made"] += 1
@@ -424,7 +424,7 @@ class Network(RuleBasedStateMachine):
         self.flow(num_control, num_bulk=0)
         self.restart(site)
 
-    @precondition(lambda self: not any(self.num_restarts.values()))
+    @precondition(lambda self: not any(self.num_disks_lost.values()))
     @rule(site=names)
     def lose_the_disk(self, site: str) -> None:
         if site in self.begun_again:
@@ -432,7 +432,7 @@ class Network(RuleBasedStateMachine):
         self.faults["lost disk"] += 1
         self.close_all(site)
         self.steps[site] = 0
-        self.num_restarts[site] += 1
+        self.num_disks_lost[site] += 1
         self.nodes[site] = self.new_node(site, None)
         # Nobody repeats what was said to a site that has lost its memory of it.
         for link in LINKS:
@@ -445,7 +445,7 @@ class Network(RuleBasedStateMachine):
     def teardown(self) -> None:
         for site in NODES:
             self.fill_or_clear_the_disk(site, False)
-        was_memory_lost = any(self.num_restarts.values())
+        was_memory_lost = any(self.num_disks_lost.values())
         was_source_given_up = max(self.num_corrupted.values(), default=0) >= MAX_BAD_CHUNKS
         for pair in PAIRS:
             if self.is_open[pair] and (was_source_given_up or self.needs_new_sessions):
