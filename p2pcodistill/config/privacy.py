@@ -51,7 +51,7 @@ class PrivacyConfig(StrictModel):
     `table` and `token-classification`, and 1 for `chat`."""
     max_rows_at_once: PositiveInt = 64
     """A batch is computed in parts of at most this many rows, each with a gradient of its own. Lower it to save memory.
-    With 1, no row can influence another, and more models work. The default is 16 for the task `images`, and 1 for `chat`."""
+    With 1, each row is computed alone, and more models work. The default is 16 for the task `images`, and 1 for `chat`."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:

@@ -114,11 +114,11 @@ def _not_covered(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
     yield "- Settings and initial weights that were chosen or trained on these records, and runs without [privacy]."
     if config.uses_task:
         yield "- A CSV file that is not well-formed: a quote that is opened in one row and closed in another joins them."
-    if config.privacy is not None and config.privacy.max_rows_at_once > 1:
-        yield (
-            "- Rows that influence each other because they are computed together: by the model's design, which is tried on "
-            "five rows, or by rounding that a member's crafted weights amplify. privacy.max_rows_at_once = 1 rules this out."
-        )
+    yield (  # whatever the file says today: the ledger does not record how earlier steps were computed
+        "- Rows that influence each other because they are computed together: by the model's design, which is tried on "
+        "five rows, or by rounding that a member's crafted weights amplify. This does not apply to steps that were taken "
+        "with privacy.max_rows_at_once = 1."
+    )
     yield "- Runs whose ledger was deleted, copied or restored from a backup."
     yield "- Rounding: the proof is for real numbers, and computers calculate with floating-point numbers."
     if not config.uses_task:

@@ -28,14 +28,14 @@ def test_what_a_task_or_a_script_leaves_open_is_named(tmp_path: Path) -> None:
     assert "not well-formed" in table and "not well-formed" not in script
     assert "What the script train.py does" in script
     assert "influence each other" in table
-    assert "influence each other" not in statement(tmp_path, privacy=PRIVACY | {"max_rows_at_once": 1})
+    # Earlier steps may have been taken with another value.
+    assert "influence each other" in statement(tmp_path, privacy=PRIVACY | {"max_rows_at_once": 1})
 
 
-def test_it_says_what_a_row_is_and_that_chats_are_computed_one_by_one(tmp_path: Path) -> None:
+def test_it_says_what_a_row_is(tmp_path: Path) -> None:
     chats = statement(tmp_path, task={"name": "chat", "pretrained": "llama"})
 
     assert "A row is one chat" in chats and "A row is" not in statement(tmp_path)
-    assert "influence each other" not in chats
 
 
 def test_a_weight_and_a_card_are_named_if_they_leave(tmp_path: Path) -> None:
