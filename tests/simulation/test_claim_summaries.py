@@ -19,8 +19,6 @@ from p2pcodistill.simulation.scenario.loading import load_scenario
 from simulations import reproduce
 from tools import claims, origin
 
-NEVER_RUN = {"fig3_photos"}
-
 
 def scenario(name: str) -> dict[str, Any]:
     return load_scenario_table(reproduce.FOLDER / f"{name}.toml")
@@ -34,7 +32,7 @@ def test_the_page_shows_the_summaries() -> None:
 
 def test_no_scenario_has_changed_since_its_summary() -> None:
     summaries = claims.stored()
-    assert summaries.keys() == {*reproduce.CLAIMS, *reproduce.WITH_OWN_DATA} - NEVER_RUN
+    assert summaries.keys() == {*reproduce.CLAIMS, *reproduce.WITH_OWN_DATA}
     stale = [
         name for name, of in summaries.items() if of.settings != reproduce.settings_digest(scenario(name))
     ]
