@@ -235,7 +235,8 @@ class Standing:
         lead = self.listed.lead.name
         if not self.is_admitted:
             return (
-                f"waits until {lead} has admitted it: send {lead} the line that `p2pcodistill accept` printed"
+                f"waits to hear from {lead} that it is admitted. If you have not yet sent {lead} the line that "
+                "`p2pcodistill accept` printed, do so"
             )
         if len(self.listed.training_names) < 2:
             return f"waits until {lead} has admitted a second site that trains (`p2pcodistill admit`)"

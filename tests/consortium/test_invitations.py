@@ -62,7 +62,7 @@ def test_what_must_be_equal_is_typed_once_and_what_is_own_stays_at_the_site(desk
     desks.lead()
     tokyo = desks.accept("tokyo", "--data notes.csv --address tokyo.example --set training.batch_size=4")
     lima = desks.accept("lima")
-    assert "waits until berlin has admitted it" in (standing_of(desks, "lima").awaited or "")
+    assert "waits to hear from berlin that it is admitted" in (standing_of(desks, "lima").awaited or "")
 
     desks.admit(tokyo, lima)
     for name in ("tokyo", "lima"):

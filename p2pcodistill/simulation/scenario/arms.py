@@ -105,7 +105,8 @@ class ArmConfig(StrictModel):
     faults: tuple[FaultConfig, ...] | None = None
     """Replaces the scenario's `[[faults]]`; `[]`: nothing goes wrong."""
     interval_steps: PositiveInt | None = None
-    """Local steps between two rounds of averaging; none: `codistillation.exchange_interval_steps`."""
+    """Local steps between two rounds of averaging; none: `codistillation.exchange_interval_steps`. To compare with a
+    global model, set that key in the scenario, since the global model may have another default for it."""
     precision: Precision | None = None
     """Precision in which gradients or weights are sent; none: float32. `4-bit` is for weights only: their changes since the
     last exchange are sent, in codes that take about 3 bits after compression."""

@@ -77,13 +77,15 @@ def event_in_words(event: Event, site: str) -> str | None:
                 f" on {event.num_rows} validation row{'s' * (event.num_rows > 1)}" if event.num_rows else ""
             )
             return (
-                f"has also saved its own model, with a loss of {loss:.3f} against {global_loss:.3f}{rows}. That may be "
-                "chance: use model, unless a test on other data shows that own-model is better"
+                f"has also saved its own model, with a loss of {loss:.3f} against the global model's "
+                f"{global_loss:.3f}{rows}. That may be chance: use the folder model, unless a test on other data shows "
+                "that own-model is better"
             )
         case OwnModelCompared(float(loss), float(global_loss), True):
             return (
                 f"has also saved its own model, which is better on its validation data: a loss of {loss:.3f} against "
-                f"{global_loss:.3f}. Use own-model for data like this site's, and model for data of all members"
+                f"the global model's {global_loss:.3f}. Use own-model for data like this site's, and the folder model for "
+                "data of all members"
             )
     return None
 
