@@ -20,8 +20,9 @@ async def nothing_left_behind(zero_copy: None) -> AsyncIterator[None]:
 
 
 @pytest.fixture
-async def transports() -> AsyncIterator[list[ZeroMQTransport]]:
-    """The transports that a test opens; closed at the end."""
+async def transports(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[ZeroMQTransport]]:
+    """The transports that a test opens. They are closed before `monkeypatch` is undone: one that dials again meanwhile would
+    ask a real name server, from a thread whose socket outlives the test."""
     opened: list[ZeroMQTransport] = []
     yield opened
     for transport in opened:
