@@ -1,7 +1,7 @@
 """`versus_flower`: real nodes with a global model against real processes of Flower with FedAvg, on loopback, in one run.
 
-Four sites with label skew fine-tune a small BERT on banking77; `simulations/comparisons/banking77_task.toml` has the task, and
-says where the data are. `make bench-peers BANKING77=FOLDER` installs Flower, and runs this:
+Four sites with label skew fine-tune a small BERT on banking77; `simulations/comparisons/banking77_task.toml` has the task,
+and says where the data are. `make bench-peers BANKING77=FOLDER` installs Flower, and runs this:
 
     python -m benchmarks versus_flower FOLDER
 
