@@ -183,12 +183,21 @@ class RowGradients:
                 f"{name!r} cannot be trained row by row: freeze it, or for a batch norm, use GroupNorm at all sites"
             ) from None
         try:
-            with warnings.catch_warnings():
+            with warnings.catch_warnings(), contextlib.ExitStack() as own_hooks:
                 warnings.filterwarnings("ignore", "Full backward hook is firing")
+                for layer in self._layers:
+                    if isinstance(layer, nn.Conv2d):
+                        own_hooks.enter_context(layer.register_forward_pre_hook(_in_plain_layout))
                 yield
         finally:
             hooks.cleanup()
             self._model.zero_grad()
+
+
+def _in_plain_layout(_layer: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    """Opacus misreads pictures that have their channels last in memory, as is usual on GPUs. `contiguous` would leave the
+    strides of a single pixel as they are."""
+    return tuple(pictures.flatten().view(pictures.shape) for pictures in inputs)
 
 
 def _clipped(gradients_BN: Tensor, clip_norm: float) -> Tensor:

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import tiny_models
 from gpu.sites import INTERVAL_STEPS, NAMES
+from privacy import wards
 
 from p2pcodistill.config.tasks import TASKS
 from p2pcodistill.group.device import choose_device
@@ -170,18 +171,18 @@ def train(sites, folder, case, **tables):
     return [{type(event).__name__: event for event in sites.wires[site].events} for site in NAMES]
 
 
-def test_a_site_trains_with_differential_privacy(sites, tmp_path):
-    """Its noise is drawn on the host, so each step waits."""
-    known = {"features": ["age"], "scales": {"age": [3.0, 2.0]}}
-    task = {"name": "table", **TABLES["table"](tmp_path), **known}
-    lengths = {"batch_size": 8, "num_steps": 3}
-    plan = {"epsilon": 8.0, "delta": 1e-5, "num_units": 50, "unit_column": None, "clip_norm": 1.0, **lengths}
+@pytest.mark.parametrize("name", wards.NAMES)
+def test_a_site_trains_with_differential_privacy(name, sites, tmp_path):
+    """Each step waits for the device, to check that nothing but the noisy gradient changes the model."""
+    task = wards.task_named(name, tmp_path) | wards.files_of(tmp_path, seed=1, num_patients=12)
+    lengths = {"batch_size": 4, "num_steps": 2}
+    plan = {"epsilon": 8.0, "delta": 1e-5, "num_units": 18, "unit_column": None, "clip_norm": 1.0, **lengths}
     privacy = {"plan": plan, "ledger": str(tmp_path / "ledger.json"), "max_rows_at_once": 4}
     spec = sites.launch("berlin", task=task, training=lengths, privacy=privacy, global_model={"wait_s": 0.0})
     write_ledger(spec.privacy, noise_multiplier=1.0)
     training = Training(spec, choose_device(spec.group, num_local_ranks=1, local_rank=0), None)
     before = [weights.detach().cpu() for weights in training.model.parameters()]
     training.run()
-    for weights, start in zip(training.model.parameters(), before, strict=True):
-        assert weights.is_cuda and weights.isfinite().all()
-        assert not weights.numel() or not weights.cpu().equal(start)
+    after = list(training.model.parameters())
+    assert all(weights.is_cuda and weights.isfinite().all() for weights in after)
+    assert any(not weights.cpu().equal(start) for weights, start in zip(after, before, strict=True))

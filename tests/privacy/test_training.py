@@ -185,6 +185,25 @@ def test_one_row_at_a_time_trains_the_attention_of_pytorch(tmp_path: Path) -> No
     assert sum_N.any()
 
 
+@pytest.mark.parametrize("edge_pixels", [1, 5])
+def test_pictures_with_their_channels_last_have_the_gradients_of_single_rows(edge_pixels: int) -> None:
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Conv2d(3, 4, 3, padding=1), nn.Tanh(), nn.Conv2d(4, 2, 3, padding=1))
+    model.to(memory_format=torch.channels_last)
+    images_NCHW = torch.randn(6, 3, edge_pixels, edge_pixels)
+
+    def losses(rows_B: Tensor) -> Tensor:
+        return model(images_NCHW[rows_B].to(memory_format=torch.channels_last)).square().sum((1, 2, 3))
+
+    together_N, alone_N = (
+        RowGradients(model, [*model.parameters()], losses, max_rows)
+        .clipped_sum(torch.arange(6), 1.0)[0]
+        .float()
+        for max_rows in (6, 1)
+    )
+    torch.testing.assert_close(together_N, alone_N)
+
+
 def test_the_last_row_is_tried_since_the_longest_may_change_how_others_are_computed(tmp_path: Path) -> None:
     model = nn.Linear(1, 1)
     with pytest.raises(ConfigError, match="not that of the row alone"):
