@@ -13,6 +13,7 @@ import yaml
 from patience import GENEROUS_S
 
 from p2pcodistill.cli import commands
+from p2pcodistill.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, RUN_FOLDER_VARIABLE
 from p2pcodistill.node.plan import SitePlan
 
 ROOT = Path(__file__).parents[1]
@@ -76,3 +77,35 @@ def test_a_pod_finds_its_key_where_its_init_container_has_put_it(file):
         assert (
             f"USER 10001:{pod['securityContext']['fsGroup']}" in STAGES[container["image"].rpartition(":")[2]]
         )
+
+
+def ranks_of(file):
+    """(pod, environment) of a Kubeflow job. A TrainJob has its pod from the runtime that it names."""
+    *runtimes, job = yaml.safe_load_all((ROOT / "nodes/services" / file).read_text())
+    if job["kind"] == "PyTorchJob":
+        pod = job["spec"]["pytorchReplicaSpecs"]["Worker"]["template"]["spec"]
+        return pod, pod["containers"][0]["env"]
+    (runtime,) = runtimes
+    assert job["spec"]["runtimeRef"] == {"kind": runtime["kind"], "name": runtime["metadata"]["name"]}
+    (replicated,) = runtime["spec"]["template"]["spec"]["replicatedJobs"]
+    return replicated["template"]["spec"]["template"]["spec"], job["spec"]["trainer"]["env"]
+
+
+@pytest.mark.parametrize("file", ["trainjob.yaml", "pytorchjob.yaml"])
+def test_the_ranks_of_a_kubeflow_job_find_their_node_their_key_and_a_lasting_folder(file):
+    pod, variables = ranks_of(file)
+    given = {variable["name"]: variable["value"] for variable in variables}
+    assert given.keys() == {NODE_VARIABLE, JOB_KEY_VARIABLE, RUN_FOLDER_VARIABLE}
+    node, service = yaml.safe_load_all((ROOT / "nodes/services/job-node.yaml").read_text())
+    assert service["spec"]["selector"] == node["spec"]["template"]["metadata"]["labels"]
+    assert (
+        given[NODE_VARIABLE] == f"tcp://{service['metadata']['name']}:{service['spec']['ports'][0]['port']}"
+    )
+    volumes = {volume["name"]: volume for volume in pod["volumes"]}
+    mounted = {mount["mountPath"]: volumes[mount["name"]] for mount in pod["containers"][0]["volumeMounts"]}
+    key = Path(given[JOB_KEY_VARIABLE])
+    secret = mounted[str(key.parent)]["secret"]
+    assert not secret["defaultMode"] & 0o077
+    made = f"kubectl create secret generic {secret['secretName']} --from-file={key.name}"
+    assert made in (ROOT / "nodes/services/job-node.yaml").read_text()
+    assert "persistentVolumeClaim" in mounted[given[RUN_FOLDER_VARIABLE]]

@@ -30,6 +30,9 @@ from transformers import (
     T5ForConditionalGeneration,
     Trainer,
     TrainingArguments,
+    YolosConfig,
+    YolosForObjectDetection,
+    default_data_collator,
 )
 
 from p2pcodistill.checkpoint.initial_weights import Start
@@ -408,6 +411,39 @@ def test_sites_that_only_average_judge_means_by_the_loss_of_dpo(
     else:
         (averaged,) = site.all(WeightsAveraged)
         assert averaged.loss < averaged.student_loss == pytest.approx(0.693, abs=1e-3)
+
+
+@pytest.mark.parametrize("is_ruined", [False, True])
+def test_a_detector_averages_weights_and_judges_them_by_its_own_loss(
+    is_ruined: bool, site: Site, tmp_path: Path
+) -> None:
+    """Its labels are a list with a table for each picture, and its loss matches boxes."""
+    sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
+    config = YolosConfig(image_size=[8, 8], patch_size=4, num_detection_tokens=3, num_labels=2, **sizes)
+    pictures = torch.randn(8, 3, 8, 8, generator=torch.Generator().manual_seed(0))
+
+    def make(label: int, box: list[float], **options: Any) -> Trainer:
+        labels = {"class_labels": torch.tensor([label]), "boxes": torch.tensor([box])}
+        torch.manual_seed(0)
+        return Trainer(
+            YolosForObjectDetection(config),
+            arguments(tmp_path, **options),
+            train_dataset=[{"pixel_values": picture} for picture in pictures],
+            data_collator=lambda rows: default_data_collator(rows) | {"labels": [labels] * len(rows)},
+        )
+
+    own = (0, [0.2, 0.2, 0.2, 0.2])
+    other = make(*((1, [0.8, 0.8, 0.9, 0.9]) if is_ruined else own), max_steps=6, learning_rate=0.1)
+    start = Start(ModelPart.of(other.model, "trained").read())
+    other.train()
+    site.board.exchange("tokyo", []).publish(
+        start.mark(ModelPart.of(other.model, "trained").take_snapshot(6))
+    )
+    site.config = KL.model_copy(update={"averaging_share": 0.5, "weight": 0.0})
+    trainer = make(*own, max_steps=6)
+    integration.codistil(trainer)
+    trainer.train()
+    assert (len(site.all(WeightsKept)), len(site.all(WeightsAveraged))) == ((1, 0) if is_ruined else (0, 1))
 
 
 def test_a_keyword_that_join_lacks_is_refused_at_once(site: Site, tmp_path: Path) -> None:
