@@ -139,13 +139,11 @@ class Distillation(Teaching):
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
         """The weighted psi of this batch; see `Codistiller.loss`."""
-        logits, inputs, targets, mask = batch
         outputs = self._gate.outputs
         if not self._has_dry_run:
-            _require_axis(outputs, logits, self._config.teacher_batch_share)
-        mask = None if mask is None else outputs.spread(mask, logits)
-        if self._bank.teachers:
-            self._inference.check(batch)
+            _require_axis(outputs, batch.logits, self._config.teacher_batch_share)
+        mask = None if batch.mask is None else outputs.spread(batch.mask, batch.logits)
+        logits, inputs, targets, _ = self._inference.check(batch) if self._bank.teachers else batch
         weight = self._weight(step)
         is_due = bool(self._bank.teachers and (weight > 0 or self._gate.on_trial))
         psi = None
@@ -161,6 +159,9 @@ class Distillation(Teaching):
                 psi = self._distil(rows, step)
         self.last_loss = None if psi is None else psi.detach()
         return None if psi is None else weight * psi
+
+    def after_update(self, step: int) -> None:
+        self._inference.after_update()
 
     def _distil(self, batch: _Batch, step: int) -> Tensor | None:
         """The psi of this batch; None if nobody teaches. Also runs the teachers that are being probed."""

@@ -37,6 +37,7 @@ class Way:
     tables: dict[str, Any] = field(default_factory=dict)
     options: Callable[[], dict[str, Any]] = dict
     event: str = "TeacherSwapped"
+    is_one_hot: bool = False
 
 
 def distilling(**keys):
@@ -67,8 +68,9 @@ WAYS = {
 VARIANTS = {
     "int8 teachers on half a batch": distilling(teacher_precision="int8", teacher_batch_share=0.5, loss="kl"),
     "frames made on the GPU": Way("Distillation", {"frames": {"device": "model"}}),
+    "one-hot targets": Way("Distillation", is_one_hot=True),
     "labelled examples on the GPU": Way(
-        "SharedDistillation", options=lambda: shared_examples("cuda", has_labels=True)
+        "SharedDistillation", options=lambda: shared_examples("cuda", has_labels=True), is_one_hot=True
     ),
 }
 RARER = {
@@ -112,7 +114,7 @@ class Script:
         torch.manual_seed(0)
         self.model, options = Network("cuda:0", second_device), way.options()
         self.optimizer = torch.optim.Adam(self.model.parameters(), lr=0.02)
-        self.outputs = options.get("outputs", "classes")
+        self.outputs, self.is_one_hot = options.get("outputs", "classes"), way.is_one_hot
         self.codistiller = p2pcodistill.join(self.model, optimizer=self.optimizer, **options)
 
     def measure(self):
@@ -120,6 +122,8 @@ class Script:
         logits = self.model(inputs)
         targets = inputs[:, :4].to(logits.device)
         targets = targets.argmax(1) if self.outputs == "classes" else (targets > 0).float()
+        if self.is_one_hot:
+            targets = F.one_hot(targets, 4).float()
         return LOSSES[self.outputs](self.codistiller.correct(logits), targets), (logits, inputs, targets)
 
     def step(self):

@@ -134,7 +134,7 @@ class GlobalModel(Exchanging):
     def loss(self, batch: Batch, step: int) -> Tensor | None:
         self.last_loss = None
         if self.distils:
-            self._inference.check(batch)
+            batch = self._inference.check(batch)
         if self._memory is None or not self._orders.teaching_share:
             return None
         psi = self._memory.loss(batch)
@@ -142,6 +142,7 @@ class GlobalModel(Exchanging):
         return self._config.distillation_weight * self._orders.teaching_share * psi
 
     def after_update(self, step: int) -> None:
+        self._inference.after_update()
         context, self._has_published_last = self._context, False
         self._num_new_steps += 1
         if (
