@@ -84,6 +84,13 @@ TABLES = {
     "custom": lambda _: {"task": "rings:Rings", "options": {"noise": 0.1}},
 }
 VARIANTS = {
+    "bfloat16, as on most GPUs": ("chat", chat, {"precision": "bfloat16"}),
+    "a number to predict": (
+        "table",
+        lambda folder: {"data": write_rows(folder, lambda row, _: {"age": row % 7, "label": 0.37 * row})},
+        {},
+    ),
+    "shared pictures": ("images", lambda _: {"width": 2, **FEW_IMAGES, "shared": {"max_examples": 8}}, {}),
     "a pretrained model of images": ("images", pretrained_images, {}),
     "a transformer with smoothed labels and an average": (
         "language-model",
