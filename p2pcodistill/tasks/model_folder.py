@@ -73,8 +73,8 @@ def _model_in(path: Path) -> Path:
         if path.suffix != ".safetensors":
             raise ConfigError(f"{path} is no model: name a run folder or a model first, and then the data")
         return path if _is_run_folder(path.parent) or not _is_model_folder(path.parent) else path.parent
+    file = RunPaths(path).model
     if _is_run_folder(path):
-        file = RunPaths(path).model
         if found := next((model for model in (file.with_suffix(""), file) if model.exists()), None):
             return found
         raise ConfigError(
@@ -82,6 +82,8 @@ def _model_in(path: Path) -> Path:
         )
     if _is_model_folder(path):
         return path
+    if _is_model_folder(file.with_suffix("")):  # a simulated site has no description of its run
+        return file.with_suffix("")
     inner = sorted(
         file.parent
         for depth in range(1, 5)

@@ -60,6 +60,19 @@ def test_evaluate_agrees_with_predict(
     )
 
 
+def test_the_folder_of_a_simulated_site_names_its_model(
+    model: Path, tumours: pd.DataFrame, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shutil.copytree(model, tmp_path / "site0" / "model")
+    tumours[::50].to_csv(data := tmp_path / "few.csv", index=False)
+    told = [
+        (run("evaluate", named, data, "--json"), capsys.readouterr().out)
+        for named in (model, tmp_path / "site0")
+    ]
+    assert [status for status, _ in told] == [0, 0]
+    assert json.loads(told[0][1])["metrics"] == json.loads(told[1][1])["metrics"]
+
+
 def test_a_handful_of_rows_say_so(
     model: Path, tumours: pd.DataFrame, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
