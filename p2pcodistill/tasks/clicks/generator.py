@@ -10,6 +10,7 @@ Axes of arrays: N examples, I integers, K categories, F factors of a pair.
 
 from __future__ import annotations
 
+import functools
 from typing import TypeAlias
 
 import numpy as np
@@ -45,7 +46,7 @@ def generate_clicks(num_examples: int, *, seed: int, num_buckets: int) -> Clicks
 
     The same arguments yield the same examples with every numpy of the same version.
     """
-    world = _World(np.random.default_rng([seed, 0]))
+    world = _world_of(seed)
     rng = np.random.default_rng([seed, 1])
     integers_NI, values_NK = world.draw(num_examples, rng)
     truth_N = world.probability(integers_NI, values_NK)
@@ -56,6 +57,12 @@ def generate_clicks(num_examples: int, *, seed: int, num_buckets: int) -> Clicks
         table = np.array([bucket_of(name, column, num_buckets) for name in names], np.int32)
         buckets_NK[:, column] = table[values_NK[:, column]]
     return Clicks(transform_integers(integers_NI), buckets_NK, labels_N, truth_N)
+
+
+@functools.lru_cache(maxsize=8)
+def _world_of(seed: int) -> _World:
+    """All sites of a simulation share a world, and making it takes as long as drawing 20,000 examples."""
+    return _World(np.random.default_rng([seed, 0]))
 
 
 class _World:

@@ -11,7 +11,7 @@ import pytest
 
 from p2pcodistill.metrics.calibration import calibration_error
 from p2pcodistill.tasks.clicks.files import NUM_CATEGORIES, NUM_DENSE, NUM_INTEGERS, Clicks
-from p2pcodistill.tasks.clicks.generator import CLICK_RATE, generate_clicks
+from p2pcodistill.tasks.clicks.generator import CLICK_RATE, _world_of, generate_clicks
 
 NUM_BUCKETS = 500
 
@@ -76,7 +76,9 @@ def test_some_values_are_missing_more_often_in_some_columns(clicks: Clicks) -> N
 
 
 def test_the_seed_is_all_that_decides() -> None:
-    first, again, other = (generate_clicks(300, seed=seed, num_buckets=50) for seed in (3, 3, 4))
+    first = generate_clicks(300, seed=3, num_buckets=50)
+    _world_of.cache_clear()
+    again, other = (generate_clicks(300, seed=seed, num_buckets=50) for seed in (3, 4))
     assert np.array_equal(first.dense_ND, again.dense_ND) and np.array_equal(first.labels_N, again.labels_N)
     assert np.array_equal(truth_of(first), truth_of(again))
     assert not np.array_equal(first.buckets_NK, other.buckets_NK)
