@@ -110,6 +110,7 @@ def test_logits_are_two_columns_in_float32_of_which_the_first_is_zero(precision:
 @pytest.mark.parametrize("activation", ["relu", "gelu", "smelu"])
 def test_every_parameter_learns_under_each_activation(activation: str) -> None:
     task = task_of(config(activation=activation))
+    torch.manual_seed(0)  # from some starts, all four ReLUs of the last layer are dead
     model = task.make_model()
     inputs, labels_B = task.next_batch()
     task.loss(task.forward(model, inputs, None)[0], labels_B).backward()
