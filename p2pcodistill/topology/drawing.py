@@ -79,7 +79,7 @@ def draw_topology(
     count = len(topology.members)
     radius = _radius_points(axes, places)
     for line in _lines(topology, exchange_index):
-        axes.add_patch(
+        axes.add_artist(  # `add_patch` would work out each curve once more, for limits that are set already
             FancyArrowPatch(
                 places[line.start],
                 places[line.end],
