@@ -560,6 +560,7 @@ def run(seed: int, num: int, num_processes: int) -> int:
                     newest[place] = json.loads(line)
                     continue
                 running.remove((place, (worker, state_path)))
+                worker.stdout.close()
                 if worker.wait() != 0 and status == 0:
                     status = 1
                     (index,) = struct.unpack("<q", state_path.read_bytes())

@@ -1,16 +1,13 @@
 """A short run of `make fuzz`."""
 
-import subprocess
-import sys
-from pathlib import Path
-
-FUZZ = Path(__file__).parent.parent / "fuzz_frames.py"
+import fuzz_frames
+import pytest
 
 
-def test_mutated_frames_are_refused_or_decoded_correctly() -> None:
-    command = [sys.executable, str(FUZZ), "--num", "1000", "--seed", "2", "--processes", "1"]
-    run = subprocess.run(command, capture_output=True, text=True, timeout=500)
-    assert run.returncode == 0, run.stdout + run.stderr
+def test_mutated_frames_are_refused_or_decoded_correctly(capfd: pytest.CaptureFixture[str]) -> None:
+    status = fuzz_frames.run(seed=2, num=1000, num_processes=1)
+    told = capfd.readouterr()
+    assert status == 0, told.out + told.err
     for outcome in (
         "MalformedError",
         "OversizedError",
@@ -18,4 +15,4 @@ def test_mutated_frames_are_refused_or_decoded_correctly() -> None:
         "NonFiniteError",
         "decoded, correct",
     ):
-        assert outcome in run.stdout, "a fuzzer that never gets that far tests little"
+        assert outcome in told.out, "a fuzzer that never gets that far tests little"

@@ -328,6 +328,7 @@ def test_four_ranks_with_fsdp2_and_tensor_parallelism_do_so_too(tmp_path: Path) 
 
 
 if __name__ == "__main__":
+    import torch._dynamo.eval_frame
     import torch.distributed.fsdp
     import torch.distributed.tensor.parallel
 

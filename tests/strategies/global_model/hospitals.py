@@ -65,7 +65,7 @@ class Student:
         self.site, self.model = site, make_model(site.seed, has_norm=site.has_norm).to(site.dtype)
         self.inputs_NF, labels_N = draw(classes, site.num_rows or 100 * (1 + index % 4), seed=index)
         self.labels_N, self.validation = site.relabel(labels_N), draw(classes, 100, seed=50 + index)
-        self.optimizer = torch.optim.Adam(self.model.parameters(), lr=site.learning_rate)
+        self.optimizer = torch.optim.Adam(self.model.parameters(), lr=site.learning_rate, fused=True)
         self.codistiller = join(
             self.model,
             optimizer=self.optimizer,
@@ -135,6 +135,7 @@ def prepare(
     sites: Mapping[str, Site] | None = None,
     faults: Sequence[Mapping[str, Any]] = (),
     step_time_s: float | Mapping[str, float] = 0.1,
+    interval_steps: int = INTERVAL_STEPS,
     **table: Any,
 ) -> Run:
     def make_student(name: str, join: Any) -> Student:
@@ -144,7 +145,7 @@ def prepare(
     copies = Copies(
         build_topology(topology, names),
         make_student,
-        codistillation=CodistillationConfig(exchange_interval_steps=INTERVAL_STEPS),
+        codistillation=CodistillationConfig(exchange_interval_steps=interval_steps),
         global_model=GlobalModelConfig(**{"wait_s": 30.0} | table),
         step_time_s=step_time_s,
         faults=[FaultConfig(**fault) for fault in faults],

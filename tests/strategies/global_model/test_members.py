@@ -166,8 +166,9 @@ def test_no_teacher_runs_while_all_train_together() -> None:
 
 
 def test_a_newcomer_catches_up_with_a_long_chain_through_others() -> None:
-    long = {name: Site(num_steps=700) for name in NAMES} | {"d": Site(num_steps=20)}
-    run = train("ring", sites=long, wait_s=20.0, faults=[{"kind": "join", "sites": ("d",), "at_s": 88.0}])
+    long = {name: Site(num_steps=140) for name in NAMES} | {"d": Site(num_steps=4)}
+    faults = [{"kind": "join", "sites": ("d",), "at_s": 88.0}]
+    run = train("ring", sites=long, faults=faults, interval_steps=2, step_time_s=0.5, wait_s=20.0)
     assert len(run.of(FramePublished, "b")) > 70
     assert run.differ() == []
 

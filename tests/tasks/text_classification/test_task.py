@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import tiny_models
 import torch
 from torch import Tensor, nn
 
@@ -152,9 +153,11 @@ def test_sites_start_alike_but_read_in_their_own_order(notes: Path) -> None:
 
 
 @pytest.mark.parametrize("rank", [0, 4])
-def test_other_classes_are_refused_by_name(notes: Path, rank: int) -> None:
+def test_other_classes_are_refused_by_name(notes: Path, rank: int, tmp_path: Path) -> None:
+    base = str(tiny_models.save_encoder(tmp_path))
+
     def schema(*classes: str) -> Any:
-        task = make_task(configure(notes, classes=classes, adapter_rank=rank))
+        task = make_task(configure(notes, pretrained=base, classes=classes, adapter_rank=rank))
         return ModelPart.of(task.make_model(), task.published).schema()
 
     own = schema(*CLASSES)
