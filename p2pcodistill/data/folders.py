@@ -26,9 +26,9 @@ def files_in(root: Path, *, without: Collection[str] = ()) -> list[Path]:
 
 
 def portable_parts(path: Path, root: Path) -> tuple[str, ...]:
-    """The parts of the path from `root` to `path`, as they are spelt on every machine: some file systems store an accent as
-    a character of its own."""
-    return tuple(portable_name(part) for part in path.relative_to(root).parts)
+    """The parts of the path from `root` to `path`, which begins with it, as they are spelt on every machine: some file
+    systems store an accent as a character of its own."""
+    return tuple(map(portable_name, path.parts[len(root.parts) :]))
 
 
 def portable_name(name: str) -> str:

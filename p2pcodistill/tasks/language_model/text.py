@@ -81,14 +81,18 @@ def standard_library_files() -> list[Path]:
     Folders of near copies are left out, because some of their files would be trained on and others evaluated on. Raises
     DataError if there are no sources.
     """
-    root = Path(sysconfig.get_path("stdlib"))
-    files = [
+    return list(_sources_in(Path(sysconfig.get_path("stdlib"))))
+
+
+@functools.cache
+def _sources_in(root: Path) -> tuple[Path, ...]:
+    files = tuple(
         path
         for path in files_in(root, without=_INSTALLED)
         if path.suffix == ".py"
-        and path.relative_to(root).parts[0] not in _NEAR_COPIES
+        and portable_parts(path, root)[0] not in _NEAR_COPIES
         and why_not_text(path) is None
-    ]
+    )
     if not files:
         raise DataError(
             f"{root} has no sources of the standard library: give files or folders of text with --data"
