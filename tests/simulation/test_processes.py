@@ -177,7 +177,8 @@ class Simulation:
             "data": {"paths": ["corpus"], "max_bytes_per_site": 5000},
             "training": {"num_steps": 100, "batch_size": 4},
         }
-        self.environment = {"FAKE_NODE_PIPES": str(self.pipes), "PYTHONPATH": str(REPOSITORY)}
+        path = os.pathsep.join([os.environ["PYTHONPATH"], str(REPOSITORY)])
+        self.environment = {"FAKE_NODE_PIPES": str(self.pipes), "PYTHONPATH": path}
         for name, value in self.environment.items():
             monkeypatch.setenv(name, value)
         self._monkeypatch = monkeypatch
