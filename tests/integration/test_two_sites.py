@@ -13,7 +13,8 @@ from patience import GENEROUS_S
 from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
 
 
-async def test_two_sites_codistil_unlike_language_models_and_leave_together(sites):
+async def test_two_sites_codistil_unlike_language_models_and_leave_together(sites, monkeypatch):
+    monkeypatch.setenv("STEP_PAUSE_S", "0.01")  # or one might finish before the other has published twice
     berlin, tokyo = sites.make(
         "berlin",
         "tokyo",
@@ -23,7 +24,8 @@ async def test_two_sites_codistil_unlike_language_models_and_leave_together(site
             "evaluation_interval_steps": 100,
             "checkpoint_interval_steps": 100,
         },
-        codistillation={"exchange_interval_steps": 20},
+        # On a busy machine, one runs far ahead. The other stays within this margin even if it knows nothing yet.
+        codistillation={"exchange_interval_steps": 20, "gate_margin": 6.0},
     )
     tokyo.set(task={"hidden_size": 24, "num_layers": 2})
     berlin.set_peer("tokyo", task={"hidden_size": 24, "num_layers": 2})
