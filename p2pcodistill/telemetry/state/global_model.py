@@ -77,15 +77,13 @@ def event_in_words(event: Event, site: str) -> str | None:
                 f" on {event.num_rows} validation row{'s' * (event.num_rows > 1)}" if event.num_rows else ""
             )
             return (
-                f"has also saved its own model, with a loss of {loss:.3f} against the global model's "
-                f"{global_loss:.3f}{rows}. That may be chance: use the folder model, unless a test on other data shows "
-                "that own-model is better"
+                f"has also saved its own model, with {_against(loss, global_loss)}{rows}. That may be chance: use the "
+                "folder model, unless a test on other data shows that own-model is better"
             )
         case OwnModelCompared(float(loss), float(global_loss), True):
             return (
-                f"has also saved its own model, which is better on its validation data: a loss of {loss:.3f} against "
-                f"the global model's {global_loss:.3f}. Use own-model for data like this site's, and the folder model for "
-                "data of all members"
+                f"has also saved its own model, which is better on its validation data: {_against(loss, global_loss)}. Use "
+                "own-model for data like this site's, and the folder model for data of all members"
             )
     return None
 
@@ -129,3 +127,9 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
 
 def _listed(names: Sequence[str]) -> str:
     return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
+
+
+def _against(loss: float, global_loss: float) -> str:
+    """With as many decimals as it takes to tell the two apart."""
+    decimals = next((count for count in range(3, 9) if round(loss, count) != round(global_loss, count)), 3)
+    return f"a loss of {loss:.{decimals}f} against the global model's {global_loss:.{decimals}f}"
