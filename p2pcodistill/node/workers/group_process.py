@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import json
 import os
+import random
 import re
 import shutil
 import signal
@@ -49,6 +50,8 @@ _ALONE = {
 script start ranks of its own. This overrides whatever the node itself was told, for example by Slurm."""
 _PATIENCE = {"TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "10800"}
 """Environment for ranks with GPUs. They wait while rank 0 evaluates, which NCCL would take for a hang after 8 minutes."""
+_GROUP_PORTS = range(24_000, 32_768)
+"""Below those that the kernel picks from: it might give one of these to another connection while a script still imports."""
 MAX_LOG_BYTES = 32 << 20
 _LOG_TAIL_BYTES = 16_384
 _TORCHRUN = "torch/distributed/elastic/"
@@ -174,10 +177,14 @@ def command_of(spec: GroupSpec) -> list[str]:
 
 
 def _free_port() -> int:
-    """A port at which a script may create a process group, even for a single rank."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+    """A port at which a script may create a process group, even for a single rank. Raises MachineError if none is free."""
+    for port in random.SystemRandom().sample(_GROUP_PORTS, 100):
+        with contextlib.suppress(OSError), socket.socket() as probe:
+            probe.bind(("", port))
+            return port
+    raise MachineError(
+        f"no port from {_GROUP_PORTS[0]} to {_GROUP_PORTS[-1]} is free for the workers: free some"
+    )
 
 
 def restart_delay_s(initial_s: float, num_restarts: int) -> float:

@@ -201,6 +201,18 @@ async def test_a_script_that_is_gone_is_the_machines_fault_if_it_has_run_before(
         await Group.start(spec, last, tmp_path / "group.log")
 
 
+async def test_the_port_of_a_single_rank_is_none_that_the_kernel_gives_to_others_meanwhile(tmp_path):
+    from lone_sites import spec_of
+
+    script, log = tmp_path / "train.py", tmp_path / "group.log"
+    script.write_text(
+        "import os, socket; print(port := int(os.environ['MASTER_PORT'])); socket.create_server(('', port))"
+    )
+    spec = spec_of({}, tmp_path).model_copy(update={"group": GroupConfig(script=script)})
+    assert await (await Group.start(spec, tmp_path / "group.json", log)).wait() == 0
+    assert int(log.read_text().splitlines()[-1]) < 32_768, "where Linux begins by default"
+
+
 async def test_accelerate_takes_a_model_on_several_devices_from_a_single_rank(tmp_path):
     """It sees `LOCAL_RANK`, and refuses `device_map="auto"` in what it then takes for distributed training."""
     import torch
