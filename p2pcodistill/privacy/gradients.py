@@ -187,17 +187,18 @@ class RowGradients:
                 warnings.filterwarnings("ignore", "Full backward hook is firing")
                 for layer in self._layers:
                     if isinstance(layer, nn.Conv2d):
-                        own_hooks.enter_context(layer.register_forward_pre_hook(_in_plain_layout))
+                        own_hooks.enter_context(layer.register_forward_hook(_keep_in_plain_layout))
                 yield
         finally:
             hooks.cleanup()
             self._model.zero_grad()
 
 
-def _in_plain_layout(_layer: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-    """Opacus misreads pictures that have their channels last in memory, as is usual on GPUs. `contiguous` would leave the
-    strides of a single pixel as they are."""
-    return tuple(pictures.flatten().view(pictures.shape) for pictures in inputs)
+def _keep_in_plain_layout(layer: nn.Module, _inputs: object, _output: object) -> None:
+    """Opacus misreads the input that it has kept if the channels are last in memory, as is usual on GPUs. `contiguous`
+    would leave the strides of a single pixel as they are."""
+    for kept in getattr(layer, "activations", [])[-1:]:
+        kept[0] = kept[0].flatten().view(kept[0].shape)
 
 
 def _clipped(gradients_BN: Tensor, clip_norm: float) -> Tensor:
