@@ -161,7 +161,7 @@ class Distillation(Teaching):
         return None if psi is None else weight * psi
 
     def after_update(self, step: int) -> None:
-        self._inference.after_update()
+        self._inference.after_update(step)
 
     def _distil(self, batch: _Batch, step: int) -> Tensor | None:
         """The psi of this batch; None if nobody teaches. Also runs the teachers that are being probed."""

@@ -1,14 +1,14 @@
 """What the first batches show of a model's outputs, if nobody has said what they mean (see `teachers.outputs`).
 
 Only classes on the last axis are ever inferred. They are certain if the targets are a class for each position, or if the
-script's criterion is that of a softmax there. Whatever speaks against them is refused. Scripts without any evidence have
-always been distilled as classifiers, and still are, with a warning.
+script's criterion is that of a softmax there. Whatever speaks against them is refused, be it the gradient of the script's
+own loss. Scripts without any evidence have always been distilled as classifiers, and still are, with a warning.
 """
 
 from __future__ import annotations
 
 import logging
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -16,48 +16,75 @@ from torch.nn.modules.conv import _ConvNd
 
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context
+from p2pcodistill.strategies.loss_gradient import LossGradient
 from p2pcodistill.teachers.outputs import CHOICES, Outputs
 from p2pcodistill.telemetry.training_events import WorkerWarned
 
 MAX_DOUBTFUL_BATCHES = 100
-"""So many batches are looked at while targets leave it open. Each look at targets waits for the device."""
+"""So many batches are looked at while targets leave it open."""
 WHERE = "to p2pcodistill.join, codistil or the Lightning callback (a task has them as attributes)"
 _TOLERANCE = 0.01
+_NO_DISTRIBUTIONS = "the targets are neither classes nor distributions over them"
 _logger = logging.getLogger("p2pcodistill")
 
 
+class _Doubt(NamedTuple):
+    """Why classes on the last axis are not certain, and what the targets are."""
+
+    why: str
+    targets: Literal["none", "classes", "square", "one-hot", "other"]
+    """`square` ones are classes that fit two axes, which a batch of another length may tell apart."""
+
+
 class Inference:
-    """Checks that the student's outputs are classes on the last axis. A site that never `distils` can do without."""
+    """Checks that the student's outputs are classes on the last axis. A site that never `distils` can do without.
+
+    Each method raises ConfigError, which names the argument to pass. After the first update, none waits for the device
+    between exchanges.
+    """
 
     def __init__(self, context: Context, *, distils: bool) -> None:
         self._model, self._gate, self._report = context.model, context.gate, context.report
-        self._distils = self._warns = distils
+        self._distils, self._interval_steps = distils, context.config.exchange_interval_steps
         # The squared error of the site's file is right for any outputs.
         self._num_left = 0 if context.config.loss == "squared-error" else MAX_DOUBTFUL_BATCHES
+        self._has_warned = False
+        self._watched: tuple[LossGradient, _Doubt, torch.Size] | None = None
+        self._several: tuple[Tensor, ConfigError] | None = None
+        """Once targets have been one-hot: whether later ones had several labels in a row, and what to say then."""
 
-    def check(self, batch: Batch) -> None:
-        """Look at a batch, unless earlier ones have settled it. Raises ConfigError, which names the argument to pass."""
-        gate = self._gate
-        if not self._num_left or gate.outputs.kind is not None:
-            return
+    def check(self, batch: Batch) -> Batch:
+        """Look at a batch, unless earlier ones have settled it. Returns the batch to distil on."""
+        if not self._num_left or self._gate.outputs.kind is not None:
+            return batch
+        self._num_left -= 1
         logits = batch.logits.detach()
-        mask = None if batch.mask is None else gate.outputs.spread(batch.mask, logits)
+        mask = None if batch.mask is None else self._gate.outputs.spread(batch.mask, logits)
+        if self._follows_one_hot(batch, mask):
+            return batch
         try:
-            doubt, may_settle = self._doubt(logits, batch.targets, mask)
+            doubt = self._doubt(logits, batch.targets, mask)
         except ConfigError as error:
-            if self._distils:
-                raise
-            gate.outputs = Outputs("none")
-            if gate.criterion is None and batch.targets is not None:
-                self._warn(f"the gate cannot compare losses, as {error}")
-            return
-        if doubt and self._warns:
-            self._warn(
-                f"the model's outputs are taken for logits of classes on the last axis, but {doubt}: to confirm or correct "
-                f"this, pass {CHOICES} {WHERE}"
-            )
-            self._warns = False
-        self._num_left = self._num_left - 1 if doubt and may_settle else 0
+            self._refuse(error, has_targets=batch.targets is not None)
+            return batch
+        if doubt is None or doubt.targets in ("classes", "other"):
+            self._num_left = 0
+        if doubt is None:
+            self._close_watch()
+            return batch
+        if doubt.targets == "one-hot":
+            self._several = torch.tensor(False, device="cpu"), _refusal(_NO_DISTRIBUTIONS)
+        if self._has_warned or not self._distils:
+            return batch
+        self._warn(
+            f"the model's outputs are taken for logits of classes on the last axis, but {doubt.why}: to confirm or correct "
+            f"this, pass {CHOICES} {WHERE}"
+        )
+        if not (batch.logits.requires_grad and logits.numel()):
+            return batch
+        gradient = LossGradient(batch.logits)
+        self._watched = gradient, doubt, logits.shape
+        return batch._replace(logits=gradient.set_apart(batch.logits))
 
     def check_beside_shared(self, batch: Batch) -> None:
         """The same for a site that only distils on shared examples. Just the targets of its own batches can tell."""
@@ -65,25 +92,73 @@ class Inference:
         if not (self._num_left and isinstance(targets, Tensor) and targets.shape == logits.shape):
             return
         self._num_left -= 1
-        if logits.ndim != 2 or _are_distributions(targets):
+        if logits.ndim != 2 or self._follows_one_hot(batch, None):
             return
-        why = (
-            "shared= is for classifiers, but the targets are neither classes nor distributions over them: exchange "
-            "weights instead, and pass outputs=, or if they do stand for classes, give loss no targets"
+        error = ConfigError(
+            f"shared= is for classifiers, but {_NO_DISTRIBUTIONS}: exchange weights instead, and pass outputs=, or if they "
+            "do stand for classes, give loss no targets"
         )
-        if bool(((targets == 0) | (targets == 1)).all()):
-            raise ConfigError(why)
-        # Nothing here uses the targets, and a classifier's may be votes, weights or signs.
-        self._warn(why)
-        self._num_left = 0
+        if _are_distributions(targets):
+            self._several = torch.tensor(False, device="cpu"), error
+        elif bool(((targets == 0) | (targets == 1)).all()):
+            raise error
+        else:  # nothing here uses the targets, and a classifier's may be votes, weights or signs
+            self._warn(str(error))
+            self._num_left = 0
+
+    def after_update(self, step: int) -> None:
+        """Judge what the backward pass, and the targets since the last exchange, have shown."""
+        if error := self._close_watch():
+            raise error
+        if step % self._interval_steps == 0:
+            self._refuse_several()
+
+    def _close_watch(self) -> ConfigError | None:
+        """What the gradient of the first doubtful batch has against classes."""
+        if self._watched is None:
+            return None
+        (gradient, doubt, shape), self._watched = self._watched, None
+        finding = gradient.close()
+        if finding == "classes on axis 1":
+            return _second_axis(shape)
+        if finding == "no classes" and doubt.targets not in ("classes", "square"):
+            return _refusal("the script's own loss is not that of one class for each position")
+        return None
+
+    def _follows_one_hot(self, batch: Batch, mask: Tensor | None) -> bool:
+        """Whether the targets are like earlier ones that were one-hot. If so, note rows with several labels."""
+        targets = batch.targets
+        if self._several is None or not isinstance(targets, Tensor) or targets.shape != batch.logits.shape:
+            return False
+        has_several, error = self._several
+        is_label = targets == 1 if mask is None else (targets == 1) & mask
+        found = (is_label.sum(-1) > 1).any()
+        self._several = found | has_several, error
+        if found.is_cpu:
+            self._refuse_several()
+        return True
+
+    def _refuse_several(self) -> None:
+        if self._several is not None and bool(self._several[0]):
+            self._refuse(self._several[1], has_targets=True)
+        if not self._num_left:
+            self._several = None
+
+    def _refuse(self, error: ConfigError, *, has_targets: bool) -> None:
+        if self._distils:
+            raise error
+        self._gate.outputs, self._num_left = Outputs("none"), 0
+        if self._gate.criterion is None and has_targets:
+            self._warn(f"the gate cannot compare losses, as {error}")
 
     def _warn(self, why: str) -> None:
         """Also at the node, since few people read the log of a script that runs well."""
+        self._has_warned = True
         _logger.warning("%s", why)
         self._report(WorkerWarned(why))
 
-    def _doubt(self, logits: Tensor, targets: Any, mask: Tensor | None) -> tuple[str, bool]:
-        """Why classes are not certain ("" if they are), and whether another batch may show more."""
+    def _doubt(self, logits: Tensor, targets: Any, mask: Tensor | None) -> _Doubt | None:
+        """None if this batch makes classes certain."""
         shape = logits.shape
         if logits.ndim < 2 or shape[-1] < 2:
             raise _refusal(f"outputs of the shape {tuple(shape)} have no axis of classes at their end")
@@ -93,15 +168,15 @@ class Inference:
         fit_second = is_tensor and logits.ndim > 2 and shape[1] > 1 and targets.shape in second
         is_softmax = self._is_softmax(logits, targets, -1)
         if is_softmax:
-            return "", False
+            return None
         if (fit_second and not fit_last) or (
             logits.ndim > 2 and shape[1] > 1 and self._is_softmax(logits, targets, 1)
         ):
-            raise _second_axis(logits)
+            raise _second_axis(shape)
         if fit_last and fit_second:
-            return "axis 1 is as long, and the targets would fit it as well", True
+            return _Doubt("axis 1 is as long, and the targets would fit it as well", "square")
         if fit_last:
-            return ("its criterion is not that of a softmax" if is_softmax is False else ""), False
+            return None if is_softmax is None else _Doubt("its criterion is not that of a softmax", "classes")
         if is_softmax is False:
             raise _refusal(
                 "the criterion does not treat the model's outputs as logits of a softmax over the last axis"
@@ -111,8 +186,8 @@ class Inference:
                 f"outputs of the shape {tuple(shape)} come from a convolution, so their last axis is no class"
             )
         if not (is_tensor and targets.shape == shape):
-            return "no targets show that they are", targets is None
-        return _doubt_of_rows(targets if mask is None else targets[mask[..., 0]]), True
+            return _Doubt("no targets show that they are", "none" if targets is None else "other")
+        return _doubt_of_rows(targets if mask is None else targets[mask[..., 0]])
 
     @torch.no_grad()
     def _is_softmax(self, logits: Tensor, targets: Any, axis: int) -> bool | None:
@@ -155,20 +230,20 @@ def _are_distributions(targets: Tensor) -> bool:
     return bool((((sums - 1).abs() < _TOLERANCE) | (sums == 0)).all() and (targets >= 0).all())
 
 
-def _doubt_of_rows(targets: Tensor) -> str:
+def _doubt_of_rows(targets: Tensor) -> _Doubt | None:
     """For targets of the shape of the logits."""
     if not _are_distributions(targets):
-        raise _refusal("the targets are neither classes nor distributions over them")
+        raise _refusal(_NO_DISTRIBUTIONS)
     is_soft = bool(((targets > 0) & (targets < 1)).any())
-    return "" if is_soft else "targets of zeros and ones may also be independent labels"
+    return None if is_soft else _Doubt("targets of zeros and ones may also be independent labels", "one-hot")
 
 
 def _refusal(why: str) -> ConfigError:
     return ConfigError(f"{why}: say what the outputs mean, by passing {CHOICES} {WHERE}")
 
 
-def _second_axis(logits: Tensor) -> ConfigError:
+def _second_axis(shape: torch.Size) -> ConfigError:
     return ConfigError(
-        f'logits of the shape {tuple(logits.shape)} have their classes on axis 1: pass outputs="classes", class_axis=1 '
+        f'logits of the shape {tuple(shape)} have their classes on axis 1: pass outputs="classes", class_axis=1 '
         f"{WHERE}"
     )

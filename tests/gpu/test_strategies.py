@@ -17,6 +17,7 @@ from torch.nn import functional as F
 
 import p2pcodistill
 import p2pcodistill.strategies
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies import base
 from p2pcodistill.teachers.bank import map_tensors
 
@@ -210,3 +211,13 @@ def test_a_late_member_of_a_global_model_learns_from_the_predictions_of_the_othe
         sites.wires[name].tell_finished()
     assert script.codistiller.last_distillation_loss > 0
     assert not sites.waits_in_plain_steps
+
+
+def test_labels_that_look_like_classes_at_first_are_refused_by_the_next_exchange(sites):
+    script = Script(sites, "berlin", VARIANTS["one-hot targets"], "cuda:0")
+    script.step()
+    inputs = torch.randn(32, 8, device="cuda")
+    script.codistiller.loss(script.model(inputs), inputs, (inputs[:, :4] > 0).float())
+    with pytest.raises(ConfigError, match="multi-label"):
+        for _ in range(INTERVAL_STEPS - 1):
+            script.step()

@@ -149,42 +149,70 @@ def pupil(*, is_taught: bool, **settings: Any) -> tuple[nn.Module, Codistiller]:
 
 
 @pytest.mark.parametrize("is_taught", [False, True])
-@pytest.mark.parametrize("targets", [None, ONE_HOT], ids=["no targets", "one-hot"])
 @pytest.mark.parametrize(
     "own",
     [
-        lambda logits: BCE(logits, ONE_HOT),
-        lambda logits: 1e-3 * BCE(logits, 1 - ONE_HOT),
+        lambda logits: BCE(logits, (ROWS[:, [0, 1, 2, 0]] > 0).float()),
+        lambda logits: BCE(logits, torch.zeros(6, 4)),
         lambda logits: functional.mse_loss(logits, ROWS[:, :1].expand(6, 4)),
     ],
+    ids=["several labels", "no label", "numbers"],
 )
-def test_a_script_whose_own_loss_is_no_softmax_is_refused_in_its_first_update(
-    own: Any, targets: Tensor | None, is_taught: bool
+def test_a_script_whose_own_loss_is_no_classifiers_is_refused_in_its_first_update(
+    own: Any, is_taught: bool
 ) -> None:
     model, codistiller = pupil(is_taught=is_taught)
-    with pytest.raises(ConfigError, match=r"the script's loss does not treat.*outputs="):
-        update(codistiller, model(ROWS), own, ROWS, targets)
+    with pytest.raises(ConfigError, match=r"the script's own loss is not.*outputs="):
+        update(codistiller, model(ROWS), own, ROWS)
 
 
-@pytest.mark.parametrize("is_taught", [False, True])
+def with_margin(cosines: Tensor, one_hot: Tensor) -> Tensor:
+    """ArcFace."""
+    return functional.cross_entropy(30 * (cosines.tanh().acos() + 0.5 * one_hot).cos(), one_hot)
+
+
+CLASSIFIERS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
+    "cross-entropy": functional.cross_entropy,
+    "mixup": lambda logits, y: functional.cross_entropy(logits, (y + y.roll(1, 0)) / 2, label_smoothing=0.1),
+    "z-loss": lambda logits, y: (
+        functional.cross_entropy(logits, y) + 1e-4 * logits.logsumexp(-1).square().mean()
+    ),
+    "small logits": lambda logits, y: functional.cross_entropy(logits, y) + 0.01 * logits.square().mean(),
+    "far below distillation": lambda logits, y: 1e-3 * functional.cross_entropy(logits, y),
+    "sigmoids for one class": BCE,
+    "a margin": with_margin,
+    "overflow": lambda logits, y: torch.inf * functional.cross_entropy(logits, y),
+    "only distillation": lambda logits, y: torch.zeros(()),
+}
+
+
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize(
-    "own",
-    [
-        lambda logits: functional.cross_entropy(logits, CLASSES, label_smoothing=0.1),
-        lambda logits: (
-            functional.cross_entropy(logits, CLASSES) + 1e-4 * logits.logsumexp(-1).square().mean()
-        ),
-        lambda logits: functional.multi_margin_loss(logits.float(), CLASSES),
-    ],
-)
-def test_a_script_whose_own_loss_is_a_softmax_needs_no_word(
-    own: Any, dtype: torch.dtype, is_taught: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    model, codistiller = pupil(is_taught=is_taught)
-    update(codistiller, model(ROWS).to(dtype), own, ROWS, ONE_HOT)
-    codistiller.loss(model(ROWS), ROWS, 1 - ONE_HOT)  # which is not looked at
-    assert not caplog.messages
+@pytest.mark.parametrize("name", [*CLASSIFIERS, "log-probabilities"])
+def test_no_classifier_is_refused_however_well_it_has_learnt(name: str, dtype: torch.dtype) -> None:
+    torch.manual_seed(0)
+    inputs, one_hot = torch.randn(16, 3), torch.eye(100, dtype=dtype)[torch.randint(100, (16,))]
+    for lead in (0.0, 3.0, 7.0, 9.0, 20.0):
+        model = nn.Linear(3, 100)
+        codistiller = taught(model, nn.Linear(3, 100))
+        logits = (model(inputs) + lead * one_hot).to(dtype)
+        if name in CLASSIFIERS:
+            own = CLASSIFIERS[name](logits, one_hot)
+        else:
+            logits = logits.log_softmax(-1)
+            own = -(logits * (one_hot + one_hot.roll(1, 0))).mean()
+        psi = codistiller.loss(logits, inputs)
+        (own + psi).backward()
+        codistiller.step()
+        assert psi > 0
+
+
+def test_certain_classes_in_the_same_update_outweigh_the_gradient() -> None:
+    """As in semi-supervised training."""
+    model, codistiller = pupil(is_taught=True)
+    unlabelled = model(ROWS)
+    (unlabelled.square().mean() + codistiller.loss(unlabelled, ROWS)).backward()
+    update(codistiller, model(ROWS), lambda logits: functional.cross_entropy(logits, CLASSES), ROWS, CLASSES)
+    assert codistiller.loss(model(ROWS), ROWS) > 0
 
 
 def test_watching_the_gradient_does_not_change_it() -> None:
@@ -196,37 +224,20 @@ def test_watching_the_gradient_does_not_change_it() -> None:
     torch.testing.assert_close(found, expected)
 
 
-@pytest.mark.parametrize(
-    ("change", "own", "num_warnings"),
-    [
-        (lambda logits: logits.log_softmax(-1), lambda logits: functional.nll_loss(logits, CLASSES), 0),
-        (lambda logits: logits + 20 * ONE_HOT, lambda logits: functional.cross_entropy(logits, CLASSES), 1),
-        (lambda logits: logits, lambda logits: torch.inf * BCE(logits, ONE_HOT), 1),
-        (lambda logits: logits, lambda logits: torch.zeros(()), 1),
-    ],
-    ids=["log-softmax", "sure of all", "overflow", "only distillation"],
-)
-def test_a_gradient_that_proves_nothing_refuses_no_classifier(
-    change: Any, own: Any, num_warnings: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    model, codistiller = pupil(is_taught=True)
-    update(codistiller, change(model(ROWS)), own, ROWS)
-    assert caplog.text.count("to confirm or correct") == num_warnings
-
-
-def test_a_classifier_may_make_other_backward_passes(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_classifier_may_make_other_backward_passes() -> None:
     model, codistiller = pupil(is_taught=True)
     logits = model(inputs := ROWS.clone().requires_grad_())
     psi = codistiller.loss(logits, ROWS)
-    torch.autograd.grad(logits[:, 0].sum(), inputs, retain_graph=True)  # a saliency map
+    torch.autograd.grad(logits.sum(), inputs, retain_graph=True)  # a saliency map
     psi.backward(retain_graph=True)
     functional.cross_entropy(logits, CLASSES).backward()
     codistiller.step()
-    assert not caplog.messages
+    assert psi > 0
 
 
 @pytest.mark.parametrize("axis", [1, -1])
-def test_the_gradient_tells_two_axes_of_one_length_apart(axis: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_gradient_tells_two_axes_of_one_length_apart(axis: int) -> None:
+    torch.manual_seed(0)
     model, inputs, labels = nn.Conv1d(3, 6, 1), IMAGES[:, :, 0], PIXELS[:, 0, 0]
     with pytest.raises(ConfigError, match="on axis 1: pass") if axis == 1 else contextlib.nullcontext():
         update(
@@ -236,13 +247,12 @@ def test_the_gradient_tells_two_axes_of_one_length_apart(axis: int, caplog: pyte
             inputs,
             labels,
         )
-    assert not caplog.messages
 
 
 def test_a_site_that_only_averages_goes_on_whatever_its_loss() -> None:
     model, codistiller = pupil(is_taught=True, **AVERAGES)
     for _ in range(2):
-        update(codistiller, model(ROWS), lambda logits: BCE(logits, ONE_HOT), ROWS, ONE_HOT)
+        update(codistiller, model(ROWS), lambda logits: BCE(logits, 1 - ONE_HOT), ROWS)
     assert codistiller.loss(model(ROWS), ROWS, 1 - ONE_HOT) == 0
 
 

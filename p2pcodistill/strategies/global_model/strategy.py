@@ -142,7 +142,7 @@ class GlobalModel(Exchanging):
         return self._config.distillation_weight * self._orders.teaching_share * psi
 
     def after_update(self, step: int) -> None:
-        self._inference.after_update()
+        self._inference.after_update(step)
         context, self._has_published_last = self._context, False
         self._num_new_steps += 1
         if (
