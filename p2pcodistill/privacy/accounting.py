@@ -5,11 +5,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-import math
 import warnings
 from collections.abc import Iterator
 from typing import Any
-from unittest import mock
 
 from p2pcodistill.config.privacy import PrivacyPlan
 from p2pcodistill.errors import ConfigError
@@ -67,11 +65,7 @@ def epsilon_of(plan: PrivacyPlan, noise_multiplier: float) -> float:
 
 @contextlib.contextmanager
 def _accounting() -> Iterator[None]:
-    from opacus.accountants import RDPAccountant
-    from opacus.accountants.analysis.prv import domain
-
-    quick = type("RDPAccountant", (RDPAccountant,), {"get_epsilon": _rough_epsilon})
-    with warnings.catch_warnings(), mock.patch.object(domain, "RDPAccountant", quick):
+    with warnings.catch_warnings():
         warnings.simplefilter(
             "ignore"
         )  # of the rough bound that only sizes its grid, and of log(0) at a rate of 1
@@ -81,16 +75,3 @@ def _accounting() -> Iterator[None]:
             raise ConfigError(
                 f"the privacy accountant cannot handle this plan ({error}): raise privacy.delta, or make fewer steps"
             ) from None
-
-
-def _rough_epsilon(accountant: Any, delta: float) -> float:
-    """What Opacus's Rényi accountant says, which sizes the grid: the least of the bounds of its orders.
-
-    The lowest orders would take nine tenths of all the time, so those are skipped whose bound is not the least even at no
-    loss of privacy.
-    """
-    least = math.inf
-    for order in sorted(accountant.DEFAULT_ALPHAS, reverse=True):
-        if math.log(1 - 1 / order) - math.log(delta * order) / (order - 1) <= least:
-            least = min(least, accountant.get_privacy_spent(delta=delta, alphas=[order])[0])
-    return least

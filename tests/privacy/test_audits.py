@@ -25,7 +25,7 @@ from benchmarks.specs import spec_of
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.privacy import chance, gradients, training
-from p2pcodistill.privacy.accounting import epsilon_of, import_opacus, noise_multiplier_for
+from p2pcodistill.privacy.accounting import noise_multiplier_for
 from p2pcodistill.privacy.chance import Units
 from p2pcodistill.privacy.gradients import RowGradients
 from p2pcodistill.privacy.guard import GuardedGlobalModel
@@ -184,15 +184,6 @@ def test_the_accountant_holds_with_sampling_for_a_row_more_and_for_one_less(is_a
     delta = (chances * (1 - np.exp(PLAN.epsilon - losses)).clip(0)).sum()
     assert delta <= PLAN.delta
     assert not is_added or delta > 0.8 * PLAN.delta
-
-
-@pytest.mark.filterwarnings("ignore:Optimal order")
-@pytest.mark.parametrize("deviation", [0.6, 1.7, 8.0])
-def test_the_accountant_says_to_the_bit_what_opacus_says_unaided(deviation: float) -> None:
-    plan = PLAN.model_copy(update={"batch_size": 2})
-    unaided = import_opacus().accountants.PRVAccountant()
-    unaided.history = [(deviation, plan.sampling_rate, plan.num_steps)]
-    assert epsilon_of(plan, deviation) == unaided.get_epsilon(plan.delta)
 
 
 # --- 3. no other path ----------------------------------------------------------------------------------------------------
