@@ -2,6 +2,7 @@
 
 import atexit
 import gc
+import glob
 import importlib
 import os
 import sys
@@ -42,6 +43,11 @@ class _TracingFinder:
 
     PUT_OFF = ("torch.export", "torch._meta_registrations")
 
+    @staticmethod
+    def knows_torch() -> bool:
+        """It relies on how one release imports itself. Others are left as they are."""
+        return any(glob.glob("torch-2.13.*.dist-info", root_dir=folder) for folder in sys.path)  # noqa: PTH207
+
     def find_spec(self, name: str, *_: Any) -> None:
         if name == "torch._native" and "torch._prims" not in sys.modules:  # at the end of `import torch`
             import torch._opaque_base
@@ -57,8 +63,9 @@ class _TracingFinder:
 
 
 sys.modules["torch._dynamo"] = _IdleCompiler("torch._dynamo")
-sys.modules.update({name: _PutOff(name) for name in _TracingFinder.PUT_OFF})
-sys.meta_path.insert(0, _TracingFinder())
+if _TracingFinder.knows_torch():
+    sys.modules.update({name: _PutOff(name) for name in _TracingFinder.PUT_OFF})
+    sys.meta_path.insert(0, _TracingFinder())
 # peft imports this if it is installed, and with it the compiler's back end. Only the tests themselves quantise.
 sys.modules["bitsandbytes"] = None  # type: ignore[assignment]
 # blosc2 imports httpx, and httpx its command line, if it can.
