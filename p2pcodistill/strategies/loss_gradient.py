@@ -11,6 +11,8 @@ from typing import Literal, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
+from torch.linalg import vecdot
+from torch.linalg import vector_norm as norm
 
 Finding: TypeAlias = Literal["classes on axis 1", "no classes"]
 
@@ -19,32 +21,34 @@ _BALANCED, _UNBALANCED = 0.02, 0.3
 _SURE = math.log(0.9)
 """Where a softmax is this sure, rounding or a penalty on the logits may outweigh its gradient."""
 _LOG_SOFTMAX_TOLERANCE = 0.1
+_PARALLEL = 0.99
+"""A gradient with this cosine to the logits only shrinks them, and tells nothing of any targets."""
 _LARGE_SHARE = 0.2
+_MIN_SEVERAL_SHARE = 0.05
 
 
 class _Pass(NamedTuple):
     """One backward pass, along one axis. Both are scalars, and NaN if it shows nothing."""
 
     imbalance: Tensor
-    odd_share: Tensor
-    """Of the positions, those where all logits are clearly pushed down, or several up."""
+    several_share: Tensor
+    """Of the positions, those where several logits are clearly pushed up."""
 
 
 class LossGradient:
     """Watches the backward passes through `logits`."""
 
     def __init__(self, logits: Tensor) -> None:
-        values = logits.detach().float()
-        axes = (-1, 1) if logits.ndim > 2 and logits.shape[1] > 1 else (-1,)
-        self._may_count = {axis: _may_count(values, axis) for axis in axes}
+        self._logits = logits.detach()
+        self._axes = (-1, 1) if logits.ndim > 2 and logits.shape[1] > 1 else (-1,)
         self._passes: list[dict[int, _Pass]] = []
         self._ours: Tensor | None = None
-        self._hooks = [logits.register_hook(self._measure)]
+        self._hooks = [logits.register_hook(self._measure)]  # type: ignore[no-untyped-call]
 
     def set_apart(self, logits: Tensor) -> Tensor:
         """The watched logits, for terms that are not the script's, and so do not count."""
         apart = logits.view_as(logits)
-        self._hooks.append(apart.register_hook(self._keep_ours))
+        self._hooks.append(apart.register_hook(self._keep_ours))  # type: ignore[no-untyped-call]
         return apart
 
     def close(self) -> Finding | None:
@@ -60,27 +64,26 @@ class LossGradient:
     @torch.no_grad()
     def _measure(self, whole: Tensor | None) -> None:
         ours, self._ours = self._ours, None
-        if whole is not None:
+        if whole is None:
+            return
+        with torch.autocast(whole.device.type, enabled=False):
             own = (whole if ours is None else whole - ours).float()
-            self._passes.append({axis: self._along(axis, own, whole) for axis in self._may_count})
-
-    def _along(self, axis: int, own: Tensor, whole: Tensor) -> _Pass:
-        lengths = torch.linalg.vector_norm(own, dim=axis)
-        # Far below our own term, what is left of the script's is rounding.
-        is_clear = lengths > _LARGE_SHARE * torch.linalg.vector_norm(whole, dim=axis)
-        counts = self._may_count[axis] & is_clear
-        lowest, highest = own.aminmax(dim=axis, keepdim=True)
-        are_all_down = (lowest > _LARGE_SHARE * highest).squeeze(axis)
-        is_odd = are_all_down | ((own < _LARGE_SHARE * lowest.minimum(-highest)).sum(axis) > 1)
-        sums, counted = (torch.linalg.vector_norm(one.where(counts, 0.0)) for one in (own.sum(axis), lengths))
-        are_most = 2 * counts.sum() > (lengths != 0).sum()
-        return _Pass((sums / counted).where(are_most, math.nan), (is_odd & counts).sum() / counts.sum())
+            self._passes.append({axis: _along(axis, self._logits.float(), own, whole) for axis in self._axes})
 
 
-def _may_count(logits: Tensor, axis: int) -> Tensor:
-    """The positions whose gradient would add up to 0 if they were classes. That of log-probabilities does not."""
-    log_sums = logits.logsumexp(axis)
-    return (logits.amax(axis) - log_sums < _SURE) & (log_sums.abs() > _LOG_SOFTMAX_TOLERANCE)
+def _along(axis: int, logits: Tensor, own: Tensor, whole: Tensor) -> _Pass:
+    """`own` is the script's part of the `whole` gradient."""
+    lengths, log_sums = norm(own, dim=axis), logits.logsumexp(axis)
+    is_unsure = logits.amax(axis) - log_sums < _SURE
+    are_log_probabilities = log_sums.abs() < _LOG_SOFTMAX_TOLERANCE
+    is_penalty = vecdot(own, logits, dim=axis) > _PARALLEL * lengths * norm(logits, dim=axis)
+    is_rounding = lengths <= _LARGE_SHARE * norm(whole, dim=axis)
+    counts = is_unsure & ~(are_log_probabilities | is_penalty | is_rounding)
+    are_most = 2 * counts.sum() > (lengths != 0).sum()
+    imbalance = norm(own.sum(axis).where(counts, 0.0)) / norm(lengths.where(counts, 0.0))
+    lowest, highest = own.aminmax(dim=axis, keepdim=True)
+    has_several = (own < _LARGE_SHARE * lowest.minimum(-highest)).sum(axis) > 1
+    return _Pass(imbalance.where(are_most, math.nan), (has_several & counts).sum() / counts.sum())
 
 
 def _finding(by_axis: dict[int, _Pass]) -> Finding | None:
@@ -88,4 +91,4 @@ def _finding(by_axis: dict[int, _Pass]) -> Finding | None:
         return None
     if 1 in by_axis and by_axis[1].imbalance <= _BALANCED:
         return "classes on axis 1"
-    return "no classes" if by_axis[-1].odd_share >= _LARGE_SHARE else None
+    return "no classes" if by_axis[-1].several_share >= _MIN_SEVERAL_SHARE else None

@@ -153,10 +153,10 @@ def pupil(*, is_taught: bool, **settings: Any) -> tuple[nn.Module, Codistiller]:
     "own",
     [
         lambda logits: BCE(logits, (ROWS[:, [0, 1, 2, 0]] > 0).float()),
-        lambda logits: BCE(logits, torch.zeros(6, 4)),
+        lambda logits: BCE(logits, functional.pad(torch.ones(1, 2), (0, 2, 0, 5))),
         lambda logits: functional.mse_loss(logits, ROWS[:, :1].expand(6, 4)),
     ],
-    ids=["several labels", "no label", "numbers"],
+    ids=["several labels", "rare labels", "numbers"],
 )
 def test_a_script_whose_own_loss_is_no_classifiers_is_refused_in_its_first_update(
     own: Any, is_taught: bool
@@ -181,6 +181,8 @@ CLASSIFIERS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "far below distillation": lambda logits, y: 1e-3 * functional.cross_entropy(logits, y),
     "sigmoids for one class": BCE,
     "a margin": with_margin,
+    "only a penalty shows": lambda logits, y: logits.square().mean(),
+    "only a z-loss shows": lambda logits, y: logits.logsumexp(-1).square().mean(),
     "overflow": lambda logits, y: torch.inf * functional.cross_entropy(logits, y),
     "only distillation": lambda logits, y: torch.zeros(()),
 }
@@ -210,7 +212,7 @@ def test_certain_classes_in_the_same_update_outweigh_the_gradient() -> None:
     """As in semi-supervised training."""
     model, codistiller = pupil(is_taught=True)
     unlabelled = model(ROWS)
-    (unlabelled.square().mean() + codistiller.loss(unlabelled, ROWS)).backward()
+    ((unlabelled - 1).square().mean() + codistiller.loss(unlabelled, ROWS)).backward()
     update(codistiller, model(ROWS), lambda logits: functional.cross_entropy(logits, CLASSES), ROWS, CLASSES)
     assert codistiller.loss(model(ROWS), ROWS) > 0
 
@@ -228,7 +230,7 @@ def test_a_classifier_may_make_other_backward_passes() -> None:
     model, codistiller = pupil(is_taught=True)
     logits = model(inputs := ROWS.clone().requires_grad_())
     psi = codistiller.loss(logits, ROWS)
-    torch.autograd.grad(logits.sum(), inputs, retain_graph=True)  # a saliency map
+    torch.autograd.grad(-logits.sum(), inputs, retain_graph=True)  # a saliency map
     psi.backward(retain_graph=True)
     functional.cross_entropy(logits, CLASSES).backward()
     codistiller.step()
