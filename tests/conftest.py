@@ -64,6 +64,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: places.get(item.path, 1.0))
 
 
+@pytest.fixture(autouse=True)
+def _same_chance() -> None:
+    """What a test draws must not depend on the files that its worker happened to run before."""
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.default_generator.manual_seed(0)
+
+
 @pytest.fixture(scope="session")
 def zero_copy() -> None:
     """Start pyzmq's thread for zero-copy messages now: it starts with the first such message, and never ends."""
