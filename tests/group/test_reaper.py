@@ -8,6 +8,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from living import survivors
 from patience import GENEROUS_S
 
 from p2pcodistill.group.reaper import KILLED_STATUS
@@ -44,9 +45,7 @@ def pids_of(process: subprocess.Popen[str]) -> dict[str, int]:
 
 
 def assert_gone(pids: dict[str, int]) -> None:
-    living = [psutil.Process(pid) for pid in pids.values() if psutil.pid_exists(pid)]
-    _, alive = psutil.wait_procs(living, timeout=GENEROUS_S)
-    assert [p for p in alive if p.status() != psutil.STATUS_ZOMBIE] == []
+    assert survivors([*pids.values()]) == []
 
 
 def test_closing_the_pipe_kills_the_whole_tree():

@@ -17,6 +17,7 @@ from typing import Any
 import psutil
 import pytest
 import tomli_w
+from living import living_descendants
 from patience import GENEROUS_S
 from ports import free_ports
 
@@ -245,20 +246,11 @@ class Sites:
             if site.process is not None and site.process.returncode is None:
                 site.kill()
                 await site.wait()
-        ours = [p for p in psutil.Process().children(recursive=True) if is_ours(p)]
-        _, outlived = psutil.wait_procs(ours, timeout=GENEROUS_S)
+        _, outlived = psutil.wait_procs(living_descendants("p2pcodistill"), timeout=GENEROUS_S)
         for process in outlived:
             process.kill()
         psutil.wait_procs(outlived)
         return outlived
-
-
-def is_ours(process: psutil.Process) -> bool:
-    """Whether a living process belongs to a node."""
-    try:
-        return process.status() != psutil.STATUS_ZOMBIE and "p2pcodistill" in " ".join(process.cmdline())
-    except psutil.NoSuchProcess:
-        return False
 
 
 def write_text(path: Path, *, seed: int, num_bytes: int = 40_000) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from integration.conftest import is_ours
 from integration.fault_runs import FaultRun
+from living import living_descendants
 from patience import GENEROUS_S
 
 from p2pcodistill.simulation.faults import impostor_of
@@ -20,8 +20,7 @@ LOSSY = {"between": ["berlin", "tokyo"], "loss_ratio": 0.05}
 @pytest.fixture(autouse=True)
 def nothing_is_left() -> Iterator[None]:
     yield
-    ours = [process for process in psutil.Process().children(recursive=True) if is_ours(process)]
-    _, left = psutil.wait_procs(ours, timeout=GENEROUS_S)
+    _, left = psutil.wait_procs(living_descendants("p2pcodistill"), timeout=GENEROUS_S)
     for process in left:
         process.kill()
     assert left == [], f"processes outlived the simulation: {left}"

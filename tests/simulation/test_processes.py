@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 import tomli_w
+from living import living_descendants
 from patience import GENEROUS_S
 
 from p2pcodistill.errors import ConfigError, DataError, GroupError
@@ -237,12 +237,6 @@ def simulation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Simu
     assert left == before, "processes were left behind"
     assert [signal.getsignal(signum) for signum in (signal.SIGINT, signal.SIGTERM)] == handlers
     signal.signal(signal.SIGINT, inherited)
-
-
-def living_descendants() -> list[psutil.Process]:
-    """Without zombies, which this process may have adopted in other tests."""
-    found = psutil.Process().children(recursive=True)
-    return [process for process in found if process.status() != psutil.STATUS_ZOMBIE]
 
 
 def test_all_arms_finish_and_are_reported(simulation: Simulation) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from living import living_descendants
 from patience import GENEROUS_S
 
 from p2pcodistill.simulation.files import NodeFiles
@@ -43,10 +44,7 @@ async def start(site: SiteProcess) -> list[psutil.Process]:
     """Start the site; returns its processes once the worker, the last of them, is busy."""
     await site.start()
     await until(lambda: "busy" in site.place.log.read_text())
-    # This process may have adopted zombies in other tests, which have no command line.
-    found = psutil.Process().children(recursive=True)
-    living = [process for process in found if process.status() != psutil.STATUS_ZOMBIE]
-    return [process for process in living if str(site.place.log.parents[1]) in " ".join(process.cmdline())]
+    return living_descendants(str(site.place.log.parents[1]))
 
 
 async def until(condition: Callable[[], bool]) -> None:
