@@ -213,7 +213,8 @@ async def test_sites_catch_up_when_their_relay_was_gone_for_most_of_the_run(site
     for site in training:
         site.set(global_model={"max_lead_intervals": 1000}, training={"num_steps": 5 * NUM_STEPS})
         await site.start()
-    await training[0].until("step-measured")
+    for site in training:  # one that has not heard of the others yet would wait for them
+        await site.until("step-measured")
     hub.kill()
     await hub.wait()
     shutil.rmtree(hub.run_folder)
