@@ -1,4 +1,4 @@
-"""What the gradient of a script's own loss, which nobody shows us, proves about its outputs.
+"""Recognises a regression, multi-label or segmentation loss in a user's script by its gradient at the logits.
 
 The gradient of a softmax adds up to 0 over the classes, and any classifier's pushes one logit of each position up. Many
 other losses do so now and then, so a gradient can only speak against classes, never for them.
