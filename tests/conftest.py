@@ -21,13 +21,8 @@ os.environ["CUDA_VISIBLE_DEVICES"] = (
 # Otherwise, each of the many processes of a test run would compile the same files again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
-# And each rank would import PyTorch's compiler: see the `sitecustomize` there. The tests themselves have all of PyTorch.
-for _spared in ("torch._dynamo", "torch._meta_registrations", "torch.export", "bitsandbytes"):
-    sys.modules.pop(_spared, None)
 _CHILDREN = str(Path(__file__).with_name("children"))
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [_CHILDREN, os.environ.get("PYTHONPATH")]))
-# No test cuts the power, and those that ask what is synced put their own function here.
-os.fsync = os.fstat  # type: ignore[assignment]
 
 # A busy machine must not fail a test.
 settings.register_profile("p2pcodistill", deadline=None, suppress_health_check=[HealthCheck.too_slow])
