@@ -11,6 +11,7 @@ from p2pcodistill.config.strict import NonNegativeFloat, StrictModel
 MAX_MEMBERS = 64
 """Every member fetches and holds the contributions of all others, so traffic and memory grow with their number."""
 MAX_WEIGHT = 1e15
+MAX_STAGE = 1000
 
 
 class GlobalModelConfig(StrictModel):
@@ -19,6 +20,9 @@ class GlobalModelConfig(StrictModel):
     weight: Annotated[float, Field(gt=0, le=MAX_WEIGHT)] | None = None
     """How much this site counts; the other members see it. none: its number of training examples, rounded to two digits,
     which built-in tasks and the `Trainer` count and a script passes to `join`."""
+    stage: Annotated[int, Field(ge=1, le=MAX_STAGE)] = 1
+    """Raise this at all sites to go on from the last model, with new rows, more steps or new members. `p2pcodistill
+    continue` does that."""
     wait_s: NonNegativeFloat = 600.0
     """The longest that this site waits for other members: at the start, when it is ahead of them, and at the end. After
     that, it goes on without them. 0: never wait."""

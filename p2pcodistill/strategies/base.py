@@ -273,3 +273,7 @@ class Exchanging(Teaching):
 
         A library's loop may only know them once training begins. Raises ConfigError like `join`.
         """
+
+    def take_start(self) -> None:
+        """Before the first `poll`, on every rank: the model's weights as they are now are the start, in place of those with
+        which it joined. All members need the same. A start that a training checkpoint holds is kept."""

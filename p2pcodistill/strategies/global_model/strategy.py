@@ -77,6 +77,7 @@ class GlobalModel(Exchanging):
         self._gone: list[str] = []
         """Members that had finished far ahead when the training checkpoint was written."""
         self._has_polled = self._has_begun = self._has_published_last = self._is_stale = False
+        self._has_saved_start = False
         self._num_new_steps = 0
 
     @property
@@ -93,11 +94,16 @@ class GlobalModel(Exchanging):
         self._context, self._part = context, context.teachers.student
         self._is_lead = context.ranks.place[0] == 0
         self._inference = Inference(context, distils=self.distils)
-        state = self._part.read()
-        self._layout = Layout(state)
+        self._layout = Layout(self._part.read())
         self._weights = Weights(self._part, self._layout)
-        self._samples = Start(state)
-        self._start_N, self._buffers = self._weights.read()
+        self.take_start()
+
+    def take_start(self) -> None:
+        assert not self._has_polled, "nothing has been built on the start yet"
+        samples, (start_N, buffers) = Start(self._part.read()), self._weights.read()
+        if self._has_saved_start:
+            return
+        self._samples, self._start_N, self._buffers = samples, start_N, buffers
         self._aligned_N = self._start_N
         """On rank 0: the weights without the progress that the site has made since its last exchange."""
 
@@ -392,7 +398,7 @@ class GlobalModel(Exchanging):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if self._is_lead and self._member is None:
             self._start_N, self._saved = state["start"].cpu(), state["own"]
-            self._gone = state.get("gone", [])
+            self._gone, self._has_saved_start = state.get("gone", []), True
             self._samples.load_state_dict(state["samples"])
 
     def restart(self, step: int, *, teacher: str | None) -> None:
