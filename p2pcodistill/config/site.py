@@ -11,10 +11,11 @@ import itertools
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, PrivateAttr, model_validator
 
 from p2pcodistill.config.cards import FIGURES, CardsConfig
 from p2pcodistill.config.consortium import ConsortiumConfig
+from p2pcodistill.config.departures import Departures
 from p2pcodistill.config.global_model import MAX_MEMBERS, GlobalModelConfig
 from p2pcodistill.config.privacy import PrivacyConfig, PrivacySpec, fit_to_privacy
 from p2pcodistill.config.proxy import check_proxy, check_rule
@@ -273,6 +274,7 @@ class JobConfig(StrictModel):
 
 
 REVOKED_WHY = "it is listed under `revoked`"
+RETIRED_WHY = "it has retired, and only its contribution stays"
 NO_KEY_WHY = "its public identity is not listed yet"
 
 
@@ -335,6 +337,9 @@ class NodeConfig(StrictModel):
     """Hosts, domains and networks that are dialled without the proxy, such as `["lab.example", "10.0.0.0/8"]`."""
     revoked: tuple[SiteName, ...] = ()
     """Members whose keys are no longer trusted: they are refused, and nobody waits for them. Takes effect on reload."""
+    retired: tuple[SiteName, ...] = ()
+    """Members that have left as friends, or lost their keys: they are refused, and nobody waits for them, but what they have
+    contributed stays in the model. Takes effect on reload."""
     max_frame_bytes: PositiveInt = 4 << 30
     """Refuse frames of teachers that are larger than this."""
     max_upload_mbit: PositiveFloat | None = None
@@ -359,6 +364,8 @@ class NodeConfig(StrictModel):
     frames: FramesConfig = FramesConfig()
     global_model: GlobalModelConfig | None = None
     privacy: PrivacyConfig | None = None
+
+    _departures: Departures = PrivateAttr(Departures())
 
     _take_suggestions = model_validator(mode="after")(take_suggestions)
     _fit_to_privacy = model_validator(mode="after")(fit_to_privacy)
@@ -452,7 +459,33 @@ class NodeConfig(StrictModel):
     def distrusted(self) -> dict[str, str]:
         """The peers to refuse, each with the reason."""
         unknown = [peer.name for peer in self.peers if peer.public_identity is None]
-        return dict.fromkeys(unknown, NO_KEY_WHY) | dict.fromkeys(self.revoked, REVOKED_WHY)
+        return (
+            dict.fromkeys(unknown, NO_KEY_WHY)
+            | dict.fromkeys(self.retired, RETIRED_WHY)
+            | dict.fromkeys(self.revoked, REVOKED_WHY)
+        )
+
+    @property
+    def departures(self) -> Departures:
+        """What the lead's list says of former members; nothing without a lead."""
+        return self._departures
+
+    def with_departures(self, departures: Departures) -> NodeConfig:
+        """This configuration, with these `departures`."""
+        config = self.model_copy()
+        config._departures = departures
+        return config
+
+    @property
+    def withdrawals(self) -> tuple[str, ...]:
+        """One token for each revocation whose contribution has to go, sorted: `NAME` for the file's own `revoked`, and
+        `NAME/FINGERPRINT` for the lead's."""
+        return tuple(sorted({*self.revoked, *self._departures.withdrawals}))
+
+    @property
+    def withdrawn(self) -> tuple[str, ...]:
+        """The names in `withdrawals`, sorted. One that was admitted again with a new key is among them, and also a peer."""
+        return tuple(sorted({token.partition("/")[0] for token in self.withdrawals}))
 
     @property
     def ordered_members(self) -> tuple[str, ...]:
@@ -474,11 +507,17 @@ class NodeConfig(StrictModel):
                 raise ConfigError(
                     f"the relay {name!r} is not one of this site's peers ({', '.join(names) or 'it has none'})"
                 )
-        for name in self.revoked:
-            if name not in names:
-                raise ConfigError(
-                    f"the revoked member {name!r} is not one of this site's peers ({', '.join(names) or 'it has none'})"
-                )
+        for key, gone in (("revoked", self.revoked), ("retired", self.retired)):
+            for name in gone:
+                if name not in names:
+                    raise ConfigError(
+                        f"the {key} member {name!r} is not one of this site's peers ({', '.join(names) or 'it has none'})"
+                    )
+        if both := [name for name in self.retired if name in self.revoked]:
+            raise ConfigError(
+                f"{both[0]!r} is both revoked and retired: leave it under `retired` if its contribution may stay, "
+                "and under `revoked` if not"
+            )
         relays = self.relay_members
         everyone = sorted(name for name in (self.name, *names) if name not in relays)
         listed = [name for name in self.members if name not in relays]

@@ -10,6 +10,7 @@ from typing import Annotated, Literal, Self
 from pydantic import Field, model_validator
 
 from p2pcodistill.config.consortium import Address, Digest, PublicIdentityText
+from p2pcodistill.config.departures import Departures
 from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.config.strict import SiteName, StrictModel, parse_model
 from p2pcodistill.errors import AddressError, ConfigError, MalformedError
@@ -134,6 +135,8 @@ def with_members(config: NodeConfig, listed: MemberList, *, is_waiting: bool) ->
     A site that `is_waiting`, because it is not admitted or nobody else is, dials all of them: any may have a newer list.
     """
     assert config.consortium is not None, "other sites list their peers themselves"
+    withdrawals = tuple(f"{member.name}/{fingerprint(member.identity)}" for member in listed.revoked)
+    config = config.with_departures(Departures(withdrawals))
     others = [member for member in listed.members if member.name != config.name]
     peers = tuple(
         PeerConfig(
@@ -147,6 +150,7 @@ def with_members(config: NodeConfig, listed: MemberList, *, is_waiting: bool) ->
     update: dict[str, object] = {
         "peers": peers,
         "revoked": tuple(name for name in config.revoked if any(peer.name == name for peer in peers)),
+        "retired": tuple(name for name in config.retired if any(peer.name == name for peer in peers)),
         "members": () if is_waiting else listed.training_names,
         "relays": tuple(_reachable(peers)),
     }

@@ -1,7 +1,8 @@
 """Reloading a site's file while its node is running: what takes effect at once, and what needs a restart.
 
-At once: whom this site trusts (`revoked`, peers that are no longer listed, public identities that are added or replaced),
-and the addresses of peers. The run depends on everything else, or it is built into what is already running.
+At once: whom this site trusts (`revoked`, `retired`, peers that are no longer listed, public identities that are added
+or replaced), and the addresses of peers. The run depends on everything else, or it is built into what is already
+running.
 """
 
 from __future__ import annotations
@@ -53,14 +54,15 @@ def compare(old: NodeConfig, new: NodeConfig) -> Reload:
     }
     # A peer that is no longer listed is out: its place in the run remains, but nobody may take it.
     revoked = tuple(peer.name for peer in peers if peer.name in new.revoked or peer.name not in listed)
-    config = old.model_copy(update={"peers": peers, "revoked": revoked})
+    retired = tuple(peer.name for peer in peers if peer.name in new.retired)
+    config = old.model_copy(update={"peers": peers, "revoked": revoked, "retired": retired})
     replaced = [name for name in identities if name not in old.distrusted]
-    others = [key for key in NodeConfig.model_fields if key not in ("peers", "revoked")]
+    others = [key for key in NodeConfig.model_fields if key not in ("peers", "revoked", "retired")]
     ignored = [key for name in others for key in _changed_keys(name, getattr(old, name), getattr(new, name))]
     if {peer.name: peer for peer in peers} != listed:
         removed = [peer.name for peer in old.peers if peer.name not in listed]
         ignored.append(f"peers (list {', '.join(removed)} under `revoked` instead)" if removed else "peers")
-    changed = ["revoked"] if set(revoked) != set(old.revoked) else []
+    changed = [key for key in ("revoked", "retired") if set(getattr(config, key)) != set(getattr(old, key))]
     changed += [
         f"public identity of {peer.name}"
         for before, peer in changes
@@ -69,7 +71,7 @@ def compare(old: NodeConfig, new: NodeConfig) -> Reload:
     return Reload(
         config,
         dict.fromkeys(replaced, _REPLACED_WHY)
-        | {name: why for name, why in config.distrusted.items() if name not in old.distrusted},
+        | {name: why for name, why in config.distrusted.items() if why != old.distrusted.get(name)},
         identities,
         tuple(name for name in (*old.distrusted, *replaced) if name not in config.distrusted),
         addresses,
