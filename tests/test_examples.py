@@ -62,7 +62,7 @@ def test_examples_learn_from_a_teacher_and_end_with_a_model(
         )
         return joined[0]
 
-    for module in ("p2pcodistill", "p2pcodistill.transformers.trainer", "p2pcodistill.lightning"):
+    for module in ("p2pcodistill", "p2pcodistill.transformers.trainer", "p2pcodistill.lightning.callback"):
         monkeypatch.setattr(f"{module}.join", join)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # what libraries say to users of the examples

@@ -51,7 +51,7 @@ def _join_nobody(model: nn.Module, **options: Any) -> Codistiller:
 def _compare(finished: Training, alone: Training) -> BaselineCompared:
     evaluation = alone.evaluate(alone.kept_model)
     metrics = {name: float(value) for name, value in evaluation.metrics.items()}
-    if "accuracy" not in metrics or not finished.predicts_classes:
+    if "accuracy" not in metrics or not finished.learner.offers.predicts_classes:
         return BaselineCompared(float(evaluation.loss), metrics)
     together_N, alone_N = (
         predicted.probabilities_NC.argmax(1) == predicted.labels_N

@@ -10,40 +10,27 @@ resume is just as complete, but cuDNN may compute different last bits.
 
 from __future__ import annotations
 
-import contextlib
-import math
-import numbers
 import time
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from p2pcodistill.checkpoint.snapshot import schema_of
 from p2pcodistill.codistill.ema import MovingAverage
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks import CustomTaskConfig
 from p2pcodistill.errors import GroupError
-from p2pcodistill.group.device import choose_precision, require_same_device
+from p2pcodistill.group.device import require_same_device
 from p2pcodistill.group.joining import Join as Join
 from p2pcodistill.group.joining import join
-from p2pcodistill.metrics.scores import FEW_ROWS
-from p2pcodistill.runfolder import CONFIG_FILE, OWN_MODEL_FILE, PREDICTIONS_FILE
-from p2pcodistill.strategies.global_model import harm
-from p2pcodistill.strategies.global_model.description import describe_global_model
-from p2pcodistill.strategies.global_model.own_model import OwnModel, is_better
-from p2pcodistill.strategies.shared_examples import Shared
-from p2pcodistill.tasks.base import Evaluation, FineTuning, Predictions, Task, load_task
+from p2pcodistill.runfolder import CONFIG_FILE
+from p2pcodistill.tasks.base import Evaluation, Predictions
 from p2pcodistill.teachers.bank import State, map_tensors
-from p2pcodistill.teachers.copying import in_eval_mode
-from p2pcodistill.teachers.part import Published
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
-    OwnModelCompared,
     StartAwaited,
     TaskDescribed,
     TrainingCheckpointed,
@@ -51,12 +38,11 @@ from p2pcodistill.telemetry.training_events import (
     TrainingStarted,
 )
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
+from p2pcodistill.trainer.ending import Ending
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
-from p2pcodistill.trainer.logit_bias import LogitBias
+from p2pcodistill.trainer.learner import Learner
 from p2pcodistill.trainer.meter import Meter
-from p2pcodistill.trainer.model_file import folder_of, remove_model, require_writable, save_model
 from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_step
-from p2pcodistill.trainer.predictions import is_clearly_better, save_predictions
 from p2pcodistill.trainer.private import make_private
 from p2pcodistill.trainer.rng import random_states, restore_random_states, seed_random_states
 
@@ -65,18 +51,6 @@ MAX_SAVING_RATIO = 0.05
 LARGE_MODEL_PARAMETERS = 10_000_000
 SEEK_INTERVAL_S = 0.2
 """How often to check whether a teacher's checkpoint has arrived to start from."""
-
-
-def _meaning_of(task: Task, *, is_custom: bool) -> dict[str, Any]:
-    """The keywords of `join` that say what the task's outputs mean, and how the gate judges them."""
-    outputs = getattr(task, "outputs", None)
-    if not isinstance(
-        outputs, str
-    ):  # a user's own task may have an attribute of this name that means something else
-        return {"outputs": None if is_custom else "classes", "criterion": task.loss}
-    # The default criteria of labels and numbers do not depend on the unit of the targets.
-    criterion = None if outputs in ("multi-label", "numbers") else task.loss
-    return {"outputs": outputs, "class_axis": getattr(task, "class_axis", -1), "criterion": criterion}
 
 
 class Training:
@@ -108,21 +82,9 @@ class Training:
         self._num_ranks = 1 if control_group is None else dist.get_world_size(control_group)
         self._num_workers = self._num_ranks if num_workers is None else num_workers
         self._model_path = spec.model_path
-        self._dtype = choose_precision(config, device)
         reader, num_readers = share or (self._rank, self._num_ranks)
-        self._task = load_task(spec, rank=reader, num_ranks=num_readers, device=device)
-        # A task of the user's own may have attributes with these names that mean something else.
-        fine_tuning, shared = getattr(self._task, "fine_tuning", None), getattr(self._task, "shared", None)
-        self._fine_tuning = fine_tuning if isinstance(fine_tuning, FineTuning) else None
-        own_seed = config.seed if config.initialisation_seed is None else config.initialisation_seed
-        torch.manual_seed(own_seed % 2**63)
-        self._model = self._task.make_model()
-        # Pretrained models start in eval mode.
-        if not any(module.training for module in self._model.modules()):
-            self._model.train()
-        require_writable(
-            schema_of(self._model)
-        )  # raises now what would be raised once the model is published or saved
+        self.learner = learner = Learner(spec, device, reader=reader, num_readers=num_readers)
+        self._task, self._offers, self._model = learner.task, learner.offers, learner.model
         self._optimizer = make_optimizer(config, self._model)
         self._smoothing = LabelSmoothing(config)
         self._average: MovingAverage | None = None
@@ -143,25 +105,20 @@ class Training:
         checkpoint = self._checkpoints.load()
         if checkpoint is not None and spec.group.device == "auto":
             require_same_device(checkpoint.shared["device"], device)
-        self._published: Published = (
-            "trained" if getattr(self._task, "published", "all") == "trained" else "all"
-        )
         self._private = (
             None if spec.privacy is None else make_private(self._task, spec.task, self._model, spec.privacy)
         )
         self._codistiller = join(
             self._model,
             forward=self._task.forward,
-            **_meaning_of(self._task, is_custom=isinstance(spec.task, CustomTaskConfig)),
-            published=self._published,
+            **self._offers.meaning(self._task, is_custom=isinstance(spec.task, CustomTaskConfig)),
+            published=self._offers.published,
             optimizer=self._optimizer,
             weight=self.num_examples,
-            class_counts=None
-            if getattr(spec.task, "balances_classes", False)
-            else getattr(self._task, "class_counts", None),
+            class_counts=None if getattr(spec.task, "balances_classes", False) else self._offers.class_counts,
             num_steps=config.num_steps,
             private=self._private,
-            shared=shared if isinstance(shared, Shared) else None,
+            shared=self._offers.shared,
             teacher_models={
                 name: self._task.make_model(task)  # type: ignore[call-arg]  # only for built-in ones
                 for name, task in spec.teacher_tasks.items()
@@ -179,8 +136,7 @@ class Training:
         """Whether training is over but for a mean with the teachers' last weights."""
         self.seeks_members = self._codistiller.has_global_model
         """Whether training still waits for the other members of the global model, and for their contributions."""
-        self._own_model: OwnModel | None = None
-        self._bias = LogitBias(self._model, lambda: self.predict(self._model))
+        self._ending = Ending(learner, self._codistiller, is_lead=self.is_lead)
         self._student: nn.Module = self._model
         if control_group is not None:
             device_ids = [device.index] if device.type == "cuda" else None
@@ -223,16 +179,6 @@ class Training:
         return self._rank == 0
 
     @property
-    def predicts_classes(self) -> bool:
-        """Whether each example has one class."""
-        return bool(_meaning_of(self._task, is_custom=False)["outputs"] == "classes")
-
-    @property
-    def _num_held_out(self) -> int | None:
-        num_held_out = getattr(self._task, "num_held_out", None)
-        return int(num_held_out) if isinstance(num_held_out, numbers.Integral) else None
-
-    @property
     def model(self) -> nn.Module:
         """The model being trained."""
         return self._model
@@ -249,8 +195,7 @@ class Training:
     @property
     def num_examples(self) -> float | None:
         """The site's training examples; None if its task does not tell."""
-        num_examples = getattr(self._task, "num_examples", None)
-        return float(num_examples) if isinstance(num_examples, numbers.Real) else None
+        return self._offers.num_examples
 
     def count_loss(self, loss: Tensor) -> None:
         """Include a batch's loss in the next report, although its gradient was computed elsewhere."""
@@ -265,14 +210,15 @@ class Training:
     def begin(self) -> None:
         """Do what comes before the first update. `run` is this, then `advance` while training `is_under_way`, then `end`."""
         if self.seeks_members:
-            if self._step >= self._config.num_steps and self._rank == 0:
-                self._own_model = OwnModel(self._codistiller.exchanging)
+            if self._step >= self._config.num_steps:
+                self._ending.keep_last_weights()
             self._report_start()
             return
         if self._step >= self._config.num_steps:
             self._codistiller.publish()
             self._evaluate()
-            self._save_results()  # they may be missing, for example if only the checkpoints were restored from a backup
+            # They may be missing, for example if only the checkpoints were restored from a backup.
+            self._ending.save_results(self.kept_model)
             self.seeks_mean = self._may_take_mean
             return
         if self.seeks_start:
@@ -332,50 +278,15 @@ class Training:
         return self._config.average_decay == 0 and self._codistiller.may_take_final_mean
 
     def _seek_mean(self) -> None:
-        is_taken = self._codistiller.try_final_mean(self._measure_held_out_loss)
+        is_taken = self._codistiller.try_final_mean(self._ending.measure_held_out_loss)
         if is_taken is None:
             return
         self.seeks_mean = False
         if is_taken:
             if not self._codistiller.has_global_model:  # which its members' frames hold
                 self._saved_step = 0  # the checkpoint has other weights
-            loss = self._evaluate()
-            self._save_results()
-            if (finished := self._codistiller.global_model) is not None:
-                describe_global_model(folder_of(self._model_path), finished)
-                if self._private is None:  # whether it is saved would follow from private data
-                    self._save_own_model(loss)
-
-    def _measure_held_out_loss(self) -> float:
-        if self._rank != 0:
-            return 0.0
-        if self._codistiller.has_global_model and (self._num_held_out or FEW_ROWS) < FEW_ROWS:
-            return math.nan  # no member is named as harmful from a handful of rows
-        # Otherwise, every member with other labels would seem to do harm.
-        shift_K, counts = self._codistiller.logit_shift, getattr(self._task, "class_counts", None)
-        if shift_K is None and self._codistiller.has_global_model and counts and not all(counts):
-            shift_K = harm.without_absent_classes(counts)
-        with self._bias.shifted(shift_K):
-            return float(self.evaluate(self._model).loss)
-
-    def _save_own_model(self, global_loss: float) -> None:
-        """Save the site's own model beside the global one, if it is better on the site's validation data."""
-        path = self._model_path.with_name(OWN_MODEL_FILE)
-        # Without a training checkpoint of the last step, only the class frequencies are left of it.
-        kept = contextlib.nullcontext() if self._own_model is None else self._own_model.in_place()
-        with kept, self._bias.shifted(self._codistiller.logit_shift):
-            own = self.evaluate(self._model)
-            if is_saved := is_better(own.loss, global_loss):
-                save_model(self._model, path, self._fine_tuning)
-            else:
-                remove_model(path)
-            is_paired = is_saved and "accuracy" in own.metrics and self.predicts_classes
-            predicted = self.predict(self._model) if is_paired else None
-        is_clear = predicted is not None and is_clearly_better(predicted, self.predict(self.kept_model))
-        metrics = {name: float(value) for name, value in own.metrics.items()}
-        self.report(
-            OwnModelCompared(float(own.loss), global_loss, is_saved, metrics, is_clear, self._num_held_out)
-        )
+            self._evaluate()
+            self._ending.save_results(self.kept_model)
 
     def note_replacement(self) -> None:
         """An arm has given the model other weights, which are no step of this training: its average begins anew."""
@@ -396,9 +307,9 @@ class Training:
         if is_last or self._step % config.evaluation_interval_steps == 0:
             self._evaluate()
         if is_last and not self._codistiller.has_global_model:
-            self._save_results()
-        elif is_last and self._rank == 0:
-            self._own_model = OwnModel(self._codistiller.exchanging)
+            self._ending.save_results(self.kept_model)
+        elif is_last:
+            self._ending.keep_last_weights()
         if is_last or (self._step % config.checkpoint_interval_steps == 0 and self._may_save()):
             self._save_checkpoint()
         self.seeks_mean = is_last and (self._may_take_mean or self._codistiller.has_global_model)
@@ -415,12 +326,6 @@ class Training:
         # The shorter of the last two: a disk may have hung once.
         return self._checkpoints.all_agree(has_trained_s * MAX_SAVING_RATIO >= min(self._saving_took_s))
 
-    def _save_results(self) -> None:
-        if self._rank == 0:
-            save_model(self.kept_model, self._model_path, self._fine_tuning)
-            predictions_path = self._model_path.with_name(PREDICTIONS_FILE)
-            save_predictions(self.predict(self.kept_model), predictions_path)
-
     def end(self) -> None:
         """Do what comes after the last update of this process."""
         self._save_checkpoint()
@@ -430,10 +335,10 @@ class Training:
         self.report(TrainingEnded(self._step, finished, exchange_s, self._duration_s))
 
     def _report_start(self) -> None:
-        if self._fine_tuning is not None:
-            self.report(TaskDescribed(list(self._fine_tuning.description)))
+        if self._offers.fine_tuning is not None:
+            self.report(TaskDescribed(list(self._offers.fine_tuning.description)))
         num_parameters = sum(parameter.numel() for parameter in self._model.parameters())
-        precision = str(self._dtype).removeprefix("torch.")
+        precision = str(self.learner.dtype).removeprefix("torch.")
         self.report(
             TrainingStarted(
                 self._step,
@@ -456,7 +361,7 @@ class Training:
             self._meter.add(loss, None)
             return loss
         inputs, targets = self._task.next_batch()
-        with torch.autocast(self._device.type, torch.bfloat16, enabled=self._dtype == torch.bfloat16):
+        with self.learner.autocast():
             logits, state = self._task.forward(self._student, inputs, self._state)
             corrected = self._codistiller.correct(logits)
             loss = self._task.loss(corrected, targets)
@@ -484,13 +389,13 @@ class Training:
         rate = learning_rate(self._config, self._step - 1, num_workers=self._num_workers)
         self.report(self._meter.measure(self._step, rate, self._codistiller.exchange_s))
 
-    def _evaluate(self) -> float:
-        """Evaluate on rank 0, while the other ranks go on to the next all-reduce. Returns the loss; 0 on other ranks."""
+    def _evaluate(self) -> None:
+        """Evaluate on rank 0, while the other ranks go on to the next all-reduce."""
         if self._rank != 0:
-            return 0.0
+            return
         start_s = self._clock()
         evaluation = self.evaluate(self.kept_model)
-        self._codistiller.note_held_out_loss(float(evaluation.loss))
+        self._codistiller.note_held_out_loss(evaluation.loss)
         metrics = evaluation.metrics
         if self._average is not None:
             metrics = metrics | {"unaveraged_loss": self.evaluate(self._model).loss}
@@ -499,27 +404,15 @@ class Training:
             distances = [own.distance_to(self.predict(teacher)) for teacher in teachers.values()]
             metrics = metrics | {"teacher_distance": sum(distances) / len(distances)}
         duration_s = self._clock() - start_s
-        # A user's task may return NumPy numbers.
-        metrics = {name: float(value) for name, value in metrics.items()}
-        self.report(Evaluated(self._step, float(evaluation.loss), duration_s, metrics, self._num_held_out))
-        return float(evaluation.loss)
+        self.report(Evaluated(self._step, evaluation.loss, duration_s, metrics, self._offers.num_held_out))
 
     def evaluate(self, model: nn.Module) -> Evaluation:
         """Evaluate `model` on held-out data, in the precision of this training."""
-        with self._evaluating(model):
-            return self._task.evaluate(model)
+        return self.learner.evaluate(model)
 
     def predict(self, model: nn.Module) -> Predictions:
         """The predictions of `model` on held-out examples, in the precision of this training."""
-        with self._evaluating(model):
-            return self._task.predict(model)
-
-    @contextlib.contextmanager
-    def _evaluating(self, model: nn.Module) -> Iterator[None]:
-        """Put `model` into eval mode, and compute in the precision of this training."""
-        is_low = self._dtype == torch.bfloat16
-        with in_eval_mode(model), torch.autocast(self._device.type, torch.bfloat16, enabled=is_low):
-            yield
+        return self.learner.predict(model)
 
     @property
     def kept_model(self) -> nn.Module:
@@ -559,7 +452,7 @@ class Training:
         """What a restart needs of the model. Frozen weights that do not travel are loaded again from where they came."""
         parameters = self._model.named_parameters(remove_duplicate=False)
         left_out = {name for name, parameter in parameters if not parameter.requires_grad}
-        if self._published == "all":
+        if self._offers.published == "all":
             left_out = set()
         return {name: tensor for name, tensor in self._model.state_dict().items() if name not in left_out}
 
@@ -575,7 +468,7 @@ class Training:
 
     def _restore_weights(self, saved: Mapping[str, Tensor]) -> None:
         """Load the weights of a checkpoint, in which frozen ones may be missing."""
-        loaded = self._model.load_state_dict(saved, strict=self._published == "all")
+        loaded = self._model.load_state_dict(saved, strict=self._offers.published == "all")
         trained = {name for name, parameter in self._model.named_parameters() if parameter.requires_grad}
         if lost := [*loaded.unexpected_keys, *trained.intersection(loaded.missing_keys)]:
             raise GroupError(

@@ -12,9 +12,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import logging
-import math
 import os
-import shutil
 import weakref
 from collections.abc import Iterator, Mapping, Sized
 from pathlib import Path
@@ -30,16 +28,13 @@ from p2pcodistill.codistill.updates import Updates, describe_site
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.group.joining import check_options, find_site, join
 from p2pcodistill.strategies.global_model.description import describe_global_model
-from p2pcodistill.strategies.global_model.own_model import OwnModel, is_better
 from p2pcodistill.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.teachers.part import Published
-from p2pcodistill.telemetry.training_events import OwnModelCompared
 from p2pcodistill.transformers.checkpoints import STATE_FILE, choose_checkpoint, load_state, lock
 from p2pcodistill.transformers.comparison import Comparison, Step, answer
+from p2pcodistill.transformers.ending import Ending
 from p2pcodistill.transformers.label_shift import correction, count_classes, has_plain_loss, is_classifier
 from p2pcodistill.transformers.logits import depends_on, observed, own_model
-
-OWN_MODEL_FOLDER = "own-model"
 
 _logger = logging.getLogger("p2pcodistill")
 
@@ -141,8 +136,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self._comparison, self._has_plain_loss = comparison, has_plain_loss
         self._checkpoint: Path | None = None
         self._has_trained = self.is_trying_weights = False
-        self._own_model: OwnModel | None = None
-        self._has_contributed_all = False
+        self._ending = Ending(self)
         self._divides: bool | None = None  # the label loss by the number of labels in the update
         self._distillation_losses: list[Tensor] = []
         self.add_callback(_Steps(self))
@@ -171,62 +165,11 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self._checkpoint = Path(checkpoint) if isinstance(checkpoint, str) else None
         try:
             output = super().train(checkpoint, *args, **kwargs)
-            self._finish_updates()
+            self._ending.run()
         finally:
             if self._codistiller is not None:
                 self._codistiller.close()
         return output
-
-    def _finish_updates(self) -> None:
-        """End with the global model or, if sites average, with the mean of their last weights if that is better."""
-
-        def evaluate() -> float:
-            return float(self.evaluate().get(f"{self.evaluation_prefix}loss", math.inf))
-
-        codistiller, can_evaluate = self.codistiller, self.eval_dataset is not None
-        if self.args.load_best_model_at_end and not codistiller.has_global_model:
-            codistiller.publish(has_changed=True)
-        has_choice = can_evaluate and codistiller.has_global_model
-        if has_choice and not self._has_contributed_all and not codistiller.stop_requested:
-            self._own_model = OwnModel(codistiller.exchanging)
-        # Outside of training, some evaluations leave the model in half precision.
-        self.is_in_train = self.is_trying_weights = True
-        try:
-            self.codistilled_updates.finish(evaluate if can_evaluate else None)
-            self.is_trying_weights = False
-            if has_choice and not codistiller.stop_requested:
-                if self._own_model is None:
-                    self.evaluate()
-                else:
-                    self._choose_model(self._own_model)
-        finally:
-            self.is_in_train = self.is_trying_weights = False
-            self._own_model = None
-
-    def _choose_model(self, own: OwnModel) -> None:
-        """Evaluate the site's own model and then the global one, and save the first if it is better."""
-        prefix = self.evaluation_prefix
-        shift_K = self.codistiller.logit_shift if self._corrects_labels else None
-        # Callbacks, such as that for early stopping, expect the usual metrics of the model that is trained.
-        callbacks, self.callback_handler.callbacks = self.callback_handler.callbacks, []
-        try:
-            with own.in_place(shift_K):
-                own_metrics = self.evaluate(metric_key_prefix="eval_own")
-        finally:
-            self.callback_handler.callbacks = callbacks
-        own_loss = own_metrics.get(f"eval_own{prefix.removeprefix('eval')}loss")
-        global_loss = self.evaluate().get(f"{prefix}loss")
-        if own_loss is None or global_loss is None:
-            return
-        # The trainer uploads all that is in its folder, unless the name begins like this.
-        folder = Path(self.args.output_dir, "_" * self.args.push_to_hub + OWN_MODEL_FOLDER)
-        if self.args.should_save:
-            shutil.rmtree(folder, ignore_errors=True)
-        if is_saved := is_better(own_loss, global_loss):
-            with own.in_place(shift_K):
-                self._save_if_sharded(str(folder))
-                super().save_model(str(folder), _internal_call=True)
-        self.codistiller.report(OwnModelCompared(own_loss, global_loss, is_saved))
 
     def _load_best_model(self) -> None:
         if self.codistiller.has_global_model:
@@ -247,9 +190,9 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         """
         try:
             is_training = self.model.training and torch.is_grad_enabled()
-            if self.is_trying_weights and not is_training and self._corrects_labels:
+            if self.is_trying_weights and not is_training and self.corrects_labels:
                 return self._evaluate_corrected(model, inputs, *args, **kwargs)
-            if not (is_training and (self._is_learning or self._corrects_labels)):
+            if not (is_training and (self._is_learning or self.corrects_labels)):
                 return super().compute_loss(model, inputs, *args, **kwargs)
             batch = dict(inputs)  # some trainers take the labels out
             num_items = kwargs.get("num_items_in_batch")
@@ -294,6 +237,11 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             state = {"site": self.codistillation_site, "codistiller": self.codistiller.state_dict()}
             torch.save(state, Path(output_dir) / STATE_FILE)
 
+    def save_weights(self, folder: str) -> None:
+        """Save the model as it is now, without anything of the run."""
+        self._save_if_sharded(folder)
+        super().save_model(folder, _internal_call=True)
+
     def _save_if_sharded(self, folder: str) -> None:
         """With sharded checkpoints, the trainer's `save_model` writes nothing. But no checkpoint has the global model."""
         if self.is_fsdp_enabled and "FULL_STATE_DICT" not in str(
@@ -321,16 +269,10 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         if self.codistiller.has_global_model and not hasattr(self, "codistilled_updates"):
             self._describe_site()
         self._restore_codistiller()
-        exchanging, step, num_steps = (
-            self.codistiller.exchanging,
-            self.state.global_step,
-            self.state.max_steps,
-        )
-        if exchanging is not None and step >= num_steps and self.eval_dataset is not None:
-            self._own_model = OwnModel(exchanging)  # the checkpoint has the site's last weights
+        self._ending.note_checkpoint()
         with _fit_to_copy(self.model):
-            self.codistilled_updates = Updates(self.codistiller, step, num_steps)
-        self._has_contributed_all = exchanging is not None and exchanging.published_steps >= num_steps
+            self.codistilled_updates = Updates(self.codistiller, self.state.global_step, self.state.max_steps)
+        self._ending.note_start()
 
     def _describe_site(self) -> None:
         """Tell the global model what the trainer only knows by now, unless the script has said it."""
@@ -370,7 +312,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         )
 
     @property
-    def _corrects_labels(self) -> bool:
+    def corrects_labels(self) -> bool:
         """A loss of the script's own has to call `Codistiller.correct` by itself."""
         return self._has_plain_loss and self.codistiller.logit_shift is not None
 
@@ -403,7 +345,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         num_labels: Tensor | int | None = None
         if self._is_learning:
             loss, num_labels = self._comparison.loss(self.codistiller, step)
-        if self._corrects_labels:
+        if self.corrects_labels:
             logits, smoothing = step.calls[0].output["logits"], self.args.label_smoothing_factor
             loss = loss + correction(self.codistiller, logits, step.labels, smoothing)
             num_labels = (step.labels != IGNORED_CLASS).sum() if num_labels is None else num_labels

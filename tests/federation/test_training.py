@@ -111,9 +111,9 @@ def test_harm_is_not_measured_on_few_rows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_rows: int, is_measured: bool
 ) -> None:
     training = Training(spec_of(task_of(tmp_path, "berlin", num_rows), tmp_path), torch.device("cpu"), None)
-    assert math.isfinite(training._measure_held_out_loss())
+    assert math.isfinite(training._ending.measure_held_out_loss())
     monkeypatch.setattr(Codistiller, "has_global_model", True)
-    assert math.isfinite(training._measure_held_out_loss()) == is_measured
+    assert math.isfinite(training._ending.measure_held_out_loss()) == is_measured
 
 
 def test_harm_is_measured_only_among_the_classes_that_the_site_has(tmp_path: Path) -> None:
@@ -121,7 +121,7 @@ def test_harm_is_measured_only_among_the_classes_that_the_site_has(tmp_path: Pat
     training = Training(spec_of(task, tmp_path), torch.device("cpu"), None, join=join_as_only_member)
     for parameter in training.model.parameters():  # it takes all three for equally likely
         parameter.detach().zero_()
-    assert training._measure_held_out_loss() == pytest.approx(math.log(2), abs=0.01)
+    assert training._ending.measure_held_out_loss() == pytest.approx(math.log(2), abs=0.01)
     assert training.evaluate(training.model).loss == pytest.approx(math.log(3), abs=0.01)
 
 
@@ -138,7 +138,7 @@ def test_the_own_model_is_only_recommended_on_enough_rows(
     (training := Training(spec, torch.device("cpu"), None, join=join_as_only_member)).run()
     for parameter in training.kept_model.parameters():  # a global model that knows nothing
         parameter.detach().zero_()
-    training._save_own_model(math.log(3))
+    training._ending._choose_model(training.kept_model)
     assert told in (event_in_words(events[-1], "berlin") or "")
 
 

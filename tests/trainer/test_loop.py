@@ -488,7 +488,7 @@ def test_a_crash_after_the_model_was_written_is_repaired(
         raise Crash
 
     with monkeypatch.context() as patch, pytest.raises(Crash):
-        patch.setattr(training_module, "save_model", crash)
+        patch.setattr("p2pcodistill.trainer.ending.save_model", crash)
         run(crashed)
     assert num_crashes == 1
     assert_same_model(run(crashed), straight)

@@ -1,36 +1,28 @@
-"""Codistillation in Lightning, in two lines: a callback, and a term of the loss.
-
-trainer = lightning.Trainer(callbacks=[p2pcodistill.lightning.Codistillation()])
-
-def training_step(self, batch):
-    ...
-    return loss + self.codistiller.loss(logits, inputs, targets)
-"""
+"""The callback that gives a Lightning module its codistiller."""
 
 from __future__ import annotations
 
 import math
 import os
 from collections.abc import Mapping, Sized
-from pathlib import Path
 from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.utilities import CombinedLoader
-from torch import nn
 from torch.utils.data import SubsetRandomSampler
 
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.updates import Updates, describe_site
-from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, CodistillationConfig
+from p2pcodistill.config.site import GROUP_SPEC_VARIABLE
 from p2pcodistill.group.joining import check_options, join
-from p2pcodistill.strategies.global_model.description import describe_global_model
-from p2pcodistill.strategies.global_model.own_model import OwnModel, is_better
+from p2pcodistill.lightning.ending import (
+    idle_codistiller,
+    keep_last_weights,
+    last_checkpoint,
+    save_results,
+    validate,
+)
 from p2pcodistill.teachers.part import Published
-from p2pcodistill.telemetry.training_events import OwnModelCompared
-
-OWN_MODEL_NAME = "own-model"
 
 
 class Codistillation(Callback):  # type: ignore[misc]
@@ -63,7 +55,7 @@ class Codistillation(Callback):  # type: ignore[misc]
         if trainer.world_size == 1:
             os.environ.update(self._hidden)
         if stage == "fit":  # the tuner trains before `on_fit_start`, without any callbacks
-            pl_module.codistiller = _idle_codistiller()
+            pl_module.codistiller = idle_codistiller()
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         if stage == "fit":
@@ -103,7 +95,7 @@ class Codistillation(Callback):  # type: ignore[misc]
         if codistiller.stop_requested:
             trainer.should_stop = True
             trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None
-            trainer.save_checkpoint(_last_checkpoint(trainer))
+            trainer.save_checkpoint(last_checkpoint(trainer))
 
     def _log(self, trainer: Trainer, pl_module: LightningModule) -> None:
         codistiller = pl_module.codistiller
@@ -138,22 +130,12 @@ class Codistillation(Callback):  # type: ignore[misc]
     def _finish(self, trainer: Trainer, pl_module: LightningModule, *, can_validate: bool) -> None:
         codistiller = pl_module.codistiller
         assert self._updates is not None, "training has begun"
-        is_saving = codistiller.has_global_model and trainer.checkpoint_callback is not None
-        has_choice = is_saving and can_validate and not self._has_contributed_all
-        own = OwnModel(codistiller.exchanging) if has_choice and not codistiller.stop_requested else None
+        own = keep_last_weights(trainer, codistiller, can_validate and not self._has_contributed_all)
         # With a correction, the validation loss is for the classes of all sites, and would blame members for theirs.
         is_fair = can_validate and codistiller.logit_shift is None
-        self._updates.finish((lambda: _validate(trainer)) if is_fair else None)
+        self._updates.finish((lambda: validate(trainer)) if is_fair else None)
         self._saved = codistiller.state_dict()  # for checkpoints that are written after the end
-        if is_saving and not codistiller.stop_requested:
-            path = _last_checkpoint(trainer)
-            if trainer.is_global_zero and path.is_symlink():  # to a checkpoint of the site's own weights
-                path.unlink()
-            trainer.save_checkpoint(path)
-            if codistiller.global_model is not None:
-                describe_global_model(path.parent, codistiller.global_model)
-            if own is not None:
-                _choose_model(trainer, pl_module, own, path.with_stem(OWN_MODEL_NAME))
+        save_results(trainer, pl_module, own)
         self._end(pl_module)
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
@@ -172,29 +154,6 @@ class Codistillation(Callback):  # type: ignore[misc]
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Remember the state until training begins."""
         self._saved = state_dict
-
-
-def _idle_codistiller() -> Codistiller:
-    """One that adds nothing to a loss, and corrects no logits."""
-    return Codistiller(nn.Identity(), CodistillationConfig(), exchange=None, teachers=[])
-
-
-def _choose_model(trainer: Trainer, pl_module: LightningModule, own: OwnModel, path: Path) -> None:
-    """Validate the site's own model and then the global one, and save the first if it is better."""
-    codistiller = pl_module.codistiller
-    pl_module.codistiller = _idle_codistiller()  # both are judged as they would be used
-    try:
-        with own.in_place(codistiller.logit_shift):
-            own_loss = _validate(trainer)
-        global_loss = _validate(trainer)
-    finally:
-        pl_module.codistiller = codistiller
-    if is_saved := trainer.strategy.broadcast(is_better(own_loss, global_loss)):
-        with own.in_place(codistiller.logit_shift):
-            trainer.save_checkpoint(path, weights_only=True)
-    else:
-        trainer.strategy.remove_checkpoint(path)
-    codistiller.report(OwnModelCompared(own_loss, global_loss, is_saved))
 
 
 def _hide_single_rank() -> dict[str, str]:
@@ -228,25 +187,7 @@ def _site_of(trainer: Trainer) -> dict[str, Any]:
     }
 
 
-def _validate(trainer: Trainer) -> float:
-    """The module's `val_loss` with the weights that it has now. Callbacks and loggers do not see them: they are on trial."""
-    callbacks, loggers = trainer.callbacks, trainer.loggers
-    trainer.callbacks, trainer.loggers, trainer.validating = [], [], True
-    try:
-        trainer.fit_loop.epoch_loop.val_loop.run()
-    finally:
-        trainer.callbacks, trainer.loggers, trainer.training = callbacks, loggers, True
-    return float(trainer.callback_metrics.get("val_loss", math.nan))  # only that of rank 0 counts
-
-
 def _is_last_step(trainer: Trainer) -> bool:
     """Whether the limits on steps or epochs end training after this update."""
     is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
     return bool(trainer.global_step == trainer.max_steps or (is_last_epoch and trainer.is_last_batch))
-
-
-def _last_checkpoint(trainer: Trainer) -> Path:
-    """Where `fit(ckpt_path="last")` looks for the last checkpoint."""
-    callback = trainer.checkpoint_callback or ModelCheckpoint()
-    folder = callback.dirpath or trainer.default_root_dir
-    return Path(folder, callback.CHECKPOINT_NAME_LAST + callback.FILE_EXTENSION)

@@ -1,0 +1,65 @@
+"""What a task may offer beyond the methods of `tasks.base.Task`."""
+
+from __future__ import annotations
+
+import numbers
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from p2pcodistill.strategies.shared_examples import Shared
+from p2pcodistill.tasks.base import FineTuning, Task
+from p2pcodistill.teachers.part import Published
+
+
+@dataclass(frozen=True, slots=True)
+class Offers:
+    """A task offers each of these as an attribute of the same name. The default stands for a task that does not."""
+
+    published: Published = "all"
+    """Passed to `group.joining.join`, like the next three."""
+    shared: Shared | None = None
+    outputs: str | None = None
+    class_axis: int = -1
+    fine_tuning: FineTuning | None = None
+    """For a model that is saved as a folder."""
+    num_held_out: int | None = None
+    """The site's validation examples. Without them, its figures have no interval and stay off its card."""
+    num_examples: float | None = None
+    """The site's training examples, which are its weight in the global model."""
+    class_counts: Sequence[float] | None = None
+    """How many of these each class has."""
+
+    @classmethod
+    def of(cls, task: Task) -> Offers:
+        """What `task` offers. An attribute of another type is disregarded: in a user's own task, it means something else."""
+
+        def offered(name: str, kind: type) -> Any:
+            value = getattr(task, name, None)
+            return value if isinstance(value, kind) else None
+
+        num_held_out = offered("num_held_out", numbers.Integral)
+        num_examples = offered("num_examples", numbers.Real)
+        return cls(
+            published="trained" if offered("published", str) == "trained" else "all",
+            shared=offered("shared", Shared),
+            outputs=offered("outputs", str),
+            class_axis=getattr(task, "class_axis", -1),
+            fine_tuning=offered("fine_tuning", FineTuning),
+            num_held_out=None if num_held_out is None else int(num_held_out),
+            num_examples=None if num_examples is None else float(num_examples),
+            class_counts=getattr(task, "class_counts", None),
+        )
+
+    @property
+    def predicts_classes(self) -> bool:
+        """Whether each example has one class."""
+        return self.outputs in (None, "classes")
+
+    def meaning(self, task: Task, *, is_custom: bool) -> dict[str, Any]:
+        """The keywords of `join` that say what the outputs of `task` mean, and how the gate judges them."""
+        if self.outputs is None:
+            return {"outputs": None if is_custom else "classes", "criterion": task.loss}
+        # The default criteria of labels and numbers do not depend on the unit of the targets.
+        criterion = None if self.outputs in ("multi-label", "numbers") else task.loss
+        return {"outputs": self.outputs, "class_axis": self.class_axis, "criterion": criterion}
