@@ -204,17 +204,7 @@ class _Request:
             )
         self._writer.write("\r\n".join([*lines, "", ""]).encode())
         self.is_made = True
-        if await self._reader.readexactly(5) != b"HTTP/":
-            raise self.not_understood()
-        head = bytearray(b"HTTP/")
-        while not head.endswith((b"\n\r\n", b"\n\n")):
-            head += await self._reader.readuntil(b"\n")
-            if len(head) > MAX_HEAD_BYTES:
-                raise self.not_understood()
-        found = _STATUS_LINE.match(head)
-        if found is None:
-            raise self.not_understood()
-        status = int(found[1])
+        status, head = await self._final_answer()
         answer = _PHRASES.get(status, str(status))
         if status in (HTTPStatus.PROXY_AUTHENTICATION_REQUIRED, HTTPStatus.UNAUTHORIZED):
             offers = re.findall(rb"(?im)^proxy-authenticate:(.*)", head)
@@ -228,6 +218,25 @@ class _Request:
             raise self.unreached(answer)
         if status // 100 != 2:
             raise self._forbidden(answer)
+
+    async def _final_answer(self) -> tuple[int, bytes]:
+        """The status and the head of the first answer that is not an interim one (1xx), of which any number may come first.
+        After 101, the proxy would speak another protocol."""
+        num_bytes_left = MAX_HEAD_BYTES
+        while True:
+            if await self._reader.readexactly(5) != b"HTTP/":
+                raise self.not_understood()
+            head = bytearray(b"HTTP/")
+            while not head.endswith((b"\n\r\n", b"\n\n")):
+                head += await self._reader.readuntil(b"\n")
+                if len(head) > num_bytes_left:
+                    raise self.not_understood()
+            found = _STATUS_LINE.match(head)
+            if found is None or (status := int(found[1])) == HTTPStatus.SWITCHING_PROTOCOLS:
+                raise self.not_understood()
+            if status // 100 != 1:
+                return status, bytes(head)
+            num_bytes_left -= len(head)
 
     async def socks5(self) -> None:
         read, write = self._reader.readexactly, self._writer.write

@@ -135,6 +135,22 @@ async def test_a_refusal_says_what_to_do_and_never_the_password(scheme, password
     assert base64.b64encode(f"{USER}:{password}".encode()).decode() not in told
 
 
+async def test_interim_answers_of_a_proxy_are_passed_over():
+    interim = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nProxy-Authenticate: NTLM\r\n\r\n"
+    async with SmallProxy("http") as proxy:
+        proxy.answer = interim + b"HTTP/1.1 200 OK\r\n\r\n"
+        await try_tunnel(Tunnels(proxy.seen_by_site(), TIMING))
+        for answer, why in [
+            (interim + b"HTTP/1.1 407 Who\r\n\r\n", "wants a user and a password"),
+            (interim + b"HTTP/1.1 403 No\r\n\r\n", "403 Forbidden"),
+            (b"HTTP/1.1 101 Switching\r\n\r\nHTTP/1.1 200 OK\r\n\r\n", "does not answer as"),
+            (interim * (MAX_HEAD_BYTES // 50) + b"HTTP/1.1 200 OK\r\n\r\n", "does not answer as"),
+        ]:
+            proxy.answer = answer
+            with pytest.raises(ProxyError, match=why):
+                await try_tunnel(Tunnels(proxy.seen_by_site(), TIMING))
+
+
 @both_kinds
 async def test_a_wrong_password_costs_one_attempt_and_a_corrected_one_is_used_at_once(scheme, tmp_path):
     file = tmp_path / "proxy.password"
