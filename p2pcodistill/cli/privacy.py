@@ -45,7 +45,9 @@ def _privacy(options: argparse.Namespace) -> int:
     from p2pcodistill.consortium.standing import among_members, with_run_file
     from p2pcodistill.privacy.ledger import all_ledgers, read_ledger
     from p2pcodistill.privacy.statement import describe
+    from p2pcodistill.privacy.traces import other_runs
     from p2pcodistill.tasks.guesses import refuse_guesses
+    from p2pcodistill.tasks.preflight import require_own_data
 
     base_folder, source = options.file.parent, str(options.file)
     table = with_run_file(override(load_toml(options.file), options.set), base_folder, source=source)
@@ -59,9 +61,14 @@ def _privacy(options: argparse.Namespace) -> int:
     if config.uses_task and not (spec.ledger.exists() and read_ledger(spec.ledger).num_charged):
         # The workers check this as well, but by then, the run folder holds on to the task's settings.
         task = config.task.located_in(base_folder)
-        refuse_guesses(task, [path for path in task.data if path.exists()])
-    balance = _open_ledger(spec, run_folder_of(config, base_folder))
-    sections = [*describe(config, balance, all_ledgers(spec.ledger))]
+        if all(path.exists() for path in (*task.data, *task.held_out)):
+            require_own_data(config, base_folder)
+        else:  # the officer may want the statement before the data are there
+            refuse_guesses(task, [path for path in task.data if path.exists()])
+    run_folder = run_folder_of(config, base_folder)
+    balance = _open_ledger(spec, run_folder)
+    logged = [*other_runs(run_folder, config.name, config.run)]
+    sections = [*describe(config, balance, all_ledgers(spec.ledger), logged)]
     print(f"Privacy statement of {config.name} for the run {config.run}, {datetime.date.today().isoformat()}")
     for heading, paragraphs in sections:
         print(f"\n{heading}")
@@ -75,11 +82,11 @@ def _privacy(options: argparse.Namespace) -> int:
 def _open_ledger(spec: PrivacySpec, run_folder: Path) -> Balance:
     """The run's ledger. It is made if the run has not begun, and follows the site's file until then."""
     from p2pcodistill.privacy.accounting import noise_multiplier_for
-    from p2pcodistill.privacy.ledger import read_ledger, require_plan, write_ledger
+    from p2pcodistill.privacy.ledger import read_current, require_plan, write_ledger
     from p2pcodistill.runfolder import CONFIG_FILE
 
     if spec.ledger.exists():
-        balance = read_ledger(spec.ledger)
+        balance = read_current(spec.ledger, run_folder)
         if balance.num_charged or balance.header.plan == spec.plan:
             require_plan(balance, spec)
             return balance

@@ -10,17 +10,18 @@ import contextlib
 import fcntl
 import os
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO, Literal
 
 from pydantic import ValidationError
 
 from p2pcodistill.config.privacy import PrivacyPlan, PrivacySpec, ledger_of, privacy_spec_of
-from p2pcodistill.config.site import NodeConfig, identity_file_of
+from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import PositiveFloat, StrictModel
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.files.atomic import sync, write_durably
+from p2pcodistill.privacy.traces import last_checkpoint_step, logged_spending
 from p2pcodistill.telemetry.training_events import PrivacySpent
 
 _MAX_HEADER_BYTES = 1 << 16
@@ -56,6 +57,12 @@ class Balance:
         plan = self.header.plan
         return PrivacySpent(self.num_charged, plan.num_steps, plan.epsilon, plan.delta, plan.unit)
 
+    def accounts_for(self, logged: PrivacySpent) -> bool:
+        """Whether this has all the steps that a run's log tells of, with the same guarantee."""
+        return self.num_charged >= logged.num_charged and logged == replace(
+            self.spent, num_charged=logged.num_charged
+        )
+
 
 def read_ledger(path: Path) -> Balance:
     """Raises ConfigError if the ledger is missing or corrupted."""
@@ -71,15 +78,32 @@ def require_ledger(spec: PrivacySpec) -> Balance:
 
 
 def require_ready(config: NodeConfig, base_folder: Path) -> None:
-    """Raise ConfigError unless a site with `[privacy]` has its ledger, and one without has none for this run."""
+    """Raise ConfigError unless a site with `[privacy]` has its current ledger, and one without has none for this run."""
     identity_file = identity_file_of(config, base_folder)
     if (spec := privacy_spec_of(config, identity_file)) is not None:
-        require_ledger(spec)
+        require_plan(read_current(spec.ledger, run_folder_of(config, base_folder)), spec)
     elif (path := ledger_of(identity_file, config.name, config.run)).exists():
         raise ConfigError(
             f"this run has the privacy ledger {path}, but the site's file has no table [privacy]: restore the table, or "
             "begin a run with another name"
         )
+
+
+def read_current(path: Path, run_folder: Path) -> Balance:
+    """Like `read_ledger`, and also raises ConfigError if `run_folder` shows steps that the ledger lacks, as after a backup
+    was put back."""
+    logged, step = logged_spending(run_folder), last_checkpoint_step(run_folder)
+    balance = read_ledger(path)  # last, since a running site goes on charging
+    if logged is not None and not balance.accounts_for(logged):
+        shown = f"{logged.num_charged} of {logged.num_steps} steps with epsilon = {logged.epsilon:g}"
+    elif step > balance.num_charged:
+        shown = f"{step} steps"
+    else:
+        return balance
+    raise ConfigError(
+        f"the run folder {run_folder} shows {shown}, but the privacy ledger {path} has {balance.num_charged} with epsilon = "
+        f"{balance.header.plan.epsilon:g}, so it is an older copy: put the newest back, or begin a run with another name"
+    )
 
 
 def require_plan(balance: Balance, spec: PrivacySpec) -> None:

@@ -6,9 +6,12 @@ import math
 from collections.abc import Iterator, Sequence
 
 from p2pcodistill.config.cards import FIELDS
-from p2pcodistill.config.privacy import PrivacyPlan
+from p2pcodistill.config.privacy import ROW, PrivacyPlan
 from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.privacy.accounting import epsilon_of_change
 from p2pcodistill.privacy.ledger import Balance
+from p2pcodistill.telemetry.training_events import PrivacySpent
 
 _FALSE_ALARMS = 0.01
 _ROWS = {
@@ -24,17 +27,23 @@ def max_found_share(plan: PrivacyPlan) -> float:
     return min(growth * _FALSE_ALARMS + plan.delta, 1 - (1 - _FALSE_ALARMS - plan.delta) / growth)
 
 
-def describe(config: NodeConfig, own: Balance, runs: Sequence[Balance]) -> Iterator[tuple[str, list[str]]]:
-    """The statement's headings, each with its paragraphs. `runs` are the ledgers of all runs of the site."""
+def describe(
+    config: NodeConfig,
+    own: Balance,
+    runs: Sequence[Balance],
+    logged: Sequence[tuple[str, PrivacySpent]] = (),
+) -> Iterator[tuple[str, list[str]]]:
+    """The statement's headings, each with its paragraphs. `runs` are the ledgers of all runs of the site, and `logged` is
+    what the folders of its other runs show."""
     plan = own.header.plan
     yield "What leaves this site", [*_what_leaves(config, plan)]
     yield "The guarantee", [*_guarantee(config, own)]
-    yield "What is spent", [*_spent(own, runs)]
+    yield "What is spent", [*_spent(own, runs, logged)]
     yield "What is not covered", [*_not_covered(config, plan)]
 
 
-def _unit(plan: PrivacyPlan) -> str:
-    return "one row" if plan.unit_column is None else f"all rows with one value of {plan.unit_column!r}"
+def _unit(column: str | None) -> str:
+    return "one row" if column is None else f"all rows with one value of {column!r}"
 
 
 def _what_leaves(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
@@ -59,10 +68,11 @@ def _guarantee(config: NodeConfig, balance: Balance) -> Iterator[str]:
     plan = balance.header.plan
     yield (
         f"The contents of all that it sends in this run, and the model that it saves, are differentially private with "
-        f"epsilon = {plan.epsilon:g} and delta = {plan.delta:g}: adding or removing {_unit(plan)} makes no outcome more "
-        f"than {math.exp(plan.epsilon):,.1f} times as likely, plus delta. This holds even if all recipients cooperate and "
-        "know all other records, and however often training is restarted."
+        f"epsilon = {plan.epsilon:g} and delta = {plan.delta:g}: adding or removing {_unit(plan.unit_column)} makes no "
+        f"outcome more than {math.exp(plan.epsilon):,.1f} times as likely, plus delta. This holds even if all recipients "
+        "cooperate and know all other records, and however often training is restarted."
     )
+    yield _of_a_change(balance)
     if config.uses_task and config.task.name in _ROWS:
         yield _ROWS[config.task.name]
     if (found := math.ceil(100 * max_found_share(plan))) < 100:
@@ -82,20 +92,53 @@ def _guarantee(config: NodeConfig, balance: Balance) -> Iterator[str]:
     )
 
 
-def _spent(own: Balance, runs: Sequence[Balance]) -> Iterator[str]:
+def _of_a_change(balance: Balance) -> str:
+    plan = balance.header.plan
+    change = (
+        f"Changing {_unit(plan.unit_column)} to any other content is a larger step than adding or removing"
+    )
+    try:
+        epsilon = math.ceil(10 * epsilon_of_change(plan, balance.header.noise_multiplier)) / 10
+    except (
+        ConfigError
+    ):  # its grid is larger than that for the plan, whose guarantee then has to be applied twice
+        delta = min(1.0, (1 + math.exp(plan.epsilon)) * plan.delta)
+        return f"{change}. For that, epsilon = {2 * plan.epsilon:g} and delta = {delta:.2g}."
+    return (
+        f"{change}. For that, epsilon = {epsilon:g}, with the same delta. This is the figure that applies if somebody is "
+        "known to be in the data, and only what their records say is secret."
+    )
+
+
+def _spent(
+    own: Balance, runs: Sequence[Balance], logged: Sequence[tuple[str, PrivacySpent]]
+) -> Iterator[str]:
     for each in runs:
         plan = each.header.plan
         yield (
             f"Run {each.run}: {each.num_charged} of {plan.num_steps} steps, with epsilon = {plan.epsilon:g} and "
-            f"delta = {plan.delta:g} for {_unit(plan)}."
+            f"delta = {plan.delta:g} for {_unit(plan.unit_column)}."
         )
-    plans = [each.header.plan for each in runs if each.num_charged or each.run == own.run]
-    if len({plan.unit_column for plan in plans}) > 1:
+    counted = [(each.run, each.spent) for each in runs if each.num_charged or each.run == own.run]
+    for run, spent in logged:
+        if not any(each.run == run and each.accounts_for(spent) for each in runs):
+            yield (
+                f"Run {run}, as its run folder shows: at least {spent.num_charged} of {spent.num_steps} steps, with "
+                f"epsilon = {spent.epsilon:g} and delta = {spent.delta:g} for "
+                f"{_unit(None if spent.unit == ROW else spent.unit)}. Its ledger is not here, or is an older copy."
+            )
+            if (run, spent.epsilon, spent.delta) not in [
+                (name, each.epsilon, each.delta) for name, each in counted
+            ]:
+                counted.append((run, spent))
+    plans = [spent for _, spent in counted]
+    if len({plan.unit for plan in plans}) > 1:
         yield "These runs protect different units, so their sum holds for no more than what all of them protect."
     yield (
         f"This run and those above that have begun add up to epsilon = {sum(plan.epsilon for plan in plans):g} and "
-        f"delta = {sum(plan.delta for plan in plans):g}. Runs on the same records under another site name, or with a key in "
-        "another folder, as after accepting an invitation there, are not listed: add those of their statements."
+        f"delta = {sum(plan.delta for plan in plans):g}, for adding or removing. Runs on the same records under another "
+        "site name, or with a key in another folder, as after accepting an invitation there, are not listed: add those of "
+        "their statements."
     )
 
 
@@ -119,7 +162,7 @@ def _not_covered(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
         "five rows, or by rounding that a member's crafted weights amplify. This does not apply to steps that were taken "
         "with privacy.max_rows_at_once = 1."
     )
-    yield "- Runs whose ledger was deleted, copied or restored from a backup."
+    yield "- Runs whose ledger was copied, or was deleted or restored from a backup together with their run folder."
     yield "- Rounding: the proof is for real numbers, and computers calculate with floating-point numbers."
     if not config.uses_task:
         yield (

@@ -101,7 +101,8 @@ class PrivateTraining:
         }
         for parameter, gradient in self._noisy.items():
             parameter.grad = gradient.clone()
-        if self._balance.num_left % max(1, plan.num_steps // _MAX_REPORTS) == 0:
+        is_first = self._balance.num_charged == 1
+        if is_first or self._balance.num_left % max(1, plan.num_steps // _MAX_REPORTS) == 0:
             codistiller.report(self._balance.spent)
         return self._loss
 

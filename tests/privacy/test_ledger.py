@@ -96,6 +96,22 @@ def test_what_is_not_covered_is_refused_by_name(tmp_path: Path, tables: dict[str
         parse_model(NodeConfig, site_table(tmp_path, "north", seed=1, **tables), source="north.toml")
 
 
+@pytest.mark.parametrize("key", ["data", "held_out"])
+def test_a_row_without_a_patient_is_found_before_training(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], key: str
+) -> None:
+    table = site_table(tmp_path / "data", "north", seed=1, listen=f"tcp://127.0.0.1:{free_ports(1)[0]}")
+    (file := tmp_path / "north.toml").write_text(tomli_w.dumps(table))
+    Identity.generate().save(tmp_path / "north.key")
+    rows = Path(table["task"][key][0])
+    rows.write_text(rows.read_text() + ",38,east,no label,\n")
+    assert main(["privacy", str(file)]) == 0
+    rows.write_text(rows.read_text() + ",38,east,nobody,ill\n")
+    for command in (["privacy", str(file)], ["node", str(file), "--check"]):
+        assert main(command) == 2
+        assert "has no 'patient', so nothing says whose it is" in " ".join(capfd.readouterr().err.split())
+
+
 def test_a_site_from_its_ledger_to_its_statement(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     table = site_table(tmp_path / "data", "north", seed=1, listen=f"tcp://127.0.0.1:{free_ports(1)[0]}")
     (file := tmp_path / "north.toml").write_text(tomli_w.dumps(table))
@@ -118,6 +134,7 @@ def test_a_site_from_its_ledger_to_its_statement(tmp_path: Path, capfd: pytest.C
     statement = told(0, "privacy", file)
     assert "finds at most 21 in 100" in statement and statement.endswith(f"in law. Ledger: {ledger}")
     assert "epsilon = 3 and delta = 1e-05 for each patient; 0 of 20 steps" in told(0, "node", file, "--check")
+    backup = ledger.read_bytes()
     assert "restore the table" in told(2, "node", plain)
     subprocess.run([sys.executable, "-m", "p2pcodistill", "node", file], check=True)
     assert "20 of 20 steps are spent" in " ".join(capfd.readouterr().out.split())
@@ -127,7 +144,26 @@ def test_a_site_from_its_ledger_to_its_statement(tmp_path: Path, capfd: pytest.C
     assert "20 steps are spent, so restore it" in told(2, "privacy", file, "--set", "training.num_steps=30")
     ledger.rename(tmp_path / "moved")
     assert "a new one would hide what has been sent" in told(2, "privacy", file)
+    second = ("privacy", file, "--set", "run=second")
+    for stale in (None, backup, backup + b"." * 19, backup.replace(b":3.0", b":1.0") + b"." * 20):
+        if stale is not None:
+            ledger.write_bytes(stale)
+            for command in (
+                ("privacy", file),
+                ("privacy", file, "--set", "privacy.epsilon=1"),
+                ("node", file, "--check"),
+            ):
+                assert "shows 20 of 20 steps with epsilon = 3, but the privacy ledger" in told(2, *command)
+            assert ledger.read_bytes() == stale
+        statement = told(0, *second)
+        assert "as its run folder shows: at least 20 of 20 steps, with epsilon = 3" in statement
+        assert f"add up to epsilon = {7 if stale and b':1.0,' in stale else 6} and" in statement
+    ledger.write_bytes(backup)
+    (run_folder / "events.jsonl").rename(tmp_path / "log")
+    assert "shows 20 steps, but the privacy ledger" in told(2, "privacy", file)
+    (tmp_path / "log").rename(run_folder / "events.jsonl")
     (tmp_path / "moved").rename(ledger)
+    assert "run folder shows" not in told(0, *second)
     shutil.rmtree(run_folder)
     assert "Run run: 20 of 20 steps" in told(0, "privacy", file)
     assert "add up to epsilon = 6 and delta = 2e-05" in told(0, "privacy", file, "--set", "run=second")

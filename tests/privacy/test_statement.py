@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Any
 
-from privacy.clinics import PRIVACY, site_table
+import pytest
+from privacy.clinics import PLAN, PRIVACY, site_table
+from scipy.stats import norm
 
 from p2pcodistill.config.privacy import privacy_spec_of
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
+from p2pcodistill.privacy.accounting import epsilon_of_change
 from p2pcodistill.privacy.ledger import Balance, Header
 from p2pcodistill.privacy.statement import describe
 
@@ -30,6 +34,40 @@ def test_what_a_task_or_a_script_leaves_open_is_named(tmp_path: Path) -> None:
     assert "influence each other" in table
     # Earlier steps may have been taken with another value.
     assert "influence each other" in statement(tmp_path, privacy=PRIVACY | {"max_rows_at_once": 1})
+
+
+@pytest.mark.parametrize(
+    ("batch_size", "num_steps", "noise", "expected"),
+    [(100, 100, 1.6796875, 5.3663), (100, 100, 3.984375, 1.9986), (5, 400, 0.4608154, 8.3200)],
+)
+def test_the_epsilon_of_a_change_is_that_of_another_accountant(
+    batch_size: int, num_steps: int, noise: float, expected: float
+) -> None:
+    """`expected` is from the PLD accountant of Google's dp-accounting 0.6.0, with REPLACE_ONE."""
+    plan = PLAN.model_copy(update={"num_units": 1000, "batch_size": batch_size, "num_steps": num_steps})
+
+    assert expected <= epsilon_of_change(plan, noise) <= expected + 0.03
+
+
+def test_without_sampling_a_change_is_one_gaussian_of_twice_the_sensitivity() -> None:
+    """The exact formula is that of Balle and Wang 2018."""
+    plan, noise = PLAN.model_copy(update={"batch_size": PLAN.num_units}), 6.0
+    shift = 2 * math.sqrt(plan.num_steps) / noise
+
+    def delta(epsilon: float) -> float:
+        return norm.cdf(shift / 2 - epsilon / shift) - math.exp(epsilon) * norm.cdf(
+            -shift / 2 - epsilon / shift
+        )
+
+    found = epsilon_of_change(plan, noise)
+    assert delta(found) <= plan.delta < delta(found - 0.03)
+
+
+def test_it_states_the_epsilon_of_adding_and_that_of_changing(tmp_path: Path) -> None:
+    told = statement(tmp_path, training={"num_steps": 100})
+
+    assert "epsilon = 3 and delta = 1e-05: adding or removing all rows" in told
+    assert "is a larger step than adding or removing. For that, epsilon = 5.4, with the same delta." in told
 
 
 def test_it_says_what_a_row_is(tmp_path: Path) -> None:

@@ -2,14 +2,39 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 from p2pcodistill.config.tasks.table import TableConfig
+from p2pcodistill.data.formats.base import Table
+from p2pcodistill.data.labels import ClassFinder
+from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.table.features import find_features
 from p2pcodistill.tasks.table.sources import labelled_tables
 
 
 def check_data(config: TableConfig, *, batch_size: int, num_ranks: int) -> None:
-    """Raise DataError if a table lacks a column, or its first rows have one that cannot be learnt from."""
+    """Raise DataError if a table lacks a column, if its first rows have one that cannot be learnt from, or if any row
+    lacks its group."""
     if config.data:
         features = find_features(config)
         for table in labelled_tables([*config.data, *config.held_out], config):
             features.require_in(table)
+            if config.group_column:
+                _require_groups(table, table.find(config.group_column, "task.group_column"), config)
+
+
+def _require_groups(table: Table, column: str, config: TableConfig) -> None:
+    """Rows without a label need no group: training leaves them out."""
+    label_column, classes = config.label_column, ClassFinder(config.classes)
+    with closing(table.rows([column, label_column])) as rows:
+        for row, (group, label) in rows:
+            if table.as_text(group, row, column):
+                continue
+            if config.classes:
+                has_label = classes.find(table, label, row, label_column) is not None
+            else:
+                has_label = not table.is_missing(table.as_written(label, row, label_column))
+            if has_label:
+                raise DataError(
+                    f"{table.place(row)} has no {column!r}, so nothing says whose it is: fill it in, or remove the row"
+                )
