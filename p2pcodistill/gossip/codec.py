@@ -218,6 +218,11 @@ def is_about_statements(payload: Payload) -> bool:
     return len(payload) == 2 and payload[0][1:2] in _STATEMENT_CODES
 
 
+def is_announcement(payload: Payload) -> bool:
+    """Whether this payload, which this site has encoded, is an `Announce`. Its second part is then the manifest."""
+    return len(payload) == 2 and payload[0][1] == _Code.ANNOUNCE
+
+
 def statement_text(run: str, topic: str, signer: str, serial: int, body: bytes) -> bytes:
     """What the signature of a `Statement` covers."""
     packed: bytes = msgpack.packb((run, topic, signer, serial, body))

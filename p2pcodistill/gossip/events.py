@@ -123,10 +123,13 @@ class IncarnationRaised:
 
 @dataclass(frozen=True, slots=True)
 class MemberRevoked:
-    """The key of this member is no longer trusted here. What the store holds of it stays, but nothing more is accepted."""
+    """The key of this member is no longer trusted here. What the store holds of it stays, but nothing more is accepted.
+
+    If it `is_retired`, only its connections are refused: its frames are still taken from others, and passed on."""
 
     member: str
     why: str
+    is_retired: bool = False
 
 
 @dataclass(frozen=True, slots=True)

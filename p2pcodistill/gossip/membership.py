@@ -83,7 +83,7 @@ class Membership:
         if self._has_lead and not is_alike:
             differences.append(
                 f"{peer} has another list of members, or other settings: if that does not pass by itself, one of "
-                "the two has pinned its members, or has yet to accept the lead's newest file"
+                "the two has pinned its members, has revoked one on its own, or has yet to accept the lead's newest file"
             )
         elif hello.members_digest != self._members_digest:
             differences.append(
@@ -92,7 +92,7 @@ class Membership:
         elif hello.topology_digest != self._topology_digest:  # with different members it would differ anyway
             differences.append(
                 f"{peer} has a different topology: use the same topology, with the same weights, on both sites, "
-                "and the table [global_model] on both or neither"
+                "and the table [global_model] on both or neither. With that table, both also need the same `revoked`"
             )
         if differences:
             raise HelloMismatchError("; ".join(differences))

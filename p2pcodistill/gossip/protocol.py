@@ -6,7 +6,7 @@ is refused, reported and forgotten.
 
 This module hands each event to whoever keeps the state that it concerns: `sessions` who may speak, `announcements`,
 `finishing` and `statements` what others have signed, `fetching` and `serving` which chunks are under way, and `publishing`
-and `relaying` who is told of frames.
+and `relaying` who is told of frames, and `withholding` who must not be.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ from p2pcodistill.gossip.role import Remembered, Role
 from p2pcodistill.gossip.serving import Serving
 from p2pcodistill.gossip.sessions import BLAMED, SessionHooks, Sessions
 from p2pcodistill.gossip.statements import Statements, Topic
+from p2pcodistill.gossip.withholding import Withholding
 from p2pcodistill.telemetry import node_events
 from p2pcodistill.transport.bandwidth import LinkEstimate
 
@@ -115,6 +116,8 @@ class Gossip:
             self._membership, self._transfers, self.statements, hooks, ping_interval_s=ping_interval_s
         )
         self._ready, self._revoked = self._sessions.ready, self._sessions.revoked
+        self._retired: set[str] = set()  # those of the revoked whose frames still travel
+        self._withholding = Withholding(self.statements, self._ready)
         is_student = frozenset(role.students)
         students = [member for member in members if member in is_student]
         self._publishing = Publishing(
@@ -203,7 +206,7 @@ class Gossip:
             actions.append(action)
             if type(action) is events.AbandonFrame:
                 actions += self._sharing.abandon(action.frame_id)
-        return actions
+        return self._withholding.screen(actions, now_s)
 
     def _handle(self, event: events.Event, now_s: float) -> list[Action]:
         match event:
@@ -248,9 +251,16 @@ class Gossip:
                 return self.statements.declare(topic, body)
             case events.StatementFound(statement):
                 return self.statements.add(statement)
-            case events.MemberRevoked(member, why):
-                return self._sessions.revoke(member, why, now_s) + self._sharing.revoke(member)
+            case events.MemberRevoked(member, why, is_retired):
+                is_back = is_retired and member in self._revoked and member not in self._retired
+                actions = self._sharing.restore(member, now_s) if is_back else []
+                (self._retired.add if is_retired and member in self._teachers else self._retired.discard)(
+                    member
+                )
+                actions += self._sessions.revoke(member, why, now_s)
+                return actions + self._sharing.revoke(member, is_retired=is_retired)
             case events.MemberRestored(member):
+                self._retired.discard(member)
                 report = Report(node_events.MemberTrustChanged(member, True, "restored"))
                 return [report, *self._sharing.restore(member, now_s), *self._sessions.restore(member, now_s)]
             case events.MemberRekeyed(member, public):
@@ -276,7 +286,11 @@ class Gossip:
                 return actions + self._sharing.receive(self._transfers.downloads[message.frame_id])
             return actions + self._sessions.count_refusal(peer, ChecksumError.reason, now_s)
         match message:
-            case messages.Want():
+            case messages.Want(frame_id):
+                download = self._transfers.downloads.get(frame_id)
+                origin = self._serving.origin_of(frame_id) if download is None else download.origin
+                if not self._withholding.allows(peer, origin):
+                    return [send(peer, messages.Gone(frame_id))]
                 return self._serving.answer(peer, message, now_s)
             case Announce():
                 return self._hear(peer, message, now_s)
@@ -311,7 +325,8 @@ class Gossip:
             recalled = self._announcements.verify_own(peer, origin, announce, self._members[origin])
             return self._publishing.recall(peer, recalled)
         disputed = self._ready[peer].disputed
-        if self._sharing.is_over(origin) or origin in self._revoked or origin in disputed:
+        is_void = origin in self._revoked and origin not in self._retired
+        if self._sharing.is_over(origin) or is_void or origin in disputed:
             if announce.num_more == 0:
                 self._transfers.forgo(peer, origin)  # that was the answer
             return []  # not an offence: others cannot know that it is of no interest here
@@ -390,6 +405,7 @@ class Gossip:
 
     def _leave(self, peer: str, why: str, now_s: float) -> list[Action]:
         self._announcements.close(peer)
+        self._withholding.close(peer)
         self._transfers.close(peer)
         self._publishing.close(peer)
         self._serving.close(peer, now_s)

@@ -168,9 +168,13 @@ class Sharing:
             self._note_if_idle(origin, now_s)
         return actions
 
-    def revoke(self, member: str) -> list[Action]:
-        """Stop passing on frames of `member`, and stop asking others for them."""
-        actions = [*self._dismiss_relay(member), *self._turn_away(member), *self._transfers.drop(member)]
+    def revoke(self, member: str, *, is_retired: bool) -> list[Action]:
+        """Look for no way to `member` any more. Unless it is a teacher that `is_retired`, also stop passing on its frames,
+        and stop asking others for them."""
+        actions = [*self._dismiss_relay(member), *self._turn_away(member)]
+        if is_retired and member in self._teachers:
+            return actions
+        actions += self._transfers.drop(member)
         if member in self.relayed:
             actions += self._stop_relaying(member)
         self._announcements.remove(member, forgetting=False)

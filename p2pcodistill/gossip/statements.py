@@ -43,6 +43,7 @@ class Topic:
     `noun` names it in refusals. `signers` may sign it (None: every member). `check` is called once the signature has been
     verified, and raises RefusedError for a statement that this site does not accept. `precedes_agreement`: it is also
     exchanged with peers of the same run that are refused for their members or topology, because it may settle that.
+    `verify` takes the place of `signers` and their keys as members: it raises RefusedError unless a statement is genuine.
     """
 
     noun: str
@@ -50,6 +51,7 @@ class Topic:
     signers: Collection[str] | None = None
     check: Callable[[Statement], object] | None = None
     precedes_agreement: bool = False
+    verify: Callable[[Statement], object] | None = None
 
 
 def sign_statement(
@@ -99,6 +101,10 @@ class Statements:
         for statement in held:
             self.add(statement)
 
+    def has_topic(self, topic: str) -> bool:
+        """Whether this site exchanges statements on `topic`."""
+        return topic in self._topics
+
     def newest(self, topic: str) -> Mapping[str, Statement]:
         """The statements that count on this topic, by signer."""
         return self._held[topic]
@@ -132,8 +138,9 @@ class Statements:
         """What `member` has signed no longer counts, and is not passed on."""
         self.close(member)
         self._revoked.add(member)
-        for held in self._held.values():
-            held.pop(member, None)
+        for name, held in self._held.items():
+            if self._topics[name].verify is None:  # otherwise the signer's key is not that of the member
+                held.pop(member, None)
 
     def restore(self, member: str) -> None:
         """What `member` signs counts again."""
@@ -166,13 +173,15 @@ class Statements:
         what = f"{name} sent {topic.noun} {statement.serial} in the name of {signer!r}"
         if statement.serial <= (told := peer.told[statement.topic].get(signer, 0)):
             raise ReplayedError(f"{what}, although it had been told that this site has number {told}")
-        if statement.serial <= self._serial_of(statement.topic, signer) or signer in self._revoked:
+        is_void = signer in self._revoked and topic.verify is None
+        if statement.serial <= self._serial_of(statement.topic, signer) or is_void:
             return []  # somebody else was faster, or the peer cannot know that it is of no interest here
         try:
             self._verify(statement)
         except RefusedError as error:
             # Two honest sites may list different keys for a third one, unless the topic names who signs.
-            if isinstance(error, SignatureError) and signer != name and topic.signers is None:
+            is_of_member = topic.signers is None and topic.verify is None
+            if isinstance(error, SignatureError) and signer != name and is_of_member:
                 return [Report(node_events.Refused(name, error.reason, f"{what}: {error}"))]
             raise type(error)(f"{what}: {error}") from None
         if statement.topic in peer.holds:
@@ -214,6 +223,9 @@ class Statements:
         topic, signer = self._topics[statement.topic], statement.signer
         if len(statement.body) > topic.max_bytes:
             raise OversizedError(f"it has {len(statement.body)} bytes, over the cap of {topic.max_bytes}")
+        if topic.verify is not None:
+            topic.verify(statement)
+            return
         if signer not in self._members or (topic.signers is not None and signer not in topic.signers):
             raise UnknownPeerError(f"{signer!r} may not sign that")
         try:

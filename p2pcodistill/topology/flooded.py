@@ -3,25 +3,43 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
 
 from p2pcodistill.topology.graph import Topology
 
 
 class FloodedTopology(Topology):
-    """The members and neighbours of `graph`. Directions, weights and schedules make no difference to a global model."""
+    """The members and neighbours of `graph`. Directions, weights and schedules make no difference to a global model.
 
-    def __init__(self, graph: Topology) -> None:
-        self._graph = graph
-        edges = [
-            (member, other, 1.0) for member in graph.members for other in graph.members if other != member
-        ]
-        super().__init__(graph.members, edges, source=graph.source, links=graph.links)
+    The `unplaced` are further members, without links: they have left, and the others pass on what they have contributed.
+    """
+
+    def __init__(self, graph: Topology, unplaced: Sequence[str] = ()) -> None:
+        self._graph, self._unplaced = graph, frozenset(unplaced)
+        members = (*graph.members, *unplaced)
+        edges = [(member, other, 1.0) for member in members for other in members if other != member]
+        super().__init__(members, edges, source=graph.source, links=graph.links)
 
     def neighbours_of(self, member: str) -> tuple[str, ...]:
         """The members with which `member` has a link. They pass on the frames of the others."""
-        return self._graph.neighbours_of(member)
+        return () if member in self._unplaced else self._graph.neighbours_of(member)
+
+    def neighbours_past(self, member: str, gone: Collection[str]) -> tuple[str, ...]:
+        """The neighbours of `member`, and those whom it would reach through members that are `gone`, in member order. If all
+        connect to these, the others stay connected however many have gone."""
+        reached, frontier = {member}, [member]
+        while frontier:
+            for other in self.neighbours_of(frontier.pop()):
+                if other not in reached:
+                    reached.add(other)
+                    frontier += [other] * (other in gone)
+        direct = self.neighbours_of(member)
+        return tuple(
+            other
+            for other in self.members
+            if other in direct or (other in reached and other != member and other not in gone)
+        )
 
     @cached_property
     def digest(self) -> bytes:

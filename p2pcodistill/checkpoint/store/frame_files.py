@@ -176,10 +176,12 @@ class FrameFiles:
         own_keys: Sequence[PublicIdentity],
         *,
         no_local_of: Collection[str] = (),
+        former_keys: Mapping[str, Sequence[PublicIdentity]] | None = None,
     ) -> tuple[dict[str, StoredFrame], dict[str, SignedManifest]]:
         """Find the complete and the partial frames, by id.
 
         `keys` are those of all members. With one of `own_keys`, present or past, this site has signed its local keyframes.
+        Frames that members have signed with their `former_keys` count, too.
 
         Files that belong to neither, or that the disk can no longer read, are removed; their frames will be fetched again.
         So are local keyframes of the origins `no_local_of`.
@@ -189,7 +191,7 @@ class FrameFiles:
         for path in sorted(self._manifests_folder.iterdir()):
             frame_id = path.stem
             try:
-                signed, is_local = _read_verified(path, keys, own_keys)
+                signed, is_local = _read_verified(path, keys, own_keys, former_keys or {})
                 stored = StoredFrame(signed, is_local, self._frame_path(frame_id))
                 is_whole = stored.path.exists() and self._is_whole(stored)
             except RefusedError:
@@ -256,7 +258,10 @@ def read_manifest(path: Path) -> tuple[bytes, bytes]:
 
 
 def _read_verified(
-    path: Path, keys: Mapping[str, PublicIdentity], own_keys: Sequence[PublicIdentity]
+    path: Path,
+    keys: Mapping[str, PublicIdentity],
+    own_keys: Sequence[PublicIdentity],
+    former_keys: Mapping[str, Sequence[PublicIdentity]],
 ) -> tuple[SignedManifest, bool]:
     """Read the manifest in `path`, and whether it is that of a local keyframe, which this site signed instead of the origin.
 
@@ -269,6 +274,9 @@ def _read_verified(
     try:
         return verify_manifest(body, signature, keys[claimed.origin]), False
     except SignatureError:
+        for former in former_keys.get(claimed.origin, ()):
+            with contextlib.suppress(SignatureError):
+                return verify_manifest(body, signature, former), False
         for own in own_keys if claimed.base is None else ():
             with contextlib.suppress(SignatureError):
                 return verify_manifest(body, signature, own), True

@@ -437,17 +437,20 @@ class FrameStore(Store[StoredFrame, Path]):
         site: str,
         keys: Mapping[str, PublicIdentity],
         max_bytes: int = DEFAULT_MAX_STORE_BYTES,
+        former_keys: Mapping[str, Sequence[PublicIdentity]] | None = None,
     ) -> None:
         """Open the store in `folder`, or create it. Damaged files and leftovers of a crash are removed.
 
-        `keys` names the members whose frames are kept, `site` among them. Raises RunFolderError if `site.json` is damaged,
-        OSError if the folder cannot be used.
+        `keys` names the members whose frames are kept, `site` among them; so are those signed with their `former_keys`.
+        Raises RunFolderError if `site.json` is damaged, OSError if the folder cannot be used.
         """
         files = FrameFiles(folder)
         record = SiteRecord(folder / "site.json")
         # The signature of a local keyframe does not tell under which key its origin signed the frames that it is made of.
         suspect = record.members_with_new_keys(keys)
-        complete, partial = files.heal(keys, (keys[site], *record.keys_of(site)), no_local_of=suspect)
+        complete, partial = files.heal(
+            keys, (keys[site], *record.keys_of(site)), no_local_of=suspect, former_keys=former_keys
+        )
         record.save_keys(keys)
         super().__init__(
             site, files, record, max_bytes=max_bytes, complete=complete.values(), leftovers=partial.values()
