@@ -15,8 +15,9 @@
   model.safetensors  the final model
   model/             the final model instead, if a pretrained one was fine-tuned: a folder for `from_pretrained`
   global-model.json  which contributions went into a global model; inside of model/ if there is that folder
-  own-model          beside a global model, in the same form: the site's own, if it is better on its validation data
-  baseline/          with `trains_baseline`: the model that the site has trained alone, and its training checkpoints
+  own-model          beside a global model, in the same form: its student, which is made for this site
+  recommendation.json  which model to use at this site, and the evidence
+  baseline/          with `trains_baseline`: the model that the site has trained alone
   predictions.safetensors  its predictions on held-out examples
   vocabulary.json    its word pieces, if it is a language model that has any
 """
@@ -41,6 +42,7 @@ CONFIG_FILE = "config.json"
 EVENTS_FILE = "events.jsonl"
 OWN_MODEL_FILE = "own-model.safetensors"
 GLOBAL_MODEL_FILE = "global-model.json"
+RECOMMENDATION_FILE = "recommendation.json"
 PREDICTIONS_FILE = "predictions.safetensors"
 _TRAINING = "training"
 _GLANCE_S = 0.05

@@ -172,7 +172,7 @@ class Codistiller:
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
         teachers."""
-        context = Context(
+        self.context = context = Context(
             model=self._model,
             config=config,
             schedule=schedule,
@@ -186,6 +186,7 @@ class Codistiller:
             forward=forward or forward_stateless,
             exchange=exchange if self._exchanging else None,
         )
+        """What its strategies work with."""
         for strategy in strategies:
             strategy.setup(context)
         self._unfinished = [strategy for strategy in strategies if strategy.has_ending]

@@ -39,3 +39,6 @@ class GlobalModelConfig(StrictModel):
     distillation_weight: NonNegativeFloat = 1.0
     """A site that trains after others have finished learns from the predictions of the global model as they left it, so
     that the model does not forget them. This multiplies that loss; 0: no distillation."""
+    own_model_share: Annotated[float, Field(ge=0, le=10)] = 0.3
+    """When the global model is done, the site codistils its own model from it, for this share of the run's steps. That needs
+    no peer, and sends nothing. 0: no own model."""

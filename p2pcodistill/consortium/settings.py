@@ -31,7 +31,7 @@ _OWN = {
         *("checkpoint_interval_steps", "kept_checkpoint_interval_steps"),
     },
     "codistillation": {"teacher_precision", "gate_margin", "final_average_wait_s"},
-    "global_model": {"weight", "wait_s", "corrects_label_shift"},
+    "global_model": {"weight", "wait_s", "corrects_label_shift", "own_model_share"},
     "frames": {"device"},
 }
 """What a site may set whatever the run's file says: it depends on its machine, or on what it is willing to tell."""

@@ -14,6 +14,7 @@ from p2pcodistill.metrics.scores import CalibrationBin, Estimate, proportion
 
 _NUM_BINS = 15
 _NUM_SHOWN_BINS = 5
+_MAX_POINTS, _MIN_POINT_ROWS = 10, 30
 
 
 def calibration_error(probabilities_NC: Array, labels_N: Array, *, num_bins: int = _NUM_BINS) -> float:
@@ -53,6 +54,25 @@ def calibration_bins(probabilities_NC: Array, labels_N: Array) -> tuple[Calibrat
         )
         for is_in_N in (bins_N == index for index in np.unique(bins_N))
     )
+
+
+def calibration_curve(probabilities_NC: Array, labels_N: Array) -> list[list[float]]:
+    """The points of a calibration plot: the mean prediction, the observed share, and the ends of its interval.
+
+    Each has about as many rows, so that a rare outcome gets as many points as a common one. Few rows give none.
+    """
+    confidence_N, outcome_N, _ = _binned(probabilities_NC, labels_N, 1)
+    num_points = min(_MAX_POINTS, len(labels_N) // _MIN_POINT_ROWS)
+    if num_points < 2:
+        return []
+    bins_N = np.searchsorted(np.quantile(confidence_N, np.arange(1, num_points) / num_points), confidence_N)
+    points = []
+    for is_in_N in (bins_N == index for index in np.unique(bins_N)):
+        observed = proportion(int(outcome_N[is_in_N].sum()), int(is_in_N.sum()))
+        points.append(
+            [float(confidence_N[is_in_N].mean()), observed.value, observed.low or 0.0, observed.high or 0.0]
+        )
+    return points
 
 
 def _binned(probabilities_NC: Array, labels_N: Array, num_bins: int) -> tuple[Array, Array, Array]:

@@ -16,6 +16,7 @@ from p2pcodistill.telemetry.state.scores import LOSS
 from p2pcodistill.telemetry.state.site import ENDED, SiteState, printable
 
 _MAX_NAMED_PEERS = 3
+_LATER = {"own model": "codistils its own model", "baseline": "trains alone for its baseline"}
 
 
 def main_metric_in_words(progress: SiteState) -> str | None:
@@ -58,8 +59,8 @@ def _others_in_words(progress: SiteState) -> list[str]:
 def describe(progress: SiteState) -> str:
     """One line about a site, with everything that is known."""
     parts: list[str] = [progress.state]
-    if progress.state == "baseline" and (baseline := progress.baseline_progress):
-        return f"trains alone for its baseline, step {baseline.step}/{baseline.num_steps}"
+    if progress.state in _LATER and (later := progress.later_progress):
+        return f"{_LATER[progress.state]}, step {later.step}/{later.num_steps}"
     if progress.num_steps is not None:
         parts.append(f"step {progress.step}/{progress.num_steps}")
     elif progress.step:

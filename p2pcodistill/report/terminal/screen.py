@@ -35,6 +35,7 @@ _STATE_STYLES: dict[State, str] = {
     "training": "green",
     "evaluating": "green",
     "averaging": "green",
+    "own model": "green",
     "baseline": "green",
     "serving": "green",
     "relaying": "green",
@@ -214,7 +215,7 @@ def _cells(site: str, progress: SiteState) -> dict[str, Text]:
     name.truncate(MAX_SITE_CHARACTERS, overflow="ellipsis")
     peers = connected_in_words(progress) if progress.neighbours else ABSENT
     is_training = progress.state == "training"
-    shown = (progress.state == "baseline" and progress.baseline_progress) or progress
+    shown = (progress.state in ("own model", "baseline") and progress.later_progress) or progress
     return {
         "site": name,
         "state": Text(progress.state, style=_STATE_STYLES.get(progress.state, "")),

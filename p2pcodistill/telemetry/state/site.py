@@ -54,6 +54,8 @@ from p2pcodistill.telemetry.training_events import (
     FinalMeanTried,
     GlobalModelFinished,
     GlobalModelJoined,
+    ModelsCompared,
+    OwnModelAdvanced,
     PrivacySpent,
     SnapshotSkipped,
     StartAwaited,
@@ -75,6 +77,7 @@ State: TypeAlias = Literal[
     "training",
     "evaluating",
     "averaging",
+    "own model",
     "baseline",
     "restarting",
     "stopping",
@@ -119,8 +122,8 @@ class SiteState:
     loss: float | None = None
     val_loss: float | None = None
     scores: ScoreState = field(default_factory=ScoreState)
-    baseline_progress: BaselineAdvanced | None = None
-    """How far the model is that the site trains alone, if the state is `baseline`."""
+    later_progress: BaselineAdvanced | OwnModelAdvanced | None = None
+    """How far the model is that the site trains after the run, if the state is `own model` or `baseline`."""
     steps_per_s: float | None = None
     neighbours: tuple[str, ...] = ()
     teachers: tuple[str, ...] = ()
@@ -227,11 +230,15 @@ class SiteState:
             case Evaluated():
                 self.val_loss = event.val_loss
                 self.scores.update(event)
-            case BaselineAdvanced() if self.state != "stopping":
-                self.state, self.baseline_progress = "baseline", event
-            case BaselineCompared():
-                self.scores.baseline = event
-                if self.state == "baseline":
+            case BaselineAdvanced() | OwnModelAdvanced() if self.state != "stopping":
+                self.state = "baseline" if isinstance(event, BaselineAdvanced) else "own model"
+                self.later_progress = event
+            case BaselineCompared() | ModelsCompared():
+                if isinstance(event, ModelsCompared):
+                    self.scores.compared = event
+                else:
+                    self.scores.baseline = event
+                if self.state in ("own model", "baseline"):
                     self.state = "serving" if self.neighbours else "finished"
             case NodeStarted():
                 if event.only_relays and self.state == "finished":  # it is started for sites that go on
