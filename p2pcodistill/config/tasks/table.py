@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, FiniteFloat, model_validator
 
-from p2pcodistill.config.strict import PositiveFloat, PositiveInt
+from p2pcodistill.config.strict import NonNegativeFloat, PositiveFloat, PositiveInt
 from p2pcodistill.config.table_format import TableFormat, simplified
 from p2pcodistill.config.tasks.base import DataSource, require_distinct
 from p2pcodistill.errors import ConfigError
@@ -28,7 +28,7 @@ class TableConfig(DataSource):
 
     local_keys = frozenset(
         {
-            *("label_column", "features", "ignored_columns", "group_column", "format"),
+            *("label_column", "time_column", "features", "ignored_columns", "group_column", "format"),
             *("shard_by", "max_examples", "max_held_out_examples"),
         }
     )
@@ -41,7 +41,7 @@ class TableConfig(DataSource):
     classes: tuple[Value, ...] = ()
     """The labels, in the same order at all sites; of two, the second is the positive one. Empty: the label is a number."""
     features: tuple[str, ...] = ()
-    """The columns to predict from; empty: all but the label, `group_column` and `ignored_columns`."""
+    """The columns to predict from; empty: all but the label, `time_column`, `group_column` and `ignored_columns`."""
     ignored_columns: tuple[str, ...] = ()
     """Columns not to predict from, such as ids, dates and notes. A table may lack them."""
     categories: dict[str, tuple[Value, ...]] = Field(default_factory=dict)
@@ -52,6 +52,16 @@ class TableConfig(DataSource):
     measured, and the other sites see them. The label may be listed, too."""
     hidden_sizes: tuple[PositiveInt, ...] = ()
     """Widths of the hidden layers, such as `[64, 64]` for many thousand rows; empty: logistic or linear regression."""
+    family: Literal["gaussian", "binomial", "multinomial", "poisson", "cox"] | None = None
+    """The kind of regression; none: what `classes` and `time_column` imply. For counts, write `poisson`, which needs
+    `[sums]`."""
+    time_column: str | None = None
+    """For Cox's model, which needs `[sums]`: the time until the event or censoring. The second of `classes` is the event."""
+    penalty: NonNegativeFloat | None = None
+    """With `[sums]`: the ridge penalty on standardised columns (scikit-learn's `alpha`, or 1/`C`); none: it is chosen from
+    the data. 0 gives maximum likelihood, with confidence intervals and p-values."""
+    site_intercepts: bool = False
+    """With `[sums]`: whether each site has an intercept of its own, so that the coefficients are adjusted for the site."""
     num_buckets: Annotated[int, Field(ge=2, le=MAX_CATEGORIES)] = 4096
     """Categories that are not listed are hashed into this many buckets, so sites need not tell each other theirs."""
     group_column: str | None = None
@@ -69,6 +79,26 @@ class TableConfig(DataSource):
     def starts_alike(self) -> bool:
         """See `DataSource`."""
         return True
+
+    @property
+    def chosen_family(self) -> str:
+        """`family`, or what the other keys imply."""
+        if self.time_column is not None:
+            return "cox"
+        if self.classes:
+            return "binomial" if len(self.classes) == 2 else "multinomial"
+        return "poisson" if self.family == "poisson" else "gaussian"
+
+    @property
+    def exact_keys(self) -> list[str]:
+        """The keys in use that only an exact fit from sums can follow, and training by steps cannot."""
+        is_used = {
+            "time_column": self.time_column is not None,
+            "family": self.family == "poisson",
+            "penalty": self.penalty is not None,
+            "site_intercepts": self.site_intercepts,
+        }
+        return [f"task.{key}" for key in is_used if is_used[key]]
 
     @property
     def measured_columns(self) -> tuple[str, ...] | None:
@@ -97,6 +127,35 @@ class TableConfig(DataSource):
         }
 
     @model_validator(mode="after")
+    def _check_family(self) -> Self:
+        if self.time_column is not None and len(self.classes) != 2:
+            raise ConfigError(
+                "with time_column, label_column says whether the event happened: list its two values in classes, the event "
+                "last, such as [0, 1]"
+            )
+        if self.time_column is not None and simplified(self.time_column) == simplified(self.label_column):
+            raise ConfigError(
+                "time_column is also the label_column: name the column of the event in label_column"
+            )
+        if self.family not in (None, self.chosen_family):
+            needs = {
+                "binomial": "two classes",
+                "multinomial": "three classes or more",
+                "cox": "a time_column",
+            }
+            raise ConfigError(
+                f"family {self.family!r} needs {needs.get(str(self.family), 'a number as the label, and no classes')}, but "
+                f"the other keys describe {self.chosen_family!r}: correct one of them"
+            )
+        if self.time_column is not None and self.site_intercepts:
+            raise ConfigError(
+                "Cox's model already has a baseline hazard for each site: remove site_intercepts"
+            )
+        if self.hidden_sizes and self.exact_keys:
+            raise ConfigError(f"{self.exact_keys[0]} is for regressions: remove it, or hidden_sizes")
+        return self
+
+    @model_validator(mode="after")
     def _check_columns(self) -> Self:
         if self.shared is not None:
             raise ConfigError("the task table exchanges weights, and no predictions: remove task.shared")
@@ -112,6 +171,7 @@ class TableConfig(DataSource):
         features = {*map(simplified, self.features)}
         others = {simplified(name): "in ignored_columns" for name in self.ignored_columns}
         others |= {simplified(self.group_column): "the group_column"} if self.group_column else {}
+        others |= {simplified(self.time_column): "the time_column"} if self.time_column else {}
         others |= {simplified(self.label_column): "the label_column"}
         for key in ("features", "categories", "scales"):
             for name in getattr(self, key):

@@ -90,7 +90,13 @@ def _other_columns(config: TableConfig) -> set[str]:
     """The columns of all tables, and those that `config` describes, which have no other purpose."""
     names = {simplified(name) for table in labelled_tables(config.data, config) for name in table.names}
     names |= {*map(simplified, [*config.categories, *config.scales])}
-    names -= {*map(simplified, [config.label_column, config.group_column or "", *config.ignored_columns])}
+    others = [
+        config.label_column,
+        config.time_column or "",
+        config.group_column or "",
+        *config.ignored_columns,
+    ]
+    names -= {*map(simplified, others)}
     if not names:
         raise DataError(f"{', '.join(map(str, config.data))} has no column to predict from: add some")
     return names

@@ -49,6 +49,10 @@ class TableTask:
         self._device = device
         if spec.training.label_smoothing and not config.classes:
             raise ConfigError("training.label_smoothing is for classes, but the label is a number: remove it")
+        if config.exact_keys:
+            raise ConfigError(
+                f"{config.exact_keys[0]} needs an exact fit: add the table [sums], or remove the key"
+            )
         self._features = find_features(config)
         self._site = site = load_site_rows(config, self._features)
         self._statistics = measure(site, self._features, config, Encoder(self._features, config).gap_codes)
