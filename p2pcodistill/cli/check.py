@@ -173,11 +173,18 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
     if not is_own and plan.task.exchanges_predictions:
         yield "only predictions on the shared examples leave this site, and no weights"
     if config.only_relays:
-        yield f"trains nothing, and passes on the checkpoints of {', '.join(plan.neighbours)}, which it can read"
+        yield (
+            f"trains nothing, and passes on the connections between {', '.join(plan.neighbours)}, which it cannot read "
+            "unless one of them runs an older release"
+        )
     else:
         yield f"learns from: {', '.join(plan.teachers) or 'nobody'}; teaches: {', '.join(plan.students) or 'nobody'}"
-    if plan.relays:
-        yield f"relays, which can read the checkpoints that they pass on: {', '.join(plan.relays)}"
+    if blind := ", ".join(plan.detours.relays):
+        older = "unless they or a member run an older release (relays_may_read = false refuses that)"
+        older = older if config.relays_may_read else "and get nothing for older releases"
+        yield f"relays that see only sizes and times, {older}: {blind}"
+    if reading := [name for name in plan.relays if name not in plan.detours.relays]:
+        yield f"relays that train, and can read the checkpoints that they pass on: {', '.join(reading)}"
     if plan.proxy is not None:
         yield f"dials through the proxy {plan.proxy}"
     if plan.burn_in_warning is not None:

@@ -21,7 +21,16 @@ from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.errors import HelloMismatchError, ProxyError, RefusedError, UnansweredError, UnresolvedError
 from p2pcodistill.gossip.codec import decode_message, encode_message
 from p2pcodistill.gossip.membership import Membership, common_version
-from p2pcodistill.gossip.messages import HELLO_VERSION, PROTOCOL_VERSION, Ballast, Hello, Lane, Refusal, Terms
+from p2pcodistill.gossip.messages import (
+    HELLO_VERSION,
+    PROTOCOL_VERSION,
+    SPLICING_VERSION,
+    Ballast,
+    Hello,
+    Lane,
+    Refusal,
+    Terms,
+)
 from p2pcodistill.node.members import is_key_unknown
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model
 from p2pcodistill.node.plan import SitePlan
@@ -85,6 +94,8 @@ class _Heard:
     has_greeted: asyncio.Event = field(default_factory=asyncio.Event)
     has_terms: asyncio.Event = field(default_factory=asyncio.Event)
     hello: Hello | None = None
+    relay: str | None = None
+    """Through which the connection runs."""
     refusal: tuple[str, str] | None = None
     """The reason and the sentence."""
 
@@ -143,6 +154,7 @@ class PeerCheck:
         self._plan = plan
         self._unknown, self._has_lead = config.distrusted, config.consortium is not None
         self._only_relays, self._relay_members = config.only_relays, config.relay_members
+        self._relays_may_read = config.relays_may_read
         self._peers = [name for name in dict.fromkeys(plan.dialled) if name not in config.distrusted]
         self._membership = Membership(
             run=config.run,
@@ -160,6 +172,7 @@ class PeerCheck:
             denied=config.distrusted,
             run=CHECK_RUN,
             proxy=plan.proxy,
+            detours=plan.detours,
         )
         self._heard = {name: _Heard() for name in plan.endpoints}
         self._strangers: dict[str, None] = {}
@@ -214,7 +227,8 @@ class PeerCheck:
     async def _listen(self) -> None:
         while True:
             match await self._transport.receive():
-                case Opened(peer):
+                case Opened(peer, relay):
+                    self._heard[peer].relay = relay
                     self._heard[peer].is_open.set()
                 case Closed(peer, _):
                     self._heard[peer].is_open.clear()
@@ -247,6 +261,12 @@ class PeerCheck:
         if not await _happens(heard.is_open, ANSWER_TIMEOUT_S):
             found.faults.append(obstacle or self._explain_silence(peer, address))
             return found
+        if heard.relay is not None:
+            why = "" if obstacle is None else f" ({obstacle.what})"
+            found.facts.append(
+                f"no direct link{why}, but one through {heard.relay}, encrypted from end to end"
+            )
+            obstacle = None
         if (
             address is not None and obstacle is not None and obstacle.may_pass
         ):  # it has been started meanwhile
@@ -328,6 +348,8 @@ class PeerCheck:
             found.facts.append(f"{peer} runs an older release")
         if self._only_relays or peer in self._relay_members:
             found.facts += [] if self._only_relays else ["it only relays"]
+            if theirs.newest_version < SPLICING_VERSION:
+                self._warn_of_reading(found)
         elif UNKNOWN_MODEL in (theirs.model_digest, ours.model_digest):
             found.facts.append("a script makes the model, which cannot be compared")
         elif self._plan.task.exchanges_predictions:
@@ -351,6 +373,16 @@ class PeerCheck:
             found.facts.append(
                 "another model, as listed" if peer in self._plan.teacher_tasks else "same model"
             )
+
+    def _warn_of_reading(self, found: PeerFindings) -> None:
+        """This site or the peer only relays, and the peer's release cannot splice."""
+        if self._only_relays:
+            found.facts.append("so this relay can read what it exchanges")
+        elif self._relays_may_read:
+            found.facts.append("until it is updated, it can read what this site sends through it")
+        else:
+            what = f"{found.peer} could read what it passes on, which relays_may_read = false refuses: update {found.peer}"
+            found.faults.append(Fault(Stage.AGREEING, what))
 
     def _expected_model(self, peer: str) -> bytes:
         task = self._plan.teacher_tasks.get(peer)

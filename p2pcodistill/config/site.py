@@ -293,7 +293,7 @@ class PeerConfig(StrictModel):
     """What this peer's model has other than this site's: keys of its `[task]`, such as `{ hidden_size = 512 }`. Each site
     that learns from the other needs this."""
     only_relays: bool = False
-    """Whether the peer trains nothing, and only passes checkpoints on. It has no place in the topology."""
+    """Whether the peer trains nothing, and only passes on what others send. It has no place in the topology."""
 
     @property
     def identity(self) -> PublicIdentity | None:
@@ -325,8 +325,11 @@ class NodeConfig(StrictModel):
     is_relay: bool = True
     """Whether this site relays checkpoints between members that cannot connect to each other."""
     only_relays: bool = False
-    """Train nothing, and only pass checkpoints on between sites that dial this one. It needs neither data nor PyTorch. All
-    others set the same key in their `[[peers]]` table of it."""
+    """Train nothing, and only pass on the encrypted connections between sites that dial this one. It needs neither data nor
+    PyTorch. All others set the same key in their `[[peers]]` table of it."""
+    relays_may_read: bool = True
+    """Whether a member with `only_relays` gets this site's checkpoints and card if it, or a member behind it, runs an older
+    release that needs this. The node then warns. With `false`, the site exchanges nothing that way."""
     proxy: Annotated[str, read_by(check_proxy)] | None = None
     """Dial peers through this proxy: `http://HOST:PORT`, `https://HOST:PORT` or `socks5://HOST:PORT`, with `USER@` before
     the host if it needs a login; or `environment`, for what the variables `https_proxy` and `no_proxy` say; none: dial

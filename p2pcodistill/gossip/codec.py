@@ -23,6 +23,7 @@ packed array.
     15    Ballast   -                                                                        the bytes
     16    Statement topic, signer, serial number, signature                                 its body
     17    Subscribe topic                                                                   [[signer, serial], ...]
+    24    Outdated  member, is it?
 
 The code and the version of a Hello keep their places in every version of the protocol, so that nodes of
 different versions can tell each other what is wrong. Terms have the form of a Gone for a frame that nobody
@@ -72,6 +73,7 @@ from p2pcodistill.gossip.messages import (
     Hello,
     Message,
     NoPath,
+    Outdated,
     Payload,
     Ping,
     Pong,
@@ -113,6 +115,7 @@ class _Code(IntEnum):
     BALLAST = 15
     STATEMENT = 16
     SUBSCRIBE = 17
+    OUTDATED = 24
 
 
 def lane_of(message: Message) -> Lane:
@@ -165,6 +168,8 @@ def encode_message(message: Message) -> Payload:
             return *_pack(_Code.STATEMENT, topic, signer, serial, signature), body
         case Subscribe(topic, serials):
             return *_pack(_Code.SUBSCRIBE, topic), _PACKER.pack(serials)
+        case Outdated(member, is_outdated):
+            return _pack(_Code.OUTDATED, member, is_outdated)
 
 
 def decode_message(payload: Sequence[bytes]) -> Message:
@@ -441,6 +446,7 @@ _FORMS: dict[int, _Form] = {
         ),
     ),
     _Code.UNFOLLOW: _Form(1, lambda origin: Unfollow(_origin(origin))),
+    _Code.OUTDATED: _Form(2, lambda member, is_it: Outdated(_origin(member), _exactly(is_it, bool, "claim"))),
     _Code.PING: _Form(1, lambda nonce: Ping(_number(nonce, "nonce"))),
     _Code.PONG: _Form(1, lambda nonce: Pong(_number(nonce, "nonce"))),
     _Code.BALLAST: _Form(0, Ballast, MAX_CHUNK_BYTES),

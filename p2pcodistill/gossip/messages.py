@@ -11,12 +11,14 @@ from typing import TypeAlias
 from p2pcodistill.checkpoint.manifest import DIGEST_BYTES, MAX_MANIFEST_BYTES, Version
 from p2pcodistill.transport.bandwidth import Lane as Lane
 
-PROTOCOL_VERSION = 8
+PROTOCOL_VERSION = 9
 """The newest version of the protocol that this release speaks."""
 OLDEST_PROTOCOL_VERSION = 6
 """The oldest one, so that sites can be updated one at a time. Each release speaks at least the version before its newest."""
 STATEMENTS_VERSION = 8
 """The first one that has `Statement` and `Subscribe`."""
+SPLICING_VERSION = 9
+"""The first one in which a relay need not read what it passes on, and which has `Outdated`."""
 HELLO_VERSION = 6
 """What every `Hello` says first. Nodes that only speak version 6 insist on it; newer ones add `Terms`."""
 MODEL_DIGEST_BYTES = 16
@@ -220,6 +222,14 @@ class Subscribe:
     serials: tuple[tuple[str, int], ...]
 
 
+@dataclass(frozen=True, slots=True)
+class Outdated:
+    """The sender, which only relays, says whether `member` runs a release that needs it to read frames. Since version 9."""
+
+    member: str
+    is_outdated: bool
+
+
 Message: TypeAlias = (
     Hello
     | Terms
@@ -239,5 +249,6 @@ Message: TypeAlias = (
     | Ballast
     | Statement
     | Subscribe
+    | Outdated
 )
 Payload: TypeAlias = tuple[bytes, ...]

@@ -6,7 +6,7 @@ is refused, reported and forgotten.
 
 This module hands each event to whoever keeps the state that it concerns: `sessions` who may speak, `announcements`,
 `finishing` and `statements` what others have signed, `fetching` and `serving` which chunks are under way, and `publishing`
-and `relaying` who is told of frames, and `withholding` who must not be.
+and `relaying` who is told of frames, and `withholding` and `discretion` who must not be.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from p2pcodistill.errors import (
 from p2pcodistill.gossip import events, messages
 from p2pcodistill.gossip.announcements import Accepted, Announcements, Verify
 from p2pcodistill.gossip.codec import send
+from p2pcodistill.gossip.discretion import Discretion, OlderMembers
 from p2pcodistill.gossip.events import Action, Report
 from p2pcodistill.gossip.fetching import Transfers
 from p2pcodistill.gossip.finishing import Finishing
@@ -111,7 +112,16 @@ class Gossip:
             site, run, members, topics or {}, remembered.statements, sign=role.identity.sign
         )
         """To be read only: events change it."""
-        hooks = SessionHooks(self._hello_to, self._enter, self._obey, self._leave)
+        self._serving = Serving(self._transfers.downloads, remembered.chains, window_bytes=window_bytes)
+        open_topics = [name for name, topic in (topics or {}).items() if topic.precedes_agreement]
+        self._discretion = (
+            OlderMembers(site)
+            if site in role.relay_members
+            else Discretion(role, open_topics, self._serving.origin_of)
+        )
+        hooks = SessionHooks(
+            self._hello_to, self._enter, self._obey, self._leave, self._discretion.notice_for
+        )
         self._sessions = Sessions(
             self._membership, self._transfers, self.statements, hooks, ping_interval_s=ping_interval_s
         )
@@ -129,7 +139,6 @@ class Gossip:
             sign=role.identity.sign,
             keeps_chain=role.neighbours_of is not None,
         )
-        self._serving = Serving(self._transfers.downloads, remembered.chains, window_bytes=window_bytes)
         self._serving.hold(site, self._publishing.kept, now_s=0.0)
         self._sharing = Sharing(
             role,
@@ -140,6 +149,7 @@ class Gossip:
             serving=self._serving,
             finishing=self._finishing,
             relay_after_s=relay_after_s,
+            may_follow=self._discretion.may_follow,
         )
 
     @property
@@ -206,7 +216,7 @@ class Gossip:
             actions.append(action)
             if type(action) is events.AbandonFrame:
                 actions += self._sharing.abandon(action.frame_id)
-        return self._withholding.screen(actions, now_s)
+        return self._discretion.screen(self._withholding.screen(actions, now_s))
 
     def _handle(self, event: events.Event, now_s: float) -> list[Action]:
         match event:
@@ -216,7 +226,7 @@ class Gossip:
                 return self._sharing.store(frame_id, held, now_s)
             case events.Ticked():
                 self._transfers.tick(now_s)
-                return [*self._sessions.tick(now_s), *self._sharing.tick(now_s)]
+                return [*self._sessions.tick(now_s), *self._sharing.tick(now_s), *self._discretion.tick()]
             case events.FrameLost(frame_id):
                 if self._serving.origin_of(frame_id) == self._site:
                     self._publishing.lose(frame_id)
@@ -316,6 +326,8 @@ class Gossip:
                 self._publishing.unfollow(peer)
             case messages.Finished():
                 return self._sharing.finish(peer, message)
+            case messages.Outdated():
+                return self._discretion.hear(peer, message)
         return []
 
     def _hear(self, peer: str, announce: Announce, now_s: float) -> list[Action]:
@@ -399,6 +411,7 @@ class Gossip:
         self._finishing.greet(peer, hello.incarnation)
         self._transfers.open(peer)
         return [
+            *self._discretion.open(peer, hello),
             *self._publishing.open(peer, _credible(hello.known_incarnation_of_you, self.incarnation), now_s),
             *self._sharing.open(peer),
         ]
@@ -406,6 +419,7 @@ class Gossip:
     def _leave(self, peer: str, why: str, now_s: float) -> list[Action]:
         self._announcements.close(peer)
         self._withholding.close(peer)
+        self._discretion.close(peer)
         self._transfers.close(peer)
         self._publishing.close(peer)
         self._serving.close(peer, now_s)

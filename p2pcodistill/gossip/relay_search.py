@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 NEWS_FACTOR = 6
 """A relay is replaced if it has brought nothing new for this many times as long as a student waits before it asks for one.
@@ -12,8 +12,11 @@ Each further relay gets twice as long, until there is news: a teacher may simply
 class RelaySearch:
     """The teachers that this site cannot reach, and the peers that it asks, one after the other, to relay them."""
 
-    def __init__(self, teachers: Collection[str], *, relay_after_s: float) -> None:
-        self._after_s = relay_after_s
+    def __init__(
+        self, teachers: Collection[str], *, relay_after_s: float, may_ask: Callable[[str, str], bool]
+    ) -> None:
+        """`may_ask` tells whether a peer may be asked for a teacher."""
+        self._after_s, self._may_ask = relay_after_s, may_ask
         self.relays: dict[str, str] = {}
         """By teacher: the peer that was asked to relay it, and has not declined."""
         self.proven: dict[str, str] = {}
@@ -82,7 +85,9 @@ class RelaySearch:
                 since_s = self._parted_s[teacher] = now_s
             if now_s - since_s >= self._after_s:
                 tried = self._tried.setdefault(teacher, {})
-                peer = next((peer for peer in ready if peer not in tried), None)
+                peer = next(
+                    (peer for peer in ready if peer not in tried and self._may_ask(peer, teacher)), None
+                )
                 if peer is not None:
                     tried[peer] = None
                     self.relays[teacher], self._news_s[teacher] = peer, now_s

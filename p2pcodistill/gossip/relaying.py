@@ -96,14 +96,16 @@ class Sharing:
         serving: Serving,
         finishing: Finishing,
         relay_after_s: float,
+        may_follow: Callable[[str, str], bool],
     ) -> None:
-        """The keys of the `members` and the `ready` peers change outside. The rest is as in `Gossip`."""
+        """The keys of the `members` and the `ready` peers change outside. `may_follow` tells whether a peer may be asked
+        to relay a teacher. The rest is as in `Gossip`."""
         self._site, self._members, self._ready = role.name, members, ready
         self._teachers, self._students_of = dict.fromkeys(role.teachers), role.students_of
         self._announcements, self._transfers = announcements, transfers
         self._serving, self._finishing = serving, finishing
         self._relays, self._neighbours_of = role.is_relay, role.neighbours_of
-        self._relay_search = RelaySearch(role.teachers, relay_after_s=relay_after_s)
+        self._relay_search = RelaySearch(role.teachers, relay_after_s=relay_after_s, may_ask=may_follow)
         self._chains = serving.chains
         self.relayed: dict[str, _Relayed] = {}
         """The origins whose frames are fetched only for others."""

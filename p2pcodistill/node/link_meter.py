@@ -58,7 +58,7 @@ class LinkMeter:
     """Measures this site's links. Those to `students` carry its own frames; `caps` limit its uploads.
 
     `traffic` comes from the transport, `downloads` and `is_connected` from gossip. `num_waiting_bytes` tells how much a peer
-    is waiting for.
+    is waiting for, and `through` which relay it is reached through.
     """
 
     def __init__(
@@ -69,7 +69,9 @@ class LinkMeter:
         downloads: Callable[[], Mapping[str, LinkEstimate]],
         num_waiting_bytes: Callable[[str], int],
         is_connected: Callable[[str], bool],
+        through: Mapping[str, str] | None = None,
     ) -> None:
+        self._through = {} if through is None else through
         self._students, self._caps = tuple(students), caps
         self._is_connected = is_connected
         self._traffic, self._downloads, self._num_waiting_bytes = traffic, downloads, num_waiting_bytes
@@ -112,10 +114,18 @@ class LinkMeter:
         traffic, site_bytes_per_s = self._traffic(), self._caps.site_bytes_per_s
         students = list(filter(self._is_connected, self._students)) or self._students
         share_bytes_per_s = None if site_bytes_per_s is None else site_bytes_per_s / max(1, len(students))
+        sharers = Counter(self._through[student] for student in students if student in self._through)
+        caps = self._caps.link_bytes_per_s
+        relay_shares = {relay: caps[relay] / count for relay, count in sharers.items() if relay in caps}
         rates_bytes_per_s = {}
         for student in students:
             measured_bytes_per_s = traffic[student].rate_bytes_per_s if student in traffic else None
-            limits = (measured_bytes_per_s, self._caps.link_bytes_per_s.get(student), share_bytes_per_s)
+            limits = (
+                measured_bytes_per_s,
+                caps.get(student),
+                share_bytes_per_s,
+                relay_shares.get(self._through.get(student, "")),
+            )
             known = [limit for limit in limits if limit is not None]
             if known:
                 rates_bytes_per_s[student] = min(known)

@@ -30,7 +30,7 @@ from p2pcodistill.runfolder import RunFolder, RunPaths, require_same_run
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.topology.flooded import FloodedTopology
 from p2pcodistill.transport.base import check_address, is_loopback, split_address
-from p2pcodistill.transport.zeromq import PeerEndpoint
+from p2pcodistill.transport.zeromq import Detours, PeerEndpoint
 
 _INTERVALS = (
     "report_interval_steps",
@@ -104,6 +104,7 @@ class SitePlan:
         self.relays = tuple(dict.fromkeys((*config.relays, *config.relay_members))) if trains else ()
         # Any member may connect to this site to use it as a relay, but it only dials its neighbours and its own relays.
         self.dialled = tuple(dict.fromkeys((*self.neighbours, *self.relays)))
+        self.detours = Detours(config.relay_members, self.neighbours) if trains else Detours()
         password_file = config.proxy_password_file and (base_folder / config.proxy_password_file).absolute()
         self.proxy = choose_proxy(config.proxy, password_file, config.no_proxy, os.environ)
         self.endpoints = {

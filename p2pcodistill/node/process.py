@@ -114,6 +114,7 @@ class Node:
             denied=config.distrusted,
             run=config.run,
             proxy=plan.proxy,
+            detours=plan.detours,
         )
         self._folder = plan.open_run_folder()
         # A chain may take almost twice the size of its keyframe, and the next keyframe comes before it is dropped.
@@ -155,6 +156,8 @@ class Node:
             caps=UploadCaps.of(config),
             max_frame_bytes=config.max_frame_bytes,
             is_relay=config.is_relay,
+            relay_members=config.relay_members,
+            relays_may_read=config.relays_may_read,
             model_digest=plan.model_digest,
             neighbours_of=flooded_neighbours(plan.topology) if plan.teachers else None,
         )
@@ -164,6 +167,8 @@ class Node:
         if standing is not None:
             topics[MEMBERS_TOPIC] = standing.topic
         self._site = Site(role, world, topics=topics, kept=StatementStore(self._folder.store))
+        if config.only_relays:
+            self._transport.serve_as_relay(role.caps, self._site.uploads.is_asked)
         self._cards = CardKeeper(config, tuple(plan.keys), self.state, self._site)
         self._metrics: MetricsServer | None = None
         self._reload = reload

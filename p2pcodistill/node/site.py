@@ -40,7 +40,7 @@ from p2pcodistill.node.uploads import Uploads
 from p2pcodistill.node.world import Work, World
 from p2pcodistill.runfolder import FULL_DISK, is_full_disk
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import PeerDisconnected, Refused, VersionAnnounced
+from p2pcodistill.telemetry.node_events import PeerConnected, PeerDisconnected, Refused, VersionAnnounced
 from p2pcodistill.transport.base import Closed, Opened, Received, Rejected, TransportEvent
 from p2pcodistill.transport.refusals import RefusalLog
 
@@ -90,7 +90,8 @@ class Site:
         self._refusals = RefusalLog(self._report_refusal, REFUSAL_INTERVAL_S)
         self._reads_own = role.neighbours_of is not None
         self.offers = Offers([*role.teachers, *([role.name] if self._reads_own else [])], store, world.clock)
-        self.uploads = Uploads(world, role.caps, self._refusals)
+        self._through: dict[str, str] = {}  # the relay of each peer whose last session had one
+        self.uploads = Uploads(world, role.caps, self._refusals, self._through)
         self._links = LinkMeter(
             role.students,
             role.caps,
@@ -98,6 +99,7 @@ class Site:
             lambda: self.gossip.links,
             self.uploads.num_waiting_bytes,
             lambda peer: peer in self.gossip.peers_ready,
+            self._through,
         )
         self.measurements = Measurements(world, self._links)
         self.signer = Signer(
@@ -124,7 +126,9 @@ class Site:
         match event:
             case Received(peer, _, payload):
                 await self.feed(gossip.PayloadReceived(peer, payload))
-            case Opened(peer):
+            case Opened(peer, relay):
+                self._through.pop(peer, None)
+                self._through.update({} if relay is None else {peer: relay})
                 await self.feed(gossip.PeerOpened(peer))
             case Closed(peer, why):
                 self.uploads.forget(peer)
@@ -278,6 +282,8 @@ class Site:
         if isinstance(event, Refused):
             self._refusals.note(event.peer, event.reason, event.why, self._world.clock())
             return
+        if isinstance(event, PeerConnected):
+            event = PeerConnected(event.peer, self._through.get(event.peer))
         self._world.report(event)
         if isinstance(event, VersionAnnounced):
             if self.offers.hear(event.origin, Version(event.incarnation, event.step)):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import TypeAlias
 
 from p2pcodistill.errors import OversizedError
@@ -78,12 +78,14 @@ class SentChunks:
 
 class Uploads:
     """The chunks that peers have asked for and not received yet. All bytes count towards `caps`, but only chunks wait for
-    them."""
+    them. `through` has the relay of each peer that is reached through one, and changes outside."""
 
-    def __init__(self, world: World, caps: UploadCaps, refusals: RefusalLog) -> None:
+    def __init__(
+        self, world: World, caps: UploadCaps, refusals: RefusalLog, through: Mapping[str, str] | None = None
+    ) -> None:
         self._store, self._transport, self._clock = world.store, world.transport, world.clock
         self._bytes_scale, self._refusals = world.bytes_scale, refusals
-        self._shaper: Shaper[_Request] = Shaper(caps, max_requests=MAX_REQUESTS)
+        self._shaper: Shaper[_Request] = Shaper(caps, max_requests=MAX_REQUESTS, through=through)
         self.asked = asyncio.Event()
         """Set when a peer has asked for something since the last `serve_due`."""
         self._blocked_until_s: dict[str, float] = {}
@@ -107,6 +109,10 @@ class Uploads:
         self._shaper.drop(peer)
         self._blocked_until_s.pop(peer, None)
         self._sent.forget(peer)
+
+    def is_asked(self) -> bool:
+        """Whether any chunk waits for its turn."""
+        return not self._shaper.is_idle
 
     def num_waiting_bytes(self, peer: str) -> int:
         """About how much `peer` is waiting for, estimated from the size of its last chunk."""

@@ -67,10 +67,11 @@ class NodeStopped(Event):
 
 @dataclass(frozen=True, slots=True)
 class PeerConnected(Event):
-    """A neighbour's hello was accepted."""
+    """A neighbour's hello was accepted. The connection runs through `relay`, which cannot read it; None: it is direct."""
 
     name: ClassVar[str] = "peer-connected"
     peer: str
+    relay: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,6 +177,37 @@ class RelayStopped(Event):
 
     name: ClassVar[str] = "relay-stopped"
     origin: str
+
+
+@dataclass(frozen=True, slots=True)
+class RelayReads(Event):
+    """The member `relay`, which only relays, has to read what it passes on for the `older` members, as their release cannot
+    encrypt through it. It may be among them itself; if there are none, that is over. `is_refused`: this site
+    does not let it."""
+
+    name: ClassVar[str] = "relay-reads"
+    relay: str
+    older: list[str]
+    is_refused: bool = False
+
+    def in_words(self, site: str) -> str:
+        """What this means for `site`, as a sentence."""
+        if not self.older:
+            return f"no member needs {self.relay} to read what it passes on any more"
+        names = ", ".join(self.older)
+        cause = f"{names} {'runs' if len(self.older) == 1 else 'run'} an older release"
+        if site == self.relay:
+            return f"{cause}, so this relay can read and stores what it passes on for that: update {names}"
+        if self.is_refused:
+            whom = "nothing" if self.relay in self.older else f"nothing with {names}"
+            return (
+                f"{cause}, and relays_may_read is false, so this site exchanges {whom} through {self.relay}: "
+                f"update {names}"
+            )
+        return (
+            f"{cause}, so the relay {self.relay} can read this site's checkpoints and card: update {names}, or refuse "
+            "that with relays_may_read = false"
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,9 +31,10 @@ MAX_CONTROL_BYTES = 4 << 20
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """A session with `peer` has begun: both lanes are there."""
+    """A session with `peer` has begun: both lanes are there. They run through `relay`, which cannot read them."""
 
     peer: str
+    relay: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,12 +2,13 @@
 
 A dial is two DEALER sockets, one for each lane, so that bulk has a TCP connection of its own. CURVE proves that we have
 reached the key that we expect, and libzmq's monitors tell what becomes of the connections. Behind a proxy, each lane has a
-tunnel of its own.
+tunnel of its own. A neighbour that cannot be reached directly is dialled through a relay, in a circuit (`circuits`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import random
 import time
@@ -27,6 +28,7 @@ from p2pcodistill.transport.backoff import Backoff
 from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import split_address
 from p2pcodistill.transport.channels import Channel
+from p2pcodistill.transport.circuits import Circuits
 from p2pcodistill.transport.lanes import Lanes
 from p2pcodistill.transport.sockets import (
     Route,
@@ -56,14 +58,36 @@ class _Dial:
     """One attempt to reach a peer at an address.
 
     `over` is set once its channel has been dropped, `broken` for each lane whose connection is gone. `refusal` tells the
-    user why the connection was turned down, if it was.
+    user why the connection was turned down, if it was. For a dial that `is_spliced`, the address names the relay.
     """
 
-    def __init__(self, channel: Channel, over: asyncio.Event, address: str) -> None:
-        self.channel, self.over, self.address = channel, over, address
+    def __init__(self, channel: Channel, over: asyncio.Event, address: str, *, is_spliced: bool) -> None:
+        self.channel, self.over, self.address, self.is_spliced = channel, over, address, is_spliced
         self.dealers: dict[Lane, zmq.asyncio.Socket] = {}
         self.broken = {lane: asyncio.Event() for lane in Lane}
         self.refusal: str | None = None
+
+
+class _Refusals:
+    """Reports why dials of `peer` are turned down, the second time: a peer that is just shutting down is not refusing us.
+
+    Attempts that nobody answers in between do not count: a name may have several addresses, of which the peer listens on
+    one.
+    """
+
+    def __init__(self, lanes: Lanes, peer: str) -> None:
+        self._lanes, self._peer = lanes, peer
+        self._last: str | None = None
+        self._told: str | None = None
+
+    def note(self, reason: str, refusal: str | None, *, is_complete: bool) -> None:
+        if refusal is not None:
+            if refusal == self._last != self._told:
+                self._lanes.refuse(self._peer, reason, refusal)
+                self._told = refusal
+            self._last = refusal
+        elif is_complete:
+            self._last = self._told = None
 
 
 class Dialler:
@@ -92,7 +116,7 @@ class Dialler:
     async def keep_dialling(self, context: zmq.asyncio.Context, peer: str) -> None:
         """Keep a channel to `peer`, one dial after the other, while it has an address and is not denied."""
         backoff = Backoff(self._timing.min_redial_s, self._timing.max_redial_s, self._rng)
-        last_refusal = told_refusal = None
+        refusals = _Refusals(self._lanes, peer)
         # Since when nobody has answered; None once that has been reported.
         silent_s: float | None = time.monotonic()
         for attempt in itertools.count():
@@ -112,15 +136,7 @@ class Dialler:
                 reason, refusal = error.reason, str(error)
             except UnansweredError as error:
                 silence = str(error)
-            # Reported the second time: a peer that is just shutting down is not refusing us. Attempts that nobody answers in
-            # between do not count: a name may have several addresses, of which the peer listens on one.
-            if refusal is not None:
-                if refusal == last_refusal != told_refusal:
-                    self._lanes.refuse(peer, reason, refusal)
-                    told_refusal = refusal
-                last_refusal = refusal
-            elif is_complete:
-                last_refusal = told_refusal = None
+            refusals.note(reason, refusal, is_complete=is_complete)
             if is_steady or refusal is not None or self._lanes.peers[peer].in_use is not None:
                 silent_s = time.monotonic()
             elif silent_s is not None and time.monotonic() - silent_s >= self._timing.unanswered_s:
@@ -129,6 +145,49 @@ class Dialler:
             if is_steady:
                 backoff.reset()
             await asyncio.sleep(backoff.next_s())
+
+    async def keep_splicing(self, context: zmq.asyncio.Context, peer: str, circuits: Circuits) -> None:
+        """Keep a channel to `peer` through one of the relays, for as long as there is no direct one.
+
+        Only the side that leads does so. Whatever it has not dialled itself is then known to be direct.
+        """
+        timing, channels = self._timing, self._lanes.peers[peer]
+        backoff = Backoff(timing.splice_after_s, timing.max_redial_s, self._rng)
+        refusals = _Refusals(self._lanes, peer)
+        order: list[str] = []
+        wait_s = 0.0
+        while True:
+            await asyncio.sleep(max(wait_s, timing.splice_after_s))
+            order = [relay for relay in dict.fromkeys((*order, *circuits.relays)) if relay in circuits.relays]
+            wait_s = 0.0
+            for relay in list(order):
+                is_needed = channels.leads and not any(channel.greeted for channel in channels.channels)
+                if not is_needed or peer in self._lanes.denied or relay not in circuits.relays:
+                    break
+                with contextlib.suppress(UnansweredError, OSError):  # the latter: no open files are left
+                    async with circuits.open(relay, peer) as (circuit_id, targets):
+                        order.append(order.pop(order.index(relay)))  # if this fails, the others come first
+                        dialled_s = time.monotonic()
+                        is_complete, refusal = await self._dial(
+                            context, peer, f"the relay {relay}", targets, circuit_id
+                        )
+                    refusals.note(UnknownPeerError.reason, refusal, is_complete=is_complete)
+                    if is_complete and time.monotonic() - dialled_s >= timing.steady_s:
+                        break
+            else:
+                if order:
+                    wait_s = backoff.next_s()
+                    continue
+            backoff.reset()
+
+    async def _give_way(self, channel: Channel) -> None:
+        """Drop `channel`, which runs through a relay, once there is a direct one."""
+        others = self._lanes.peers[channel.peer].channels
+        has_direct = False
+        while not has_direct:
+            await asyncio.sleep(self._timing.splice_after_s)
+            has_direct = any(other is not channel and other.complete and not other.broken for other in others)
+        self._lanes.lose(channel, f"there is a direct link with {channel.peer} now")
 
     def _tunnels_to(self, address: str) -> Tunnels | None:
         return self._tunnels if self._tunnels is not None and self._tunnels.is_for(address) else None
@@ -145,16 +204,23 @@ class Dialler:
         return dict.fromkeys(Lane, target)
 
     async def _dial(
-        self, context: zmq.asyncio.Context, peer: str, address: str, targets: Mapping[Lane, str]
+        self,
+        context: zmq.asyncio.Context,
+        peer: str,
+        address: str,
+        targets: Mapping[Lane, str],
+        circuit_id: bytes | None = None,
     ) -> tuple[bool, str | None]:
         """Dial both lanes and serve them until the channel is dropped. Returns whether it was complete, and any refusal."""
         if peer in self._lanes.denied:  # since the name was looked up
             return False, None
         with ExitStack() as resources:
-            dial = _Dial(*self._lanes.dial(peer), address)
+            dial = _Dial(*self._lanes.dial(peer, circuit_id), address, is_spliced=circuit_id is not None)
             async with asyncio.TaskGroup() as tasks:
                 try:
                     workers = [tasks.create_task(self._outlive(dial))]
+                    if dial.is_spliced:
+                        workers.append(tasks.create_task(self._give_way(dial.channel)))
                     for lane, target in targets.items():
                         dealer = make_socket(
                             resources, context, zmq.DEALER, self._identity, self._timing, target
@@ -203,7 +269,7 @@ class Dialler:
                 case zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
                     others = (
                         ", and so does a proxy that only lets TLS pass"
-                        if self._tunnels_to(dial.address)
+                        if not dial.is_spliced and self._tunnels_to(dial.address)
                         else ""
                     )
                     dial.refusal = (

@@ -24,7 +24,8 @@ from p2pcodistill.errors import FloodedError, MalformedError, RefusedError, Revo
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport import wire
 from p2pcodistill.transport.bandwidth import Lane, LinkEstimate
-from p2pcodistill.transport.base import Received, Rejected, Traffic, check_payload
+from p2pcodistill.transport.base import Closed, Opened, Received, Rejected, Traffic, check_payload
+from p2pcodistill.transport.cells import Cell, CellHandler, decode_cell, encode_cell
 from p2pcodistill.transport.channels import Channel, Drop, PeerChannels, Pick, Step
 from p2pcodistill.transport.inbox import Inbox
 from p2pcodistill.transport.rate_limit import TokenBucket
@@ -70,7 +71,11 @@ class Lanes:
         *,
         denied: Collection[str],
         run: str = "",
+        relays: Collection[str] = (),
     ) -> None:
+        """What circuits carry counts as traffic with the member at their other end, and not with the `relays`."""
+        self._relays = relays
+        self.cell_handler: CellHandler | None = None
         self._own_key = identity.public.curve_key
         tag, self._check_tag = _tag_of(run), _tag_of(CHECK_RUN)
         self.peers = {
@@ -121,9 +126,9 @@ class Lanes:
 
     # --- what arrives ------------------------------------------------------------------------------------------------
 
-    def dial(self, peer: str) -> tuple[Channel, asyncio.Event]:
+    def dial(self, peer: str, channel_id: bytes | None = None) -> tuple[Channel, asyncio.Event]:
         """Begin a channel whose connections this side makes. The event is set once the channel has been dropped."""
-        channel = self._make_channel(peer, os.urandom(wire.ID_BYTES), dialled=True)
+        channel = self._make_channel(peer, channel_id or os.urandom(wire.ID_BYTES), dialled=True)
         over = self._dialled[channel] = asyncio.Event()
         self.peers[peer].add(channel)
         return channel, over
@@ -226,7 +231,7 @@ class Lanes:
         channels = self.peers[channel.peer]
         channel.heard_s = self._now_s()
         header = self._decode_header(channel.peer, frames)
-        if header not in (None, wire.Kind.DATA) and not isinstance(header, wire.Receipt):
+        if header not in (None, wire.Kind.DATA, wire.Kind.CELL) and not isinstance(header, wire.Receipt):
             self._count_header(channel.peer)
         channel.was_turned_away |= header is wire.Kind.BYE and not channel.greeted
         match header:
@@ -235,6 +240,11 @@ class Lanes:
                     channel.receipts.receive(_num_bytes(frames[1:]))
                     self._send_receipt(channel)
                 self._on_payload(channel, lane, frames[1:])
+            case wire.Kind.CELL:
+                self._on_cell(channel, lane, frames[1:])
+            case wire.Kind.KEEP if len(frames) == len(wire.OFFER) and frames[1].buffer == wire.OFFER[1]:
+                if self.cell_handler is not None and channel is channels.in_use:
+                    self.cell_handler.hear_offer(channel.peer)
             case wire.Receipt(num_bytes):
                 self._on_receipt(channel, num_bytes)
             case wire.Kind.PICK:
@@ -259,6 +269,24 @@ class Lanes:
             return
         if channel is self.peers[channel.peer].in_use:  # else it is late: its session is over
             self._inbox.put(Received(channel.peer, lane, tuple(_content(lane, part) for part in parts)))
+
+    def _on_cell(self, channel: Channel, lane: Lane, parts: list[zmq.Frame]) -> None:
+        peer = channel.peer
+        if channel is not self.peers[peer].in_use:
+            return
+        try:
+            if self.cell_handler is None:
+                raise MalformedError("a cell, but is no relay here")
+            cell = decode_cell(lane, [_content(lane, part) for part in parts])
+            self._discount(self._num_received, channel, cell)
+            if not self.cell_handler.hear(peer, cell) and not cell.data:
+                self._count_header(peer)
+        except RefusedError as error:
+            self.refuse(peer, error.reason, f"{peer} sent {error}")
+
+    def _discount(self, counts: Counter[str], channel: Channel, cell: Cell) -> None:
+        if channel.peer in self._relays and not self._is_check(channel.session):
+            counts[channel.peer] -= len(cell.data)
 
     def _on_receipt(self, channel: Channel, num_bytes: int) -> None:
         try:
@@ -309,6 +337,22 @@ class Lanes:
             channel.broken = channel.broken or f"{channel.peer} does not read what it is sent"
         return is_sent
 
+    def offer_cells(self, peer: str) -> None:
+        """Tell `peer` that this side knows of cells."""
+        if (channel := self.peers[peer].in_use) is not None:
+            self.put(channel, Lane.CONTROL, wire.OFFER)
+
+    def put_cell(self, peer: str, cell: Cell) -> bool:
+        """Queue a cell. False if there is no session or no room for it; on the control lane, that ends the channel."""
+        if (channel := self.peers[peer].in_use) is None:
+            return False
+        is_sent = self.put(channel, cell.carrier, [wire.CELL, *encode_cell(cell)])
+        if is_sent:
+            self._discount(self._num_sent, channel, cell)
+        elif cell.carrier is Lane.CONTROL:
+            channel.broken = channel.broken or f"{peer} does not read what it is sent"
+        return is_sent
+
     def greet(self, channel: Channel, lane: Lane) -> None:
         """Send the first message on a lane."""
         self.put(channel, lane, [wire.encode_greeting(wire.Greeting(lane, self._session, channel.id))])
@@ -325,6 +369,7 @@ class Lanes:
 
     def take(self, steps: Iterable[Step]) -> None:
         """Carry out what `PeerChannels` decided."""
+        handler, begun = self.cell_handler, []
         for step in steps:
             match step:
                 case Pick(channel):
@@ -339,8 +384,16 @@ class Lanes:
                         self._former_routes.append(routing_id)
                 case Rejected(peer, reason, why):
                     self.refuse(peer, reason, why)
+                case Opened(peer) if handler is not None and (in_use := self.peers[peer].in_use):
+                    self._inbox.put(Opened(peer, handler.relay_of(peer, in_use.id)))
+                    begun.append(peer)
                 case _:
                     self._inbox.put(step)
+                    if handler is not None and isinstance(step, Closed):
+                        handler.end(step.peer)
+        for peer in begun:  # behind the pick
+            assert handler is not None
+            handler.begin(peer)
 
     def _send_receipt(self, channel: Channel) -> None:
         """Tell the peer what has arrived, now or soon."""

@@ -65,10 +65,14 @@ class TokenBucket:
 class Shaper(Generic[Request]):
     """The requests of several peers, each peer's in order. Of those that may be served, the peer that got least is next.
 
-    At most `max_requests` wait for each peer.
+    At most `max_requests` wait for each peer. What goes to a peer `through` a relay also counts towards the cap for that
+    relay; this mapping may change outside.
     """
 
-    def __init__(self, caps: UploadCaps, *, max_requests: int) -> None:
+    def __init__(
+        self, caps: UploadCaps, *, max_requests: int, through: Mapping[str, str] | None = None
+    ) -> None:
+        self._through = {} if through is None else through
         self._site = None if caps.site_bytes_per_s is None else TokenBucket(caps.site_bytes_per_s)
         self._links = {peer: TokenBucket(rate) for peer, rate in caps.link_bytes_per_s.items()}
         self._max_requests = max_requests
@@ -82,6 +86,11 @@ class Shaper(Generic[Request]):
     def is_capped(self) -> bool:
         """Whether there is any cap."""
         return self._site is not None or bool(self._links)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no request waits."""
+        return not self._waiting
 
     def add(self, peer: str, request: Request) -> bool:
         """Queue a request of `peer`, unless it is already waiting. False if too many are."""
@@ -122,7 +131,7 @@ class Shaper(Generic[Request]):
     def spend(self, peer: str, num_bytes: int, now_s: float) -> None:
         """Record that this many bytes were sent to `peer`, on request or not."""
         self._served_bytes[peer] = self._served_bytes.get(peer, 0) + num_bytes
-        for bucket in (self._site, self._links.get(peer)):
+        for bucket in (self._site, *self._buckets_of(peer)):
             if bucket is not None:
                 bucket.spend(num_bytes, now_s)
 
@@ -134,5 +143,9 @@ class Shaper(Generic[Request]):
         return max(min(waits_s), self._site.wait_s(now_s) if self._site else 0.0)
 
     def _link_wait_s(self, peer: str, now_s: float) -> float:
-        bucket = self._links.get(peer)
-        return bucket.wait_s(now_s) if bucket else 0.0
+        if not self._links:
+            return 0.0
+        return max((bucket.wait_s(now_s) for bucket in self._buckets_of(peer)), default=0.0)
+
+    def _buckets_of(self, peer: str) -> list[TokenBucket]:
+        return [self._links[name] for name in (peer, self._through.get(peer, "")) if name in self._links]

@@ -49,6 +49,8 @@ class Timing:
     """How long a proxy may take to answer, and as long again to reach the peer."""
     password_pause_s: float = 15.0
     """The first pause before a password that a proxy has refused is tried again."""
+    splice_after_s: float = 1.0
+    """How often to look whether a neighbour has to be called through a relay. Direct dials have this head start."""
 
 
 class Route(NamedTuple):
@@ -148,6 +150,16 @@ def cut_connection(frame: zmq.Frame) -> None:
 def has_arrivals(source: zmq.asyncio.Socket) -> bool:
     """Whether there is a message to receive."""
     return bool(cast(int, source.get(zmq.EVENTS)) & zmq.POLLIN)
+
+
+async def readable(watched: socket.socket) -> None:
+    """Wait for a connection to accept. Unlike `sock_accept`, this cannot lose one when it is cancelled."""
+    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(watched, is_readable.set)
+    try:
+        await is_readable.wait()
+    finally:
+        loop.remove_reader(watched)
 
 
 async def resolve_address(address: str, attempt: int) -> str | None:

@@ -23,7 +23,7 @@ from http import HTTPStatus
 from p2pcodistill.config.proxy import Proxy, host_and_port
 from p2pcodistill.errors import ConfigError, ProxyError, UnansweredError
 from p2pcodistill.transport.base import is_ip_literal, split_address
-from p2pcodistill.transport.sockets import Timing, resolve_address
+from p2pcodistill.transport.sockets import Timing, readable, resolve_address
 
 MAX_HEAD_BYTES = 64 << 10
 MAX_PASSWORD_PAUSE_S = 900.0
@@ -324,7 +324,7 @@ async def _copy(
     """Take one connection at `entrance`, and copy both ways until it ends. The end of the far one is passed on to it."""
     loop = asyncio.get_running_loop()
     with entrance, contextlib.suppress(OSError):
-        await _readable(entrance)
+        await readable(entrance)
         near, _ = entrance.accept()
         entrance.close()
         entered.set()
@@ -351,13 +351,3 @@ async def _copy_inwards(far_reader: asyncio.StreamReader, near: socket.socket) -
             await asyncio.get_running_loop().sock_sendall(near, data)
     with contextlib.suppress(OSError):
         near.shutdown(socket.SHUT_WR)
-
-
-async def _readable(watched: socket.socket) -> None:
-    """Unlike `sock_accept`, this cannot lose a connection when it is cancelled."""
-    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(watched, is_readable.set)
-    try:
-        await is_readable.wait()
-    finally:
-        loop.remove_reader(watched)

@@ -6,6 +6,9 @@ KEEP    0x03                 both sides, on every lane, every `keep_alive_s`
 BYE     0x04                 this channel is out of use; also the answer to whatever comes on such a channel
 DATA    0x05, then 1 to 4 parts: a payload
 RECEIPT 0x06, bytes of bulk payloads received on this channel so far (8 bytes)       on the control lane
+CELL    0x07, then 1 or 2 parts: see `cells`       between a member and a relay, once each has sent the other OFFER
+
+OFFER is a KEEP with a second part, which releases without cells disregard.
 """
 
 from __future__ import annotations
@@ -32,10 +35,12 @@ class Kind(IntEnum):
     BYE = 4
     DATA = 5
     RECEIPT = 6
+    CELL = 7
 
 
-_BARE_KINDS = (Kind.PICK, Kind.KEEP, Kind.BYE, Kind.DATA)
-PICK, KEEP, BYE, DATA = (bytes([kind]) for kind in _BARE_KINDS)
+_BARE_KINDS = (Kind.PICK, Kind.KEEP, Kind.BYE, Kind.DATA, Kind.CELL)
+PICK, KEEP, BYE, DATA, CELL = (bytes([kind]) for kind in _BARE_KINDS)
+OFFER = (KEEP, b"cells 1")
 MAX_HEADER_BYTES = _GREETING.size
 
 

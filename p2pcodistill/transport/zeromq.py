@@ -4,6 +4,8 @@ A transport listens on one ROUTER socket, and dials the peers whose addresses ar
 allow-list about every connection (ZAP), which admits only members' keys. The sender of a message is the key that was
 admitted (`User-Id` in the metadata of each frame), whatever routing id or greeting comes with it.
 
+Members that cannot connect run the same connection through a relay: `circuits` has their side, and `splicing` the relay's.
+
 `channels` decides which channel carries the session, and `lanes` does the talking; this module has the address that is
 listened on, and the tasks. libzmq refuses frames over the cap before it allocates them, but collects all frames of a message
 before it hands them over: a *member* could fill memory with an endless one. Strangers do not get that far.
@@ -14,8 +16,9 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass
 
 import zmq
 import zmq.asyncio
@@ -26,11 +29,13 @@ from p2pcodistill.errors import AddressError, MalformedError, QuarantinedError, 
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import Traffic, TransportEvent, check_address, check_sendable
+from p2pcodistill.transport.circuits import Circuits
 from p2pcodistill.transport.dialling import Dialler, PeerEndpoint
 from p2pcodistill.transport.inbox import Inbox
 from p2pcodistill.transport.lanes import Lanes, revoked
 from p2pcodistill.transport.rate_limit import TokenBucket
 from p2pcodistill.transport.refusals import RefusalLog
+from p2pcodistill.transport.shaper import UploadCaps
 from p2pcodistill.transport.sockets import (
     Timing,
     answer_zap,
@@ -40,17 +45,27 @@ from p2pcodistill.transport.sockets import (
     open_zap,
     scramble_routing_ids,
 )
+from p2pcodistill.transport.splicing import Splicer
 from p2pcodistill.transport.tunnels import Tunnels
 
-__all__ = ["MAX_INBOX_BYTES", "PeerEndpoint", "ZeroMQTransport"]
+__all__ = ["MAX_INBOX_BYTES", "Detours", "PeerEndpoint", "ZeroMQTransport"]
 
 MAX_INBOX_BYTES = 8 << 20
-_SOCKETS_PER_PEER = 8
-"""Two for each dial, each with two for its monitor, while those of the last dial may still be closing."""
+_SOCKETS_PER_PEER = 16
+"""Two for each dial, direct or through a relay, each with two for its monitor, while those of the last dial may still
+be closing."""
 MAX_CONNECTIONS_PER_S = 2.0
 MAX_BURST_CONNECTIONS = 1000.0
 """From each peer: more than an honest one makes if its link keeps breaking. Each connection takes an open file, and libzmq
 does not close those that stay silent."""
+
+
+@dataclass(frozen=True, slots=True)
+class Detours:
+    """The `neighbours` are called through these `relays` while there is no direct link. Any peer may call here."""
+
+    relays: Collection[str] = ()
+    neighbours: Collection[str] = ()
 
 
 def check_addresses(listen: str, peers: Mapping[str, PeerEndpoint]) -> None:
@@ -82,6 +97,7 @@ class ZeroMQTransport:
         denied: Collection[str] = (),
         run: str = "",
         proxy: Proxy | None = None,
+        detours: Detours | None = None,
     ) -> None:
         """`rng` draws how long to wait between dials. `denied` are the peers to `deny` from the start. If `run` is given, a
         peer's process in another run cannot take the place of its process in this one. Peers are dialled through `proxy`."""
@@ -93,7 +109,14 @@ class ZeroMQTransport:
         self._inbox = Inbox(MAX_INBOX_BYTES)
         self._refusals = RefusalLog(self._inbox.put, self._timing.refusal_interval_s)
         keys = {name: peer.public for name, peer in peers.items()}
-        self._lanes = Lanes(identity, keys, self._inbox, self._refusals, denied=denied, run=run)
+        self._detours = detours = detours or Detours()
+        self._lanes = Lanes(
+            identity, keys, self._inbox, self._refusals, denied=denied, run=run, relays=detours.relays
+        )
+        self._circuits = None
+        if detours.relays:
+            self._circuits = Circuits(self._lanes, detours.relays, lambda: self.listen_address, self._timing)
+        self._lanes.cell_handler = self._circuits
         self.tunnels = None if proxy is None else Tunnels(proxy, self._timing)
         """What leads through the proxy."""
         self._dialler = Dialler(
@@ -104,6 +127,13 @@ class ZeroMQTransport:
         )
         self._resources = ExitStack()
         self._runner: asyncio.Task[None] | None = None
+
+    def serve_as_relay(self, caps: UploadCaps, is_serving: Callable[[], bool] = lambda: False) -> None:
+        """Splice the connections of peers with each other, within `caps`. Call this before `open`.
+
+        `is_serving` tells whether uploads of the node's own wait for the same caps.
+        """
+        self._lanes.cell_handler = Splicer(self._lanes, caps, is_serving)
 
     # --- the Protocol ----------------------------------------------------------------------------------------------
 
@@ -152,12 +182,18 @@ class ZeroMQTransport:
     async def close(self) -> None:
         """See `Transport.close`. Blocks the loop for up to `Timing.flush_s` if a peer does not take its last messages."""
         self._inbox.fail(RuntimeError("the transport is closed"))
-        for peer in self._lanes.peers:
-            self._lose_all(peer, "this site is closing")
-        if self._runner is not None:
-            self._runner.cancel()
-            await asyncio.wait([self._runner])
-        self._resources.close()
+        try:
+            if self._circuits is not None and self._runner is not None and not self._runner.done():
+                for peer in self._lanes.peers.keys() - self._detours.relays:
+                    self._lose_all(peer, "this site is closing")
+                await self._circuits.drain()  # the relays still have to pass on the last words
+        finally:
+            for peer in self._lanes.peers:
+                self._lose_all(peer, "this site is closing")
+            if self._runner is not None:
+                self._runner.cancel()
+                await asyncio.wait([self._runner])
+            self._resources.close()
 
     # --- the list of peers, while open -----------------------------------------------------------------------------
 
@@ -209,6 +245,12 @@ class ZeroMQTransport:
                 tasks.create_task(self._keep_alive(), name="keep-alive")
                 for peer in self._endpoints:
                     tasks.create_task(self._dialler.keep_dialling(context, peer), name=f"dial-{peer}")
+                if self._lanes.cell_handler is not None:
+                    tasks.create_task(self._lanes.cell_handler.run(), name="circuits")
+                if self._circuits is not None:
+                    for peer in self._detours.neighbours:
+                        splicing = self._dialler.keep_splicing(context, peer, self._circuits)
+                        tasks.create_task(splicing, name=f"splice-{peer}")
         except Exception as error:  # whoever waits for an event must learn that none will come
             self._inbox.fail(error)
         finally:

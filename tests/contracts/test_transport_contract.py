@@ -1,9 +1,9 @@
-"""What a transport owes the node (see `p2pcodistill.transport.base`)."""
+"""What a transport owes the node (see `p2pcodistill.transport.base`), on direct links and through a relay."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
@@ -23,14 +23,33 @@ from p2pcodistill.transport.base import (
     Opened,
     Received,
     Rejected,
+    Traffic,
     Transport,
     TransportEvent,
 )
+from p2pcodistill.transport.shaper import UploadCaps
 from p2pcodistill.transport.sockets import Timing
-from p2pcodistill.transport.zeromq import PeerEndpoint, ZeroMQTransport
+from p2pcodistill.transport.zeromq import Detours, PeerEndpoint, ZeroMQTransport
 
-TIMING = Timing(keep_alive_s=0.05, min_redial_s=0.01, max_redial_s=0.05, refusal_interval_s=0.01)
+TIMING = Timing(
+    keep_alive_s=0.05, min_redial_s=0.01, max_redial_s=0.05, refusal_interval_s=0.01, splice_after_s=0.02
+)
 E = TypeVar("E")
+
+
+class BehindRelay(ZeroMQTransport):
+    """Keeps quiet about its relay `hub`."""
+
+    async def receive(self) -> TransportEvent:
+        while (event := await super().receive()).peer == "hub":
+            pass
+        if isinstance(event, Opened):
+            assert event.relay == "hub"
+            return Opened(event.peer)
+        return event
+
+    def traffic(self) -> Mapping[str, Traffic]:
+        return {peer: traffic for peer, traffic in super().traffic().items() if peer != "hub"}
 
 
 class Sites:
@@ -40,18 +59,32 @@ class Sites:
         self.made: list[Transport] = []
         self._identities = {name: Identity.generate() for name in "abc"}
         self._latest: dict[str, ZeroMQTransport] = {}
+        self._hub: PeerEndpoint | None = None
+
+    async def open_relay(self) -> Transport:
+        """From now on, members only have the address of this relay."""
+        identity = Identity.generate()
+        peers = {name: PeerEndpoint(member.public) for name, member in self._identities.items()}
+        hub = ZeroMQTransport(identity, "tcp://127.0.0.1:0", peers, timing=TIMING)
+        hub.serve_as_relay(UploadCaps())
+        await hub.open()
+        self._hub = PeerEndpoint(identity.public, hub.listen_address)
+        return hub
 
     def make(self, name: str) -> Transport:
         """A new transport of this member, not open yet; its address is the same each time."""
         listen = {peer: made.listen_address for peer, made in self._latest.items()}
         peers = {
-            peer: PeerEndpoint(identity.public, listen.get(peer))
+            peer: PeerEndpoint(identity.public, None if self._hub else listen.get(peer))
             for peer, identity in self._identities.items()
             if peer != name
         }
-        transport = ZeroMQTransport(
-            self._identities[name], listen.get(name, "tcp://127.0.0.1:0"), peers, timing=TIMING
-        )
+        own = self._identities[name], listen.get(name, "tcp://127.0.0.1:0")
+        if self._hub is None:
+            transport = ZeroMQTransport(*own, peers, timing=TIMING)
+        else:
+            detours = Detours(["hub"], list(peers))
+            transport = BehindRelay(*own, peers | {"hub": self._hub}, timing=TIMING, detours=detours)
         self._latest[name] = transport
         self.made.append(transport)
         return transport
@@ -64,12 +97,15 @@ class Sites:
         assert transport._lanes.put(channel, lane, [wire.DATA, *payload])
 
 
-@pytest.fixture
-async def sites(zero_copy: None) -> AsyncIterator[Sites]:
+@pytest.fixture(params=["direct", "spliced"])
+async def sites(request: pytest.FixtureRequest, zero_copy: None) -> AsyncIterator[Sites]:
     """The members. A test must close every transport that it opens, and leave nothing behind."""
     num_files_before = psutil.Process().num_fds()
     made = Sites()
+    hub = await made.open_relay() if request.param == "spliced" else None
     yield made
+    if hub is not None:
+        await hub.close()
     left = asyncio.all_tasks() - {asyncio.current_task()}
     for transport in made.made:
         await transport.close()  # what a failed test leaves behind must not fail the next one

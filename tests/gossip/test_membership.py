@@ -37,9 +37,9 @@ def test_sites_that_agree_accept_each_others_hello(membership: Membership) -> No
     [
         (
             {"protocol_version": 1},
-            "tokyo speaks version 1 of the protocol, this site versions 6 to 8: install a newer release",
+            "tokyo speaks version 1 of the protocol, this site versions 6 to 9: install a newer release",
         ),
-        ({"terms": Terms(9, 9)}, "tokyo speaks version 9 of the protocol, this site versions 6 to 8"),
+        ({"terms": Terms(10, 10)}, "tokyo speaks version 10 of the protocol, this site versions 6 to 9"),
         ({"run": "other\x1b"}, r"run 'other\\x1b', this site to run 'run': give both the same run name"),
         (
             {"members_digest": bytes(32), "topology_digest": bytes(32)},

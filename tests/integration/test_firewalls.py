@@ -103,9 +103,9 @@ async def train_through_restarts(
     for number, restart in enumerate((restart_proxy, restart_relay), start=1):
         await ward.until("step-measured", lambda record, number=number: record["step"] >= 15 * number)
         ranks = await ward.pause()
-        num_sessions = len(ward.all("peer-connected"))
+        num_sessions = len(ward.all("peer-connected", relay="hub"))
         await restart()
-        await ward.until("peer-connected", count=num_sessions + 1)
+        await ward.until("peer-connected", lambda record: record["relay"] == "hub", count=num_sessions + 1)
         for rank in ranks:
             rank.resume()
 
@@ -113,10 +113,12 @@ async def train_through_restarts(
         assert await member.wait() == 0, member.log()
     assert len({site.model_bytes() for site in training}) == 1
     for site in training:
-        assert {record["peer"] for record in site.all("peer-connected")} == {"hub"}
         others = {other.name for other in training} - {site.name}
+        links = {(record["peer"], record["relay"]) for record in site.all("peer-connected")}
+        assert links == {("hub", None), *((other, "hub") for other in others)}
         assert {record["origin"] for record in site.all("frame-fetched", step=NUM_STEPS)} == others
     assert len(hub.all("node-started")) == 2 and not hub.all("group-started")
+    assert not hub.all("relay-started") and not hub.all("relay-reads")
 
 
 def require_no_password(folder: Path, user: str) -> None:
@@ -147,7 +149,10 @@ async def test_a_relay_is_checked_and_stopped_without_torch(sites: Sites) -> Non
     relay = (*as_a_relay_is_installed(), "node", str(hub.file))
     await hub.start("--check", command=relay)
     assert await hub.wait() == 0, hub.log()
-    assert "trains nothing, and passes on the checkpoints of north, south, which it can read" in hub.log()
+    assert (
+        "trains nothing, and passes on the connections between north, south, which it cannot read"
+        in hub.log()
+    )
     await hub.start(command=relay)
     await hub.until("node-started")
     hub.kill(signal.SIGTERM)

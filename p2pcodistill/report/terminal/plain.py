@@ -32,10 +32,12 @@ from p2pcodistill.telemetry.node_events import (
     JobAwaited,
     MembersChanged,
     MemberTrustChanged,
+    PeerConnected,
     PeerQuarantined,
     PeerRecovered,
     PeerSuspected,
     Refused,
+    RelayReads,
     RelayStarted,
     RelayStopped,
     TeacherRelayed,
@@ -247,6 +249,10 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return (
                 f"cannot connect to {teacher}: {relay or 'nobody'} relays its {published_in_words(progress)}s"
             )
+        case PeerConnected(peer, str(relay)):
+            return f"is connected with {peer} through {relay}, encrypted from end to end"
+        case RelayReads():
+            return f"{'warning: ' if event.older else ''}{event.in_words(progress.site)}"
         case RelayStarted():
             return f"relays {published_in_words(progress)}s of {event.origin} to {event.student}"
         case RelayStopped():

@@ -134,6 +134,7 @@ class SiteStatus:
                     "is_connected": peer in state.connected_peers,
                     "has_finished": peer in state.finished_peers,
                     "relay": state.relays.get(peer),
+                    "spliced_by": state.spliced.get(peer),
                     "upload_mbit": link.upload_mbit if link else None,
                     "download_mbit": link.download_mbit if link else None,
                     "round_trip_ms": link.round_trip_ms if link else None,
@@ -143,6 +144,7 @@ class SiteStatus:
                 for peer in state.neighbours
                 for link in (state.links.get(peer),)
             },
+            "reading_relays": [name for name, one in state.reading_relays.items() if not one.is_refused],
             "num_refusals_by_reason": dict(state.refusals.by_reason),
             "last_refusal": state.refusals.last,
             "free_bytes": self.disk.free,
@@ -198,6 +200,8 @@ class SiteStatus:
             yield "warning", f"could not publish {state.unpublished}"
         for peer in state.neighbours:
             yield "link", f"{peer}: {self._link_in_words(peer)}"
+        for reading in state.reading_relays.values():
+            yield "warning", printable(reading.in_words(state.site))
         refused = state.refusals
         if refused.last is not None:
             yield "refused", f"{refusals_in_words(refused.by_reason)}, the last: {refused.last}"
@@ -238,6 +242,8 @@ class SiteStatus:
     def _link_in_words(self, peer: str) -> str:
         state = self.state
         relay = f", through {state.relays[peer]}" if peer in state.relays else ""
+        if peer in state.spliced and not relay:
+            relay = f", encrypted from end to end through {state.spliced[peer]}"
         silent = ", does not answer" if peer in state.suspected_peers else ""
         ignored = f", ignored {state.quarantined_peers[peer]}" if peer in state.quarantined_peers else ""
         measured = f", {link_sentence(state.links[peer])}" if peer in state.links else ""

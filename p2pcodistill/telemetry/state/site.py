@@ -33,6 +33,7 @@ from p2pcodistill.telemetry.node_events import (
     PeerRecovered,
     PeerSuspected,
     Refused,
+    RelayReads,
     TeacherRelayed,
     TrafficMeasured,
     VersionAnnounced,
@@ -140,6 +141,10 @@ class SiteState:
     """Per peer: the connections of this node that ended because the peer had finished, and so were not lost."""
     relays: dict[str, str] = field(default_factory=dict)
     """Who relays the checkpoints of each teacher that cannot be reached."""
+    spliced: dict[str, str] = field(default_factory=dict)
+    """Through which relay the last connection with each peer ran, unless it was direct."""
+    reading_relays: dict[str, RelayReads] = field(default_factory=dict)
+    """The relays that older releases need to read."""
     suspected_peers: dict[str, float] = field(default_factory=dict)
     """Peers that have a session but do not answer, and how many seconds they had been silent when this was noticed."""
     links: dict[str, LinkMeasured] = field(default_factory=dict)
@@ -252,6 +257,8 @@ class SiteState:
                 self.last_peers.clear()
                 self._num_farewells.clear()
                 self.relays.clear()
+                self.spliced.clear()
+                self.reading_relays.clear()
                 self.suspected_peers.clear()
                 self.links.clear()
                 self._quarantines.clear()
@@ -273,9 +280,15 @@ class SiteState:
                 self.known_peers.add(event.peer)
                 self.finished_peers.discard(event.peer)
                 self.relays.pop(event.peer, None)
+                self.spliced.pop(event.peer, None)
+                self.spliced |= {} if event.relay is None else {event.peer: event.relay}
                 self.refusals.note_connected(event.peer, is_last=not self.missing_neighbours)
             case MemberTrustChanged(is_trusted=False):
                 self.relays.pop(event.member, None)
+            case RelayReads(older=[]):
+                self.reading_relays.pop(event.relay, None)
+            case RelayReads():
+                self.reading_relays[event.relay] = event
             case TeacherRelayed(teacher, str(relay)):
                 self.relays[teacher] = relay
             case TeacherRelayed():
