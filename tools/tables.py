@@ -79,7 +79,7 @@ FUNCTIONS = {
         for name in ("join", "Codistiller", "Shared", "PrivateTraining", "evaluate_teachers", "Strategy")
     },
     "transformers.codistil": "p2pcodistill.transformers.trainer",
-    "lightning.Codistillation": "p2pcodistill.lightning",
+    "lightning.Codistillation": "p2pcodistill.lightning.callback",
 }
 """What scripts call, with its module. These are parsed, not imported: that would take torch, transformers and Lightning."""
 _REFERENCE_MARK = "<!-- `make docs` writes what follows from the code. -->\n"
