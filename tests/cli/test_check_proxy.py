@@ -76,6 +76,25 @@ async def test_a_site_that_reaches_its_relay_through_a_proxy_has_nothing_to_mend
     assert found["clinic"].facts == ["no direct link, so both have to connect to hub"]
 
 
+async def test_sites_that_only_dial_out_check_each_other_through_the_relay(members):
+    checking = asyncio.create_task(members.check(members.config("clinic")))
+    found = await members.check_beside_relay(members.config("ward"))
+    await checking
+    assert found["clinic"].faults == []
+    assert found["clinic"].facts[0] == "no direct link, but one through hub, encrypted from end to end"
+    assert "same model" in found["clinic"].facts
+
+
+@pytest.mark.parametrize("may_read", [True, False])
+async def test_an_older_relay_is_named_and_is_a_fault_if_it_may_not_read(members, monkeypatch, may_read):
+    monkeypatch.setattr(check_peers, "SPLICING_VERSION", check_peers.PROTOCOL_VERSION + 1)
+    found = (
+        await members.check_beside_relay(members.config("ward", relays_may_read=may_read, revoked=["clinic"]))
+    )["hub"]
+    assert ("until it is updated, it can read what this site sends through it" in found.facts) == may_read
+    assert [fault.what.endswith("update hub") for fault in found.faults] == ([] if may_read else [True])
+
+
 async def test_a_refusal_of_the_peer_is_not_blamed_on_the_proxy(members):
     async with SmallProxy("http", password=PASSWORD) as proxy:
         config = members.behind(proxy)

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 from integration.conftest import CHILDREN, Site, Sites
+from integration.tapped_relay import what_it_holds
 from transport.proxies import USER, SmallProxy
 
 from p2pcodistill.errors import NamespaceError
@@ -29,8 +30,9 @@ NUM_STEPS = 60
 Prefix = Callable[[str], tuple[str, ...]]
 
 
-def as_a_relay_is_installed() -> tuple[str, ...]:
-    """The command `p2pcodistill`, for which only the relay's requirements, and theirs, can be imported."""
+def as_a_relay_is_installed(tap: Path, release: str = "new") -> tuple[str, ...]:
+    """The command `p2pcodistill`, for which only the relay's requirements, and theirs, can be imported. All that it receives
+    goes into the file `tap`."""
 
     def plain(requirement: str) -> str:
         return re.sub("[_.]", "-", re.split(r"[^\w.-]", requirement)[0].lower())
@@ -47,7 +49,8 @@ def as_a_relay_is_installed() -> tuple[str, ...]:
     ]
     assert {"torch", "numpy"} <= {*absent}
     code = f"import runpy, sys; sys.modules.update(dict.fromkeys({absent}))"
-    return sys.executable, "-c", f"{code}; runpy.run_module('p2pcodistill', run_name='__main__')"
+    script = str(Path(__file__).with_name("tapped_relay.py"))
+    return sys.executable, "-c", f"{code}; runpy.run_path({script!r}, run_name='__main__')", str(tap), release
 
 
 def make_members(sites: Sites, names: list[str], *, hub_at: str | None = None) -> tuple[Site, list[Site]]:
@@ -64,7 +67,7 @@ def make_members(sites: Sites, names: list[str], *, hub_at: str | None = None) -
             peer |= {"only_relays": True, "address": hub_at or address} if peer["name"] == "hub" else {}
         member.write(table)
     for number, site in enumerate(training, start=1):
-        site.set(global_model={"weight": 100.0 * number**2})
+        site.set(global_model={"weight": 100.0 * number**2}, cards={"fields": ["progress"]})
     return hub, training
 
 
@@ -77,7 +80,7 @@ async def train_through_restarts(
     hub: Site, training: list[Site], restart_proxy: Callable[[], Awaitable[None]], prefix: Prefix
 ) -> None:
     """The first site is behind the proxy. It stands still during each restart, so that training outlasts them."""
-    relay = (*prefix("hub"), *as_a_relay_is_installed(), "node", str(hub.file))
+    relay = (*prefix("hub"), *as_a_relay_is_installed(hub.folder / "tap"), "node", str(hub.file))
     await hub.start(command=relay)
     path = os.pathsep.join(filter(None, [str(CHILDREN), os.environ.get("PYTHONPATH")]))
     for site in training:
@@ -119,6 +122,12 @@ async def train_through_restarts(
         assert {record["origin"] for record in site.all("frame-fetched", step=NUM_STEPS)} == others
     assert len(hub.all("node-started")) == 2 and not hub.all("group-started")
     assert not hub.all("relay-started") and not hub.all("relay-reads")
+    num_fetched_bytes = sum(record["num_bytes"] for record in ward.all("frame-fetched"))
+    assert (hub.folder / "tap").stat().st_size > num_fetched_bytes, "it has all gone through there"
+    assert (
+        what_it_holds([hub.folder / "tap", hub.folder / "hub.log", *hub.run_folder.rglob("*")], training)
+        == set()
+    )
 
 
 def require_no_password(folder: Path, user: str) -> None:
@@ -144,9 +153,23 @@ async def test_sites_that_only_dial_out_end_with_one_model_although_proxy_and_re
     require_no_password(sites.folder, USER)
 
 
+async def test_an_older_relay_still_serves_and_the_same_search_finds_everything_there(sites: Sites) -> None:
+    hub, training = make_members(sites, ["north", "south"])
+    await hub.start(command=(*as_a_relay_is_installed(hub.folder / "tap", "old"), "node", str(hub.file)))
+    for site in training:
+        await site.start()
+    for member in (*training, hub):
+        assert await member.wait() == 0, member.log()
+    assert len({site.model_bytes() for site in training}) == 1
+    for paths in ([hub.folder / "tap"], hub.run_folder.rglob("*")):
+        assert what_it_holds(paths, training) == {"manifest", "card", "weights"}
+    warning = "hub runs an older release, so the relay hub can read this site's checkpoints and card"
+    assert warning in (sites.folder / "north.log").read_text()
+
+
 async def test_a_relay_is_checked_and_stopped_without_torch(sites: Sites) -> None:
     hub, _ = make_members(sites, ["north", "south"])
-    relay = (*as_a_relay_is_installed(), "node", str(hub.file))
+    relay = (*as_a_relay_is_installed(hub.folder / "tap"), "node", str(hub.file))
     await hub.start("--check", command=relay)
     assert await hub.wait() == 0, hub.log()
     assert (

@@ -126,3 +126,9 @@ def test_chunks_stay_within_bounds_and_manifests_small():
         assert chunk_bytes & (chunk_bytes - 1) == 0
         assert -(-num_frame_bytes // chunk_bytes) <= MAX_CHUNKS
     assert choose_chunk_bytes(64 << 30, 1.0) == MAX_CHUNK_BYTES
+
+
+def test_students_behind_a_relay_share_the_cap_for_it():
+    caps, through = UploadCaps(None, {"hub": 10 * MBIT}), {"lima": "hub", "oslo": "hub"}
+    meter = LinkMeter(["lima", "oslo", "zug"], caps, dict, dict, lambda peer: 0, lambda peer: True, through)
+    assert meter.student_rates_bytes_per_s() == {"lima": 5 * MBIT, "oslo": 5 * MBIT}

@@ -154,3 +154,13 @@ def test_caps_are_read_from_a_sites_file() -> None:
     config = NodeConfig(name="berlin", peers=peers, max_upload_mbit=8.0)
     assert UploadCaps.of(config) == UploadCaps(1e6, {"oslo": 2.5e5})
     assert UploadCaps.of(NodeConfig(name="berlin")) == UploadCaps()
+
+
+def test_the_cap_for_a_relay_holds_for_all_peers_behind_it_together() -> None:
+    site = Site(UploadCaps(None, {"hub": 1e6}), {"lima": CHUNK, "oslo": CHUNK})
+    site.shaper = Shaper(
+        UploadCaps(None, {"hub": 1e6}), max_requests=4, through={"lima": "hub", "oslo": "hub"}
+    )
+    site.run(100)
+    assert site.served["lima"] == pytest.approx(50e6, rel=0.02)
+    assert site.served["oslo"] == pytest.approx(50e6, rel=0.02)
