@@ -93,6 +93,17 @@ class DeviceError(GroupError):
     """The machine has fewer GPUs than its ranks need."""
 
 
+class BeginAgainError(GroupError):
+    """The workers have learnt something that the global model must not have, or that it has in another version, for the
+    reason `why`. A node launches them anew, without their training checkpoints."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(
+            f"{why}, so training cannot go on from where it is: delete the training checkpoints that the script has "
+            "written, and start it again"
+        )
+
+
 class CrashLoopError(GroupError):
     """The site's workers crashed more often than the node may restart them. Another start may help, as after any crash."""
 

@@ -24,7 +24,8 @@ class Inbox:
     `announced` is the newest version that each teacher is known to have. It may be newer than the one on offer, and still be
     on its way. `known_ages_s` tells how many seconds ago versions were announced, if that was before this launch.
     `trusted_from` lists teachers whose key was revoked: versions before this one no longer teach. `finished` teachers
-    will announce nothing more.
+    will announce nothing more. If the node `has_recovered` this site's own lost frames, it publishes nothing more of this
+    launch.
     """
 
     offers: Mapping[str, Offer] = field(default_factory=dict)
@@ -33,6 +34,7 @@ class Inbox:
     trusted_from: Mapping[str, Version] = field(default_factory=dict)
     known_ages_s: Mapping[str, Mapping[Version, float]] = field(default_factory=dict)
     finished: frozenset[str] = frozenset()
+    has_recovered: bool = False
 
     @property
     def newest(self) -> dict[str, Version]:

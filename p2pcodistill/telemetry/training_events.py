@@ -268,13 +268,23 @@ class MembersGivenUp(Event):
 
 @dataclass(frozen=True, slots=True)
 class ContributionLeftOut(Event):
-    """The training of `member` has diverged. Of another member, the whole contribution is left out of the global model; of
-    this site, at least its last interval."""
+    """The training of `member`, which is this site, has diverged, and its last interval is left out of the global model.
+    Earlier releases also told this of other members."""
 
     name: ClassVar[str] = "contribution-left-out"
     step: int
     member: str
     why: str
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingBegunAgain(Event):
+    """The site has given up its contribution, and trains again `without` these revoked members. With differential privacy,
+    it cannot make the `num_spent` steps again."""
+
+    name: ClassVar[str] = "training-begun-again"
+    without: list[str]
+    num_spent: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,6 +295,10 @@ class GlobalModelFinished(Event):
     more. `left_out` and `refused` say why a member's contribution, or its newest version, did not go in. The `confirmed`
     members have ended with the same model, the `differing` ones with another. `harmful` has, for each member without which
     the model would be far better at this site, the validation loss with and without it.
+
+    If it `lacks_majority`, other members may have agreed on another model. `lineage` has the digests of the stages before
+    this `stage`. Training has begun again `without` these members; the contributions of the `retired` have stayed. Of the
+    `capped` ones, only that share counts. A site that `has_unseen_data` has not trained on the data that it has now.
     """
 
     name: ClassVar[str] = "global-model-finished"
@@ -298,6 +312,13 @@ class GlobalModelFinished(Event):
     confirmed: list[str]
     differing: list[str]
     harmful: dict[str, list[float]] = field(default_factory=dict)
+    lacks_majority: bool = False
+    stage: int = 1
+    lineage: dict[str, str] = field(default_factory=dict)
+    without: list[str] = field(default_factory=list)
+    retired: list[str] = field(default_factory=list)
+    capped: dict[str, float] = field(default_factory=dict)
+    has_unseen_data: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from p2pcodistill.telemetry.training_events import (
     MembersAwaited,
     MembersGivenUp,
     OwnModelCompared,
+    TrainingBegunAgain,
 )
 
 GLOBAL_MODEL_EVENTS = (
@@ -21,7 +22,10 @@ GLOBAL_MODEL_EVENTS = (
     MembersAwaited,
     MembersGivenUp,
     OwnModelCompared,
+    TrainingBegunAgain,
 )
+_MIN_KEPT_SHARE = 0.5
+"""The cap shortens honest contributions a little, too."""
 _WAITS = {"start": "to start", "pace": "to catch up", "end": "to finish"}
 
 
@@ -65,13 +69,24 @@ def event_in_words(event: Event, site: str) -> str | None:
             return f"has diverged before step {event.step}, and does not add that to the global model: {event.why}"
         case ContributionLeftOut():
             return f"leaves {event.member} out of the global model: {event.why}"
+        case TrainingBegunAgain():
+            spent = (
+                f"; {event.num_spent} of its steps are spent from its privacy budget, and are not made again"
+            )
+            return (
+                f"trains again from the start, without {_listed(event.without)}, so that the global model owes nothing to a "
+                f"revoked member{spent * bool(event.num_spent)}"
+            )
         case GlobalModelFinished():
-            num_others = len(event.steps.keys() - {site})
+            num_others = len(event.steps.keys() - {site, *event.retired})
             confirmed = len(event.steps.keys() & event.confirmed)
             others = (
                 f"; {confirmed} of {num_others} other members have confirmed the same" if num_others else ""
             )
-            return f"ends with the global model {event.digest}, trained by {_listed([*event.steps]) or 'nobody'}{others}"
+            trained = _listed([name for name, step in event.steps.items() if step]) or "nobody"
+            stage = f" in stage {event.stage}" * (event.stage > 1)
+            without = f", anew without {_listed(event.without)}" * bool(event.without)
+            return f"ends with the global model {event.digest}, trained{stage} by {trained}{without}{others}"
         case OwnModelCompared(float(loss), float(global_loss), True, is_clear=False):
             rows = (
                 f" on {event.num_rows} validation row{'s' * (event.num_rows > 1)}" if event.num_rows else ""
@@ -106,9 +121,35 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
             f"{name} after step {end.steps[name]}" if end.steps.get(name) else name for name in end.unfinished
         ]
         advice = "when they have finished, run the same command again to take that in"
+        if end.lacks_majority:
+            advice += (
+                ". Until most members confirm this model, they may end with another one. If they have left for good, list "
+                "them under `retired`, or have the lead run `p2pcodistill revoke --keep`"
+            )
+        is_fault = len(end.steps) < 2 or end.lacks_majority
+        found.append((f"the global model lacks the training of {_listed(parts)}; {advice}", is_fault))
+    elif end.lacks_majority and not (end.differing or end.refused):
+        advice = "run the same command again while their nodes run"
         found.append(
-            (f"the global model lacks the training of {_listed(parts)}; {advice}", len(end.steps) < 2)
+            (f"most members have not confirmed that they have the same global model; {advice}", True)
         )
+    if end.has_unseen_data:
+        advice = "to go on from this model with them, see `p2pcodistill continue --help`"
+        found.append(
+            (
+                f"its data have changed since it trained, and nothing was trained on the new ones; {advice}",
+                True,
+            )
+        )
+    for name, kept_share in end.capped.items():
+        if kept_share < _MIN_KEPT_SHARE:
+            advice = "check that site, and that most members have trained"
+            found.append(
+                (
+                    f"global_model.max_share holds {name} to {kept_share:.2g} of its contribution; {advice}",
+                    False,
+                )
+            )
     for name, event in state.left_out.items():
         if name == site:
             advice = "lower the learning rate, or check this site's data"
@@ -116,8 +157,8 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
         elif name in end.left_out:
             found.append((f"the training of {name} has diverged, and is left out: {event.why}", False))
     if end.differing:
-        advice = "run the same command again there, and compare `revoked` in the sites' files"
-        found.append((f"{_listed(end.differing)} ended with another global model; {advice}", False))
+        advice = "run the same command again there while this site's node runs, and then here"
+        found.append((f"{_listed(end.differing)} ended with another global model; {advice}", True))
     for name, (loss, without) in end.harmful.items():
         advice = "if other members name it too, check its labels, or revoke it and run the same command again"
         evidence = f"the validation loss is {loss:.3f} with it, and {without:.3f} without"
