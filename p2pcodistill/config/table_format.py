@@ -7,7 +7,7 @@ import re
 import unicodedata
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, FiniteFloat
 
 from p2pcodistill.config.strict import PositiveInt, StrictModel, read_by
 from p2pcodistill.errors import ConfigError
@@ -45,7 +45,7 @@ class TableFormat(StrictModel):
     """How this site's tables were saved. Most files need none of these keys, and sites need not agree on them."""
 
     encoding: Annotated[str, read_by(_encoding)] | None = None
-    """Encoding of tables without a byte-order mark, such as `cp1252` (Excel in western Europe); by default UTF-8."""
+    """Encoding of tables without a byte-order mark, such as `cp1250` (Excel in central Europe); by default UTF-8."""
     separator: Annotated[str, read_by(_separator)] | None = None
     """The character between cells; by default a comma, semicolon, tab or bar, whichever the header has."""
     quotes: Literal["doubled", "backslash", "none"] | None = None
@@ -55,12 +55,16 @@ class TableFormat(StrictModel):
     columns: tuple[str, ...] = ()
     """The names of all columns, in their order, for tables without a header."""
     sheet: str | None = None
-    """The sheet of a workbook; by default the only one that has the task's columns."""
+    """The sheet of a workbook, or the data frame in a file of R; by default the only one that has the task's columns."""
     json_key: str | None = None
     """The key under which a JSON file lists its rows, such as `data` or `result.rows`; by default the only such key."""
     decimal: Literal[".", ","] | None = None
     """The decimal mark of numbers; by default the one that the first rows have."""
     missing: tuple[str, ...] | None = None
     """What stands for a missing value, besides an empty cell; by default `NA`, `NULL`, `NaN`, `?` and the like."""
+    values: dict[str, dict[str, str | bool | int | FiniteFloat]] = Field(default_factory=dict)
+    """By column, values to read as others: `{ smoker = { 1 = "no", 2 = "yes" }, crp = { "<0.1" = 0.05, 999 = "" } }`."""
+    units: dict[str, Annotated[str, Field(min_length=1)]] = Field(default_factory=dict)
+    """By column, the unit that its cells have beside the number: `{ sbp = "mmHg", ef = "%" }`. Any other is refused."""
     max_missing_share: Annotated[float, Field(ge=0, le=1)] = 0.5
     """Rows that lack their text or label are left out and counted. Refuse the data if more than this share do."""

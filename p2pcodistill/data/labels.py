@@ -10,6 +10,7 @@ from typing import Any
 from p2pcodistill.config.table_format import simplified
 from p2pcodistill.data.columns import is_short, listed
 from p2pcodistill.data.formats.base import Table
+from p2pcodistill.data.values import Labelled, answer_of, spelling_of
 from p2pcodistill.errors import DataError
 
 _NUMBER = re.compile(r"[+-]?\d{1,30}(?:\.\d{1,30})?", re.ASCII)
@@ -18,11 +19,30 @@ _QUOTED = re.compile("'([^']*)'|\"([^\"]*)\"")
 _MAX_KNOWN = 100_000
 
 
+class Answers:
+    """Finds yes and no among some `simplified` names, in any spelling. 1 and 0 only count if the names are these two."""
+
+    def __init__(self, names: Sequence[str]) -> None:
+        self._is_asked = len(names) == 2 and {answer_of(name, is_asked=True) for name in names} == {
+            True,
+            False,
+        }
+        answers = [answer_of(name, is_asked=self._is_asked) for name in names]
+        self._places = {
+            answer: answers.index(answer) for answer in (True, False) if answers.count(answer) == 1
+        }
+
+    def index_of(self, plain: str) -> int | None:
+        """The place of the name that gives the same answer as `plain`; None if there is none."""
+        answer = answer_of(plain, is_asked=self._is_asked)
+        return None if answer is None else self._places.get(answer)
+
+
 class ClassFinder:
     """Finds the class of a label, whatever its case and spaces.
 
     A spreadsheet makes 1.0 of 1 and 1 of 01, so whole numbers are compared as numbers, unless the classes are codes such as
-    250 and 401.9. No other label is changed: E11.0 is not E11.
+    250 and 401.9. All spellings of yes are equal, and so are those of no. No other label is changed: E11.0 is not E11.
     """
 
     def __init__(self, classes: Sequence[str], key: str = "task.classes") -> None:
@@ -36,6 +56,7 @@ class ClassFinder:
                 self._numbers[Decimal(name)] = None if Decimal(name) in self._numbers else index
         free = "".join(mark for mark in ",;|" if not any(mark in name for name in classes))
         self._between = re.compile(f"[{free}\n]")
+        self._answers = Answers([*self._plain])
         self._has_codes = any(number != int(number) for number in self._numbers)
 
     def find(self, table: Table, value: Any, row: int, column: str) -> int | None:
@@ -45,7 +66,10 @@ class ClassFinder:
         """
         label = table.as_written(value, row, column)
         index = self._index_of(label, is_number=not isinstance(value, str | bytes))
-        if index is None and not table.is_missing(label):
+        if index is None and isinstance(value, Labelled):
+            code = table.as_written(value.code, row, column)
+            index = self._index_of(code, is_number=not isinstance(value.code, str))
+        if index is None and not table.is_missing(value if isinstance(value, str) else label):
             shown = f"the label {label.strip()!r}" if is_short(label) else f"the long text in {column!r}"
             raise DataError(
                 f"{table.place(row)}: {shown} is not one of {self._key} ({listed(self._classes, like=label[:60])}): "
@@ -79,9 +103,11 @@ class ClassFinder:
             return index
         plain = simplified(label)
         if (index := self._plain.get(plain)) is None:
+            if (index := self._answers.index_of(spelling_of(plain))) is not None:
+                return index
             if is_number and _NUMBER.fullmatch(plain):  # the file has not kept its spelling
                 return self._numbers.get(Decimal(plain))
-            if not self._has_codes and (whole := _WHOLE.fullmatch(plain)):
+            if not self._has_codes and (whole := _WHOLE.fullmatch(spelling_of(plain))):
                 index = self._numbers.get(Decimal(whole[1]))
         if index is not None and len(self._known) < _MAX_KNOWN:
             self._known[label] = index

@@ -1,11 +1,11 @@
-"""Opens tables as people and spreadsheets save them: CSV and its relatives, JSON, JSON Lines, Parquet, Excel workbooks and
-`hf:` data sets; also gzipped, or alone in a ZIP archive.
+"""Opens tables as people and spreadsheets save them: CSV and its relatives, JSON, JSON Lines, Parquet, Feather, Excel
+workbooks, files of SPSS, Stata, SAS and R, and `hf:` data sets; also gzipped, or alone in a ZIP archive.
 
     table = open_table(path, config.format, wanted={"task.label_column": "label"})
     for row, (label,) in table.rows(["label"]):
         text = table.as_text(label, row, "label")
 
-Rows are streamed, so memory does not grow with a table. Nothing here imports torch or numpy.
+Rows are streamed where the format allows it. Importing this loads neither torch nor numpy.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ from p2pcodistill.data.formats.base import Table
 from p2pcodistill.data.formats.delimited import has_columns, open_delimited
 from p2pcodistill.data.formats.hub_table import HubTable
 from p2pcodistill.data.formats.json_rows import JsonTable
-from p2pcodistill.data.formats.parquet import ParquetTable
+from p2pcodistill.data.formats.parquet import FeatherTable, ParquetTable
+from p2pcodistill.data.formats.r_frame import RTable
+from p2pcodistill.data.formats.statistical import READERS, StatisticalTable
 from p2pcodistill.data.formats.workbook import open_workbook
 from p2pcodistill.data.hub import HubSource
 from p2pcodistill.data.unpacking import content_name
@@ -33,10 +35,22 @@ _DELIMITED = (".csv", ".tsv", ".tab")
 MAYBE_DELIMITED = (".txt", ".data", ".dat", ".psv")
 _JSON_LINES = (".jsonl", ".ndjson")
 _PARQUET = (".parquet", ".pq")
+_FEATHER = (".feather", ".arrow")
+_R = (".rds", ".rdata", ".rda")
 _WORKBOOKS = (".xlsx", ".xlsm")
 _OTHER_WORKBOOKS = (".xls", ".ods", ".numbers")
-_TABLES = (*_DELIMITED, ".json", *_JSON_LINES, *_PARQUET, *_WORKBOOKS, *_OTHER_WORKBOOKS)
-_ENDINGS = ".csv, .tsv, .jsonl, .json, .parquet, .xlsx"
+_TABLES = (
+    *_DELIMITED,
+    ".json",
+    *_JSON_LINES,
+    *_PARQUET,
+    *_FEATHER,
+    *_R,
+    *READERS,
+    *_WORKBOOKS,
+    *_OTHER_WORKBOOKS,
+)
+_ENDINGS = ".csv, .tsv, .jsonl, .json, .parquet, .feather, .xlsx, .sav, .dta, .sas7bdat, .xpt, .rds"
 
 
 def open_table(path: Path, format: TableFormat | None = None, wanted: Columns | None = None) -> Table:
@@ -57,6 +71,16 @@ def _open(path: Path, format: TableFormat, wanted: Columns) -> Table:
     suffix = Path(content_name(path)).suffix
     if suffix in _PARQUET:
         return ParquetTable(path, format)
+    if suffix in _FEATHER:
+        return FeatherTable(path, format)
+    if suffix in READERS:
+        return StatisticalTable(path, format, suffix)
+    if suffix in _R:
+        return RTable(path, format, wanted)
+    if suffix in (".pkl", ".pickle"):
+        raise DataError(
+            f"{path} is a pickle, which can run code when it is read: save the table as Parquet or CSV"
+        )
     if suffix in (".json", *_JSON_LINES):
         return JsonTable(path, format, wanted, has_lines=suffix in _JSON_LINES)
     if suffix in _WORKBOOKS:
@@ -67,7 +91,9 @@ def _open(path: Path, format: TableFormat, wanted: Columns) -> Table:
         )
     if suffix in (*_DELIMITED, *MAYBE_DELIMITED) or format.separator is not None:
         return open_delimited(path, format, wanted)
-    raise DataError(f"{path}: the format of a table follows from its name: rename it to {_ENDINGS}")
+    raise DataError(
+        f"{path}: the format of a table follows from its name: rename it to {_ENDINGS}, or save it as one of these"
+    )
 
 
 def is_table(path: Path) -> bool:

@@ -139,7 +139,7 @@ def test_cells_are_whole(tmp_path: Path, name: str, content: str, texts: list[st
         ("a.csv", "id,text\n1,first\nSECRET\n2,b\n", "row 3, has 1 cell.*line breaks"),
         ("a.csv", "id,text,x,y\n1,first\nSECRET,a,b\n", "row 2, has 2 cell.*line breaks"),
         ("a.csv", 'id,text\n1,"SECRET\n2,well\n3,scar of 2"\n4,b\n', "row 2: a quote seems to join 3 rows"),
-        ("a.csv", "text\nwell\nMüde\n".encode("cp1252"), r"line 3, is not UTF-8.*task\.format\.encoding"),
+        ("a.csv", "text\nwell\nMüde\n".encode("mac_roman"), r"line 3, is not UTF-8.*task\.format\.encoding"),
         ("a.json", '[\n{"text":"a"},\n{"text":"b" "x":1}\n]', "line 3, column 13, is not valid JSON"),
         ("a.json", '[{"text":"a"},\n{"text":"b"}', "line 2, column 13.*ends too early"),
         ("a.json", '{"train":[{"text":"a"}],"test":[{"text":"b"}]}', r"json_key.*'train', 'test'"),

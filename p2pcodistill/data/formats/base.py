@@ -3,18 +3,30 @@
 from __future__ import annotations
 
 import datetime
+import logging
 import math
+import re
 from abc import ABC, abstractmethod
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence, Sized
 from contextlib import closing, suppress
 from decimal import Decimal
 from functools import cached_property
 from itertools import islice
 from typing import Any, TypeAlias
 
-from p2pcodistill.config.table_format import TableFormat
+from p2pcodistill.config.table_format import TableFormat, simplified
 from p2pcodistill.data.columns import ColumnNames, listed
-from p2pcodistill.data.values import MISSING, decimal_mark_of, parse_number
+from p2pcodistill.data.formats.blocks import Block
+from p2pcodistill.data.recoding import Recoding
+from p2pcodistill.data.values import (
+    MISSING,
+    Labelled,
+    answer_of,
+    decimal_mark_of,
+    parse_number,
+    spelling_of,
+    spelt,
+)
 from p2pcodistill.errors import DataError, escaped
 
 Rows: TypeAlias = Generator[tuple[int, list[Any]], None, None]
@@ -24,6 +36,9 @@ MAX_ROW_CHARS = 16 << 20
 SAMPLE_ROWS = 1000
 """So many rows at the top show how a table was written."""
 _MAX_SAMPLE_CELLS = 100_000
+_THOUSANDS_OR_DECIMALS = re.compile(r"\s*[+-]?[1-9]\d{0,2}\.\d{3}\s*")
+_MIN_THOUSANDS = 3
+_logger = logging.getLogger("p2pcodistill")
 
 
 class Table(ABC):
@@ -34,15 +49,36 @@ class Table(ABC):
 
     _row_word = "row"
     _columns: ColumnNames
+    _suggests_decimal_comma = False
+    is_quiet = False
+    """Set this for a look at a table that is read again later, so that nothing is noted twice."""
 
     def __init__(self, source: object, format: TableFormat) -> None:
         self.source, self.format = source, format
         self._missing = frozenset(("", *(MISSING if format.missing is None else format.missing)))
+        self.missing_numbers = frozenset(
+            number
+            for text in format.missing or ()
+            if (number := parse_number(text, format.decimal or ".")) is not None
+        )
+        """The numbers among `format.missing`, which are gaps however they are spelt."""
+        values, units = (
+            {simplified(name): given for name, given in key.items()} for key in (format.values, format.units)
+        )
+        self._recodings = {
+            name: Recoding(name, values.get(name, {}), units.get(name)) for name in (*values, *units)
+        }
+        self._noted: set[str] = set()
 
     @property
     def names(self) -> tuple[str, ...]:
         """The names of the columns, as the table spells them. Columns without one, such as an index, are left out."""
         return tuple(filter(None, self._columns.names))
+
+    @property
+    def unnamed(self) -> tuple[int, ...]:
+        """The numbers of the columns that have values but no name, apart from the first, which is an index."""
+        return ()
 
     def has(self, name: str) -> bool:
         """Whether there is such a column, whatever its case and spaces."""
@@ -59,9 +95,44 @@ class Table(ABC):
         """Yield the number of each row that is not blank, as a spreadsheet counts it, and its values in `columns` (by
         default `names`).
 
-        Values are as the file has them: texts in CSV; also None, numbers, dates, bytes, lists and dicts in other formats.
+        Values are as the file has them, unless `format.values` or `format.units` replace them: texts in CSV; also None,
+        numbers, dates, bytes, lists and dicts in other formats.
         """
-        return self._rows([self.find(name) for name in (self.names if columns is None else columns)])
+        names = self.names if columns is None else columns
+        rows = self.saved_rows(names)
+        recoders = [(place, recode) for place, name in enumerate(names) if (recode := self.recoder(name))]
+        return _recoded(rows, recoders) if recoders else rows
+
+    def saved_rows(self, columns: Sequence[str], after: int = 0) -> Rows:
+        """Like `rows`, but nothing is replaced. To go on `after` one of its `blocks`, give the last row of that."""
+        assert not after, "only tables that have blocks can go on after one"
+        return self._rows([self.find(name) for name in columns])
+
+    def blocks(self, numbers: Sequence[str], texts: Sequence[str]) -> Generator[Block, None, None]:
+        """Yield the first rows by columns, as far as that is faster and gives the same as `saved_rows`, which has the rest.
+
+        `numbers` are wanted as `as_number` reads them, but may come as `texts`. It raises nothing for what is in the rows.
+        """
+        yield from ()
+
+    def recoder(self, column: str) -> Callable[[Any, int], Any] | None:
+        """What makes a value of `rows` from one of `saved_rows` and its row; None if nothing changes in this column."""
+        if not self._recodings or (recoding := self._recodings.get(simplified(column))) is None:
+            return None
+
+        def recode(value: Any, row: int) -> Any:
+            try:
+                return recoding.apply(value)
+            except DataError as error:
+                raise DataError(f"{self.place(row)}: {error}") from None
+
+        return recode
+
+    def note(self, message: str) -> None:
+        """Log a warning about how the table is read, once."""
+        if not self.is_quiet and message not in self._noted:
+            self._noted.add(message)
+            _logger.warning("%s", message)
 
     def place(self, row: int) -> str:
         """Where a row is, for messages: `notes.csv, row 7`."""
@@ -69,10 +140,14 @@ class Table(ABC):
 
     def is_missing(self, value: Any) -> bool:
         """Whether a value is empty, NaN, or a text that stands for a missing value."""
+        if isinstance(value, Labelled) and self.is_missing(value.code):
+            return True
         if isinstance(value, str):
-            return value.strip() in self._missing
+            return value.strip() in self._missing or bool(
+                self.missing_numbers and "." in value and parse_number(value, ".") in self.missing_numbers
+            )
         if isinstance(value, int | float | Decimal) and not isinstance(value, bool):
-            return value != value or (self.format.missing is not None and _spelt(value) in self._missing)
+            return value != value or value in self.missing_numbers
         return value is None
 
     def as_text(self, value: Any, row: int, column: str) -> str:
@@ -92,7 +167,7 @@ class Table(ABC):
             case bool():
                 return str(value).lower()
             case int() | float() | Decimal():
-                return "" if value != value else _spelt(value)
+                return "" if value != value else spelt(value)
             case datetime.date() | datetime.time():
                 return str(value).removesuffix(" 00:00:00")
             case bytes():
@@ -105,7 +180,10 @@ class Table(ABC):
         raise DataError(f"{self.place(row)}: the column {column!r} does not hold text: name one that does")
 
     def as_number(self, value: Any, row: int, column: str) -> float | None:
-        """A value as a number, which may be infinite; NaN if it is missing, and None if it is no number."""
+        """A value as a number, which may be infinite; NaN if it is missing, and None if it is no number. In a column that
+        has nothing else, yes is 1 and no is 0."""
+        if isinstance(value, Labelled):
+            value = None if self.is_missing(value) else value.code
         if not isinstance(value, str):
             if self.is_missing(value):
                 return math.nan
@@ -115,6 +193,20 @@ class Table(ABC):
                 return math.inf if value > 0 else -math.inf
         if value.strip() in self._missing:
             return math.nan
+        number = self._parsed(value, row, column)
+        if number is None:
+            is_answer = (answer := answer_of(simplified(value))) is not None and simplified(
+                column
+            ) in self._questions
+            return float(bool(answer)) if is_answer else None
+        return math.nan if number in self.missing_numbers else number
+
+    def _parsed(self, value: str, row: int, column: str) -> float | None:
+        if self._has_open_points(column) and _THOUSANDS_OR_DECIMALS.fullmatch(value):
+            raise DataError(
+                f"{self.place(row)}: the point of a number in {column!r} may set apart thousands or decimals: set "
+                'task.format.decimal to "," or "."'
+            )
         if self._decimal != "," and "_" not in value:
             try:
                 return float(value)
@@ -132,9 +224,9 @@ class Table(ABC):
 
     def as_numbers(self, values: Sequence[Any], rows: Sequence[int], column: str) -> list[float | None]:
         """`as_number` for many values of a column. Plain ones take a fraction of the time."""
-        if self.format.missing is None and self._decimal != ",":
-            with suppress(TypeError, ValueError):
-                if "_" not in "".join(values):
+        if self.format.missing is None and {*map(type, values)} == {str} and self._decimal != ",":
+            with suppress(ValueError):
+                if "_" not in "".join(values) and not self._has_open_points(column):
                     return [float(value) if value else math.nan for value in values]
         return [self.as_number(value, row, column) for value, row in zip(values, rows, strict=True)]
 
@@ -149,12 +241,48 @@ class Table(ABC):
 
     @cached_property
     def _decimal(self) -> str | None:
-        if self.format.decimal is not None:
-            return self.format.decimal
+        return self.format.decimal or decimal_mark_of(
+            cell for cells in self._sample.values() for cell in cells
+        )
+
+    def _has_open_points(self, column: str) -> bool:
+        return bool(self._open_points) and simplified(column) in self._open_points
+
+    @cached_property
+    def _open_points(self) -> set[str]:
+        """The columns in which 1.234 may well be 1234: nothing shows the decimal mark, and either the separator is that of
+        countries with a decimal comma, or the column also has numbers such as 987."""
+        if self._decimal is not None:
+            return set()
+        return {
+            simplified(name)
+            for name, cells in self._sample.items()
+            if decimal_mark_of(cells) != "." and (self._suggests_decimal_comma or _seem_thousands(cells))
+        }
+
+    @cached_property
+    def _questions(self) -> set[str]:
+        """The columns that begin with nothing but yes, no, 1, 0 and gaps. Among other numbers, yes is not 1."""
+        return {
+            simplified(name)
+            for name, cells in self._sample.items()
+            if all(
+                self.is_missing(cell) or answer_of(spelling_of(str(cell)), is_asked=True) is not None
+                for cell in cells
+            )
+        }
+
+    @cached_property
+    def _sample(self) -> dict[str, list[Any]]:
+        """The first rows by column, without long cells."""
         names = [name for name in self._columns.names if len(self._columns.spellings(name)) == 1]
+        num_rows = max(1, min(SAMPLE_ROWS, _MAX_SAMPLE_CELLS // max(1, len(names))))
         with closing(self._rows(names)) as rows:
-            cells = (cell for _, values in islice(rows, SAMPLE_ROWS) for cell in values)
-            return decimal_mark_of(islice(cells, _MAX_SAMPLE_CELLS))
+            columns = zip(*(values for _, values in islice(rows, num_rows)), strict=True)
+        return {
+            name: [cell for cell in cells if not isinstance(cell, Sized) or len(cell) < 100]
+            for name, cells in zip(names, columns, strict=False)
+        }
 
     def _instead_of(self, name: str, key: str) -> str:
         """What to do about a column that is not there."""
@@ -166,10 +294,18 @@ class Table(ABC):
         """Like `rows`, for names as the table spells them."""
 
 
-def _spelt(number: float | Decimal) -> str:
-    """A column of whole numbers becomes one of floats if a value is missing, so 1.0 is spelt 1."""
-    is_whole = isinstance(number, int) or (math.isfinite(number) and number == int(number))
-    return str(int(number) if is_whole else number)
+def _recoded(rows: Rows, recoders: Sequence[tuple[int, Callable[[Any, int], Any]]]) -> Rows:
+    with closing(rows):
+        for row, values in rows:
+            for place, recode in recoders:
+                values[place] = recode(values[place], row)
+            yield row, values
+
+
+def _seem_thousands(values: Sequence[Any]) -> bool:
+    cells = [value for value in values if isinstance(value, str)]
+    num_pointed = sum(_THOUSANDS_OR_DECIMALS.fullmatch(cell) is not None for cell in cells)
+    return num_pointed >= _MIN_THOUSANDS and any(len(cell) == 3 and cell.isdecimal() for cell in cells)
 
 
 def too_long(place: str) -> DataError:
@@ -179,8 +315,8 @@ def too_long(place: str) -> DataError:
     )
 
 
-def needs_library(source: object, library: str) -> DataError:
+def needs_library(source: object, library: str, extra: str = "tables") -> DataError:
     """The refusal of a format whose optional library is not installed."""
     return DataError(
-        f"{source} needs the {library} library: pip install '.[tables]' in the clone of p2pcodistill"
+        f"{source} needs the {library} library: pip install '.[{extra}]' in the clone of p2pcodistill"
     )

@@ -8,22 +8,25 @@ from __future__ import annotations
 
 import csv
 import io
-import logging
 import re
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
+from itertools import islice
 from pathlib import Path
+from typing import TypeAlias
 
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.data.columns import Columns
 from p2pcodistill.data.formats.base import MAX_ROW_CHARS, Rows, too_long
-from p2pcodistill.data.formats.grid import GridTable, Header, Record, find_header, rows_with, top_of
-from p2pcodistill.data.formats.text import PIECE_CHARS, opened_text
+from p2pcodistill.data.formats.blocks import Block, Layout, read_blocks
+from p2pcodistill.data.formats.grid import TOTALS, GridTable
+from p2pcodistill.data.formats.header import Header, Record, find_header, rows_with, top_of
+from p2pcodistill.data.formats.text import PIECE_CHARS, is_western, opened_text
 from p2pcodistill.data.unpacking import opened
-from p2pcodistill.errors import DataError
+from p2pcodistill.errors import DataError, escaped
 from p2pcodistill.files.encoding import declared_encoding
 
 SEPARATORS = (",", ";", "\t", "|")
@@ -32,10 +35,14 @@ _NO_SEPARATOR = "\x1f"
 _NAMED_SEPARATOR = re.compile(r'"?sep=(.)"?[;,\t]*(?:\r\n|\r|\n)', re.IGNORECASE)
 """The first line of a file from Excel may say what follows."""
 _ESCAPED = re.compile(r'\\(["\\])')
+_QUOTED_NAMES = re.compile(r'"[^"]+"(?: "[^"]+")+')
+_Layout: TypeAlias = tuple[Header, str, list[Record]]
+"""A header, the separator with which it was found, and the first rows."""
 _DIGITS = re.compile(r"\d+")
 _MAX_SHAPE_CHARS = 40
+_MIN_BLOCK_BYTES = 1 << 18
+"""A smaller file is read before pyarrow is imported."""
 _SAMPLE_BYTES, _HEADER_CHARS = 1 << 16, 1024
-_logger = logging.getLogger("p2pcodistill")
 csv.field_size_limit(max(csv.field_size_limit(), MAX_ROW_CHARS))  # the default refuses texts of 128 kB
 
 
@@ -92,6 +99,9 @@ class _Records:
 
 def open_delimited(path: Path, format: TableFormat, wanted: Columns) -> DelimitedTable:
     """Find the separator and the header. Raises DataError."""
+    is_encoding_guessed = format.encoding is None and is_western(path)
+    if is_encoding_guessed:
+        format = format.model_copy(update={"encoding": "cp1252"})
     with opened_text(path, format.encoding) as text:
         named = _NAMED_SEPARATOR.match(text.readline(100))
     given = format.separator or (named and named[1])
@@ -99,6 +109,13 @@ def open_delimited(path: Path, format: TableFormat, wanted: Columns) -> Delimite
     for separator in (given,) if given else SEPARATORS:
         if top := _top_of_file(path, format, separator):
             layouts.append((find_header(top, wanted, format, path), separator, top))
+    if (
+        layouts
+        and not given
+        and not format.columns
+        and (spaced := _with_spaces(path, format, wanted, layouts))
+    ):
+        layouts = [spaced]
     if not layouts and format.header_row:
         raise DataError(f"{path} has no row {format.header_row}: correct task.format.header_row")
     if not layouts:
@@ -124,7 +141,39 @@ def open_delimited(path: Path, format: TableFormat, wanted: Columns) -> Delimite
         for _, other, rows in layouts
         if other != separator
     )
-    return DelimitedTable(path, format, header, separator, below, is_separator_guessed=is_guessed)
+    return DelimitedTable(
+        path,
+        format,
+        header,
+        separator,
+        below,
+        is_separator_guessed=is_guessed or (separator == " " and not given),
+        is_encoding_guessed=is_encoding_guessed,
+    )
+
+
+def _with_spaces(
+    path: Path, format: TableFormat, wanted: Columns, others: Sequence[_Layout]
+) -> _Layout | None:
+    """The layout with spaces between cells, as R's `write.table` has it, if it fits where no other separator does."""
+    if any(header.has_wanted or (not wanted and len(header.names) > 1) for header, _, _ in others):
+        return None
+    top = _top_of_file(path, format, " ")
+    header = find_header(top, wanted, format, path) if top else None
+    widths = {len(cells) for _, cells in top[1:]}
+    if (
+        header is None
+        or header.row != top[0][0]
+        or header.is_data
+        or len(header.names) < 2
+        or len(widths) != 1
+    ):
+        return None
+    fits = header.has_wanted
+    if not wanted:
+        with opened_text(path, format.encoding) as text:
+            fits = _QUOTED_NAMES.fullmatch(text.readline(MAX_ROW_CHARS).strip()) is not None
+    return (header, " ", top) if fits and widths.pop() - len(header.names) in (0, 1) else None
 
 
 def has_columns(path: Path) -> bool:
@@ -134,6 +183,8 @@ def has_columns(path: Path) -> bool:
         head = file.read(_SAMPLE_BYTES)
     mark, encoding = declared_encoding(head)
     text, format = head[len(mark) :].decode(encoding, errors="replace"), TableFormat()
+    if _QUOTED_NAMES.fullmatch(text.partition("\n")[0].strip()):
+        return True
     for separator in SEPARATORS:
         if separator not in text[:_HEADER_CHARS] or "\0" in text:
             continue
@@ -178,17 +229,24 @@ class DelimitedTable(GridTable):
         top: Sequence[Record],
         *,
         is_separator_guessed: bool,
+        is_encoding_guessed: bool,
     ) -> None:
         widths = Counter(len(cells) for _, cells in top)
-        self._is_separator_guessed = is_separator_guessed
+        self._is_separator_guessed, self._is_encoding_guessed = is_separator_guessed, is_encoding_guessed
+        self._suggests_decimal_comma = separator == ";"
         self._has_row_names = _has_row_names(path, format, header, separator, top)
         if self._has_row_names:
-            header = replace(header, names=["", *header.names])
+            header = replace(header, names=["", *header.names], unnamed=())
         super().__init__(path, format, header)
         self._path = path
         self._separator = separator if len(header.names) > 1 else _NO_SEPARATOR
         self._num_named = max((index for index, name in enumerate(header.names, 1) if name), default=0)
         self._usual_width = max(len(header.names), *(width for width, _ in widths.most_common(1)), 0)
+        if widths[len(header.names)]:  # so not every row ends with a further separator
+            self._usual_width = len(header.names)
+        last_cells = [cells[self._num_named - 1] for _, cells in top if len(cells) >= self._num_named > 1]
+        self._may_hide_spills = separator == "," and 2 * last_cells.count("") >= len(last_cells) > 0
+        """A text can spill into a last column that is mostly empty, and leave the number of cells as it is."""
         self._shapes = {
             (index, _shape(cells[index]))
             for _, cells in top
@@ -201,6 +259,8 @@ class DelimitedTable(GridTable):
 
     def guesses(self, columns: Sequence[str]) -> Iterator[str]:
         """See `Table`."""
+        if self._is_encoding_guessed:
+            yield f'only the rows of {self.source} show its encoding: set task.format.encoding = "cp1252"'
         if self._is_separator_guessed:
             shown = "tab" if self._separator == "\t" else self._separator
             yield f'only the rows of {self.source} show its separator: set task.format.separator = "{shown}"'
@@ -210,20 +270,59 @@ class DelimitedTable(GridTable):
             yield f'only the rows of {self.source} show how it writes quotes: set task.format.quotes = "{self._quotes}"'
         yield from super().guesses(columns)
 
+    def blocks(self, numbers: Sequence[str], texts: Sequence[str]) -> Generator[Block, None, None]:
+        """See `Table`."""
+        header, separator = self._header, self._separator
+        is_plain = separator in SEPARATORS and header.units_row is None and not self._may_hide_spills
+        if not is_plain or self._path.stat().st_size < _MIN_BLOCK_BYTES:
+            return
+        with suppress(DataError):  # `saved_rows` raises it in its turn
+            if self._quotes != "doubled" or self._num_named < len(header.names):
+                return
+            places = {name: header.names.index(self.find(name)) for name in (*numbers, *texts)}
+            shared = {places[name] for name in texts}
+            parsed = {
+                name: places[name]
+                for name in numbers
+                if places[name] not in shared and not self.recoder(name) and not self._has_open_points(name)
+            }
+            others = {name: place for name, place in places.items() if name not in parsed}
+            decimal = (self._decimal if parsed else None) or "."
+            # With an index, the header begins with an empty cell, and is known by its second.
+            first = header.names[0] or f'"{separator}"{header.names[1]}'
+            starts = [*TOTALS, first, first.replace('"', "")]
+            layout = Layout(separator, len(header.names), decimal, self._missing, starts)
+            self._note_encoding()
+            with opened_text(self._path, self.format.encoding) as text:
+                if header.row:
+                    _Records(text, separator, self._quotes).skip(header.row)
+                yield from read_blocks(text, layout, header.row + 1, parsed, others)
+
+    def _note_encoding(self) -> None:
+        if self._is_encoding_guessed:
+            self.note(
+                f"{escaped(str(self.source))} is not UTF-8, and is read as Windows-1252, as Excel writes it in western "
+                "Europe and America: if it is from elsewhere, set task.format.encoding"
+            )
+
     def _instead_of(self, name: str, key: str) -> str:
         fix = super()._instead_of(name, key)
         if self._separator != _NO_SEPARATOR or self.format.columns:
             return fix
         return f"{fix}; it has one column, unless task.format.separator names another than , ; | and tab"
 
-    def _whole_rows(self) -> Rows:
+    def _whole_rows(self, after: int = 0) -> Rows:
+        self._note_encoding()
         width, header = self._num_named, self._header
-        quotes, first_name = self._quotes, header.names[0]
+        quotes, first_name, may_hide_spills = self._quotes, header.names[0], self._may_hide_spills
         lone_rows: list[int] = []  # with a single cell: a footer, unless more rows follow
         short = (0, 0)  # the number and the cells of the last row that had too few
         with opened_text(self._path, self.format.encoding) as text:
             records = _Records(text, self._separator, quotes)
             records.skip(header.row)
+            if after:  # in blocks, each row is a line
+                deque(islice(text, after - header.row), maxlen=0)
+                records.number = after
             try:
                 for number, cells in records:
                     if not cells:
@@ -248,14 +347,18 @@ class DelimitedTable(GridTable):
                             raise self._broken(*short)
                         short = (number, len(cells))
                         cells += [""] * (width - len(cells))
+                    elif may_hide_spills and _seems_cut(records.lines[0], cells):
+                        may_hide_spills = False
+                        self.note(
+                            f"{self.place(number)}: a text seems to be cut at its comma, and to go on in "
+                            f"{header.names[width - 1]!r}: if so, put it in double quotes"
+                        )
                     yield number, cells
             except csv.Error as error:
                 raise self._badly_quoted(records, error) from None
         if lone_rows:
-            _logger.warning(
-                "left out: %d row(s) with a single cell at the end, from %s",
-                len(lone_rows),
-                self.place(lone_rows[0]),
+            self.note(
+                f"left out: {len(lone_rows)} row(s) with a single cell at the end, from {self.place(lone_rows[0])}"
             )
 
     def _badly_quoted(self, records: _Records, error: csv.Error) -> DataError:
@@ -354,6 +457,12 @@ class DelimitedTable(GridTable):
                     num_against += 1
 
 
+def _seems_cut(line: str, cells: Sequence[str]) -> bool:
+    """Whether only the last comma of a row is followed by a space, as in prose."""
+    is_prose = len(cells) > 2 and cells[-1][:1].isalpha() and cells[-2][-1:].isalpha()
+    return is_prose and line.count(", ") == 1 and line.rstrip("\r\n").endswith(f"{cells[-2]}, {cells[-1]}")
+
+
 def _has_doubled_quotes(line: str, cells: Sequence[str]) -> bool:
     return any('"' in cell and '"' + cell.replace('"', '""') + '"' in line for cell in cells)
 
@@ -366,14 +475,14 @@ def _shape(cell: str) -> str:
 def _has_row_names(
     path: Path, format: TableFormat, header: Header, separator: str, top: Sequence[Record]
 ) -> bool:
-    """Whether the first column has no cell in the header, as R's `write.table` leaves it: all names are in quotes."""
+    """Whether the first column has no cell in the header, as R's `write.table` leaves it: all names are in quotes, or the
+    rows are numbered. With commas, the further cell could be the decimals of a number."""
     if not top or header.row != 1 or any(len(cells) != len(header.names) + 1 for _, cells in top):
         return False
     with opened_text(path, format.encoding) as text:
         first, second = text.readline(MAX_ROW_CHARS), text.readline(MAX_ROW_CHARS)
-    return (
-        first.rstrip("\r\n") == separator.join(f'"{name}"' for name in header.names)
-        and second.startswith(f'"{top[0][1][0]}"{separator}')
-        and len({cells[0] for _, cells in top}) == len(top)
-        and any(cells[-1] for _, cells in top)
-    )
+    names = [cells[0] for _, cells in top]
+    is_quoted = first.rstrip("\r\n") == separator.join(f'"{name}"' for name in header.names)
+    is_quoted &= second.startswith(f'"{names[0]}"{separator}')
+    is_numbered = separator != "," and len(names) > 2 and all(map(str.isdecimal, names))
+    return (is_quoted or is_numbered) and len({*names}) == len(top) and any(cells[-1] for _, cells in top)

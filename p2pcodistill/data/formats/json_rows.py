@@ -78,10 +78,9 @@ class JsonTable(Table):
         self._columns = ColumnNames([name for name in names if self._spellings[name][:1] == [name]])
         self._knows_all_names = num_rows != max_rows
 
-    def rows(self, columns: Sequence[str] | None = None) -> Rows:
+    def saved_rows(self, columns: Sequence[str], after: int = 0) -> Rows:
         """See `Table`. Of keys that differ only in case, a row's value is that of the very name, if it has it."""
-        names = self.names if columns is None else columns
-        return self._rows([name if name in self._spellings else self.find(name) for name in names])
+        return self._rows([name if name in self._spellings else self.find(name) for name in columns])
 
     def _rows(self, names: Sequence[str]) -> Rows:
         wanted = set(names)

@@ -1,11 +1,12 @@
-"""Reads Parquet files, a few rows of the chosen columns at a time."""
+"""Reads Parquet and Feather files, a few rows of the chosen columns at a time."""
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.data.columns import ColumnNames, shorten
@@ -18,47 +19,50 @@ _BUFFER_BYTES = 1 << 20
 _PANDAS_INDEX = "__index_level_"
 
 
-class ParquetTable(Table):
+class _ArrowTable(Table):
     """Its rows are counted from 1, since it has no header."""
+
+    _kind: str
 
     def __init__(self, path: Path, format: TableFormat) -> None:
         super().__init__(path, format)
         self._path = path
-        with self._opened() as file:
-            names = file.schema_arrow.names
+        with self._opened() as content:
+            names = self._names(content)
         self._columns = ColumnNames([name for name in names if not name.startswith(_PANDAS_INDEX)])
 
+    @abstractmethod
+    def _names(self, content: BinaryIO) -> list[str]:
+        """The names of all columns."""
+
+    @abstractmethod
+    def _batches(self, content: BinaryIO, names: list[str]) -> Iterator[Any]:
+        """Yield record batches that have these columns."""
+
     @contextmanager
-    def _opened(self) -> Iterator[Any]:
+    def _opened(self) -> Iterator[BinaryIO]:
         try:
             import pyarrow as pa
-            import pyarrow.parquet as pq
         except ImportError:
             raise needs_library(self._path, "pyarrow") from None
         with opened_to_seek(self._path) as content:
             try:
-                with pq.ParquetFile(content, buffer_size=_BUFFER_BYTES, pre_buffer=False) as file:
-                    yield file
+                yield content
             except (pa.ArrowException, OSError, UnicodeDecodeError) as error:
                 if getattr(error, "errno", None) is not None:
                     raise  # of the disk, not of the content
                 raise DataError(
-                    f"{self._path} is not a Parquet file, or corrupted ({shorten(str(error))}): write it again"
+                    f"{self._path} is not a {self._kind} file, or corrupted ({shorten(str(error))}): write it again"
                 ) from None
 
     def _rows(self, names: Sequence[str]) -> Rows:
         distinct = list(dict.fromkeys(names))
-        with self._opened() as file:
-            self._require_usual_sizes(file.metadata)
+        with self._opened() as content:
             number = 1
-            for batch in file.iter_batches(_BATCH_ROWS, columns=distinct, use_threads=False):
+            for batch in self._batches(content, distinct):
                 columns = {name: self._values(batch.column(name), name, number) for name in distinct}
                 yield from enumerate(map(list, zip(*(columns[name] for name in names), strict=True)), number)
                 number += batch.num_rows
-
-    def _require_usual_sizes(self, metadata: Any) -> None:
-        num_bytes = sum(metadata.row_group(index).total_byte_size for index in range(metadata.num_row_groups))
-        require_usual_ratio(num_bytes, self._path.stat().st_size, self._path)
 
     def _values(self, column: Any, name: str, first_row: int) -> list[Any]:
         try:
@@ -81,3 +85,47 @@ class ParquetTable(Table):
                 else "a value that is out of range"
             )
             raise DataError(f"{self.place(row)}: {name!r} has {what}: write the file again") from None
+
+
+class ParquetTable(_ArrowTable):
+    """A Parquet file."""
+
+    _kind = "Parquet"
+
+    def _names(self, content: BinaryIO) -> list[str]:
+        import pyarrow.parquet as pq
+
+        with pq.ParquetFile(content) as file:
+            return list(file.schema_arrow.names)
+
+    def _batches(self, content: BinaryIO, names: list[str]) -> Iterator[Any]:
+        import pyarrow.parquet as pq
+
+        with pq.ParquetFile(content, buffer_size=_BUFFER_BYTES, pre_buffer=False) as file:
+            groups = map(file.metadata.row_group, range(file.metadata.num_row_groups))
+            num_bytes = sum(group.total_byte_size for group in groups)
+            require_usual_ratio(num_bytes, self._path.stat().st_size, self._path)
+            yield from file.iter_batches(_BATCH_ROWS, columns=names, use_threads=False)
+
+
+class FeatherTable(_ArrowTable):
+    """A file in Arrow's own format, which is version 2 of Feather."""
+
+    _kind = "Feather"
+
+    def _names(self, content: BinaryIO) -> list[str]:
+        return list(self._reader(content).schema.names)
+
+    def _batches(self, content: BinaryIO, names: list[str]) -> Iterator[Any]:
+        file, num_bytes = self._reader(content), 0
+        for batch in map(file.get_batch, range(file.num_record_batches)):
+            batch.validate(full=True)  # the buffers are used as they are in the file
+            num_bytes += batch.nbytes
+            require_usual_ratio(num_bytes, self._path.stat().st_size, self._path)
+            for start in range(0, batch.num_rows, _BATCH_ROWS):
+                yield batch.slice(start, _BATCH_ROWS)
+
+    def _reader(self, content: BinaryIO) -> Any:
+        from pyarrow import ipc
+
+        return ipc.open_file(content, options=ipc.IpcReadOptions(use_threads=False))

@@ -1,4 +1,4 @@
-"""Reads a sheet of an Excel workbook (`.xlsx`): the values that Excel last showed, not the formulas."""
+"""Reads a sheet of an Excel workbook (`.xlsx`): the values that Excel last computed, not the formulas."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import warnings
 import zipfile
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import cached_property
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,9 @@ from typing import Any
 from p2pcodistill.config.table_format import TableFormat, simplified
 from p2pcodistill.data.columns import Columns, listed
 from p2pcodistill.data.formats.base import Rows, needs_library
-from p2pcodistill.data.formats.grid import GridTable, Header, find_header, rows_with, top_of
+from p2pcodistill.data.formats.grid import GridTable
+from p2pcodistill.data.formats.header import Header, find_header, rows_with, top_of
+from p2pcodistill.data.formats.sheet_marks import SheetMarks, marks_of
 from p2pcodistill.data.unpacking import opened_to_seek, require_usual_ratio
 from p2pcodistill.errors import DataError
 
@@ -74,14 +77,48 @@ class SheetTable(GridTable):
             yield f'only the rows of {self._path} show which sheet is meant: set task.format.sheet = "{self._title}"'
         yield from super().guesses(columns)
 
-    def _whole_rows(self) -> Rows:
-        width = len(self._header.names)
+    def saved_rows(self, columns: Sequence[str], after: int = 0) -> Rows:
+        """See `Table`. A formula that has no value is refused, unless it is among the totals."""
+        places = {self._header.names.index(self.find(name)) for name in columns}
+        formulas = (
+            (row, place)
+            for place in places
+            for row in self._marks.uncomputed.get(place, ())
+            if row > self._header.row
+        )
+        first, place = min(formulas, default=(_MAX_SHEET_ROWS + 1, 0))
+        with closing(super().saved_rows(columns, after)) as rows:
+            for number, values in rows:
+                if number >= first:
+                    break
+                yield number, values
+        if first not in (_MAX_SHEET_ROWS + 1, self._totals_row):
+            raise DataError(
+                f"{self.place(first)}: {self._header.names[place]!r} has a formula whose value was never computed: open "
+                "the file in Excel or LibreOffice, and save it again"
+            )
+
+    @cached_property
+    def _marks(self) -> SheetMarks:
+        with _opened(self._path) as book:
+            return marks_of(book, self._title)
+
+    def _whole_rows(self, after: int = 0) -> Rows:
+        names, marks, has_noted = self._header.names, self._marks, False
         with _opened(self._path) as book, closing(_cells_of(book[self._title])) as rows:
-            for number, cells in rows:
+            for number, cells in marks.filled_down(rows, self._header.row):
                 if number > self._header.row and any(
                     cell is not None and str(cell).strip() for cell in cells
                 ):
-                    yield number, cells + [None] * (width - len(cells))
+                    cells += [None] * (len(names) - len(cells))
+                    for _, first, last in marks.merged.get(number, ()):
+                        if not has_noted and any(names[first + 1 : last + 1]) and cells[first] is not None:
+                            has_noted = True
+                            self.note(
+                                f"{self.place(number)}, is the first with a cell that is merged across columns: its "
+                                f"value only counts for {names[first]!r}; unmerge it, and fill in the others"
+                            )
+                    yield number, cells
 
 
 def _cells_of(sheet: Any) -> Rows:
