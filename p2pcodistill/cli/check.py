@@ -23,7 +23,7 @@ from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.workers.group_process import require_script
 from p2pcodistill.privacy.ledger import require_ledger
 from p2pcodistill.runfolder import CONFIG_FILE, RunPaths, is_locked, require_access
-from p2pcodistill.tasks.data_summary import summarise_data
+from p2pcodistill.tasks.data_summary import ColumnOverview, overview_of, summarise_data
 from p2pcodistill.tasks.preflight import is_read_early, require_own_data
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.transport.base import check_address, split_address
@@ -144,15 +144,18 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
     if not is_own and config.task.starts_alike:
         yield f"loading {getattr(config.task, 'pretrained', 'the model')} and the data, which takes a while ..."
     data, training = ([], "") if is_own else _check_workers(config, plan, is_running=is_running)
+    columns = ColumnOverview([], []) if is_own else overview_of(plan.task)
     if is_own:
         yield f"{config.name} can start: its settings and key are in order."
+    elif columns.doubts:
+        yield f"{config.name} can start: its settings and key are in order, but see the warnings about its data."
     elif data or is_read_early(config.task):
         yield f"{config.name} can start: its settings, key and data are in order."
     else:
         yield f"{config.name} can start: its settings and key are in order. Its data will only be read then."
     if is_running:
         yield "its node is running now: stop it first, or restart it for changes to take effect"
-    yield from data
+    yield from (*data, *columns.lines, *columns.warnings)
     if config.consortium is not None:
         standing = Standing(config, base_folder)
         names = ", ".join(member.name for member in standing.listed.members)

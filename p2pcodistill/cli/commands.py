@@ -289,6 +289,7 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.node import Node
         from p2pcodistill.node.process import RESTARTING
         from p2pcodistill.report.terminal.live import make_view
+        from p2pcodistill.tasks.data_summary import overview_of
         from p2pcodistill.tasks.preflight import require_own_data
         from p2pcodistill.telemetry.state.ending import tell_endings
 
@@ -299,6 +300,8 @@ def _node(options: argparse.Namespace) -> int:
         return _write_job_key(config, base_folder, options.job_key)
     if config.uses_task:
         require_own_data(config, base_folder)
+        for warning in overview_of(config.task.located_in(base_folder)).warnings:
+            print(f"p2pcodistill: {escaped(warning)}", file=sys.stderr)
 
     async def run() -> int:
         with make_view(f"{config.run}: {config.name}", sys.stdout) as view:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from logging.handlers import BufferingHandler
 
 from p2pcodistill.config.tasks import (
@@ -34,6 +35,30 @@ def summarise_data(task: TaskConfig, *, batch_size: int, num_ranks: int) -> list
     return [f"data: {summary}", *warnings]
 
 
+@dataclass(frozen=True, slots=True)
+class ColumnOverview:
+    """`lines` say how each column of a site's tables is read, and `doubts` what the user should look at."""
+
+    lines: list[str]
+    doubts: list[str]
+
+    @property
+    def warnings(self) -> list[str]:
+        """The doubts as lines to print."""
+        return [f"warning: {doubt}" for doubt in self.doubts]
+
+
+def overview_of(task: TaskConfig) -> ColumnOverview:
+    """The columns of the files of `task`, whose paths are absolute; empty if it has no such files. Raises DataError for
+    what the workers would refuse in the first rows."""
+    describe_columns = offered(task.name, "check", "describe_columns")
+    if describe_columns is None or not task.data or any(map(is_hub_source, task.data)):
+        return ColumnOverview([], [])
+    with noted_warnings():  # the workers give them
+        overview: ColumnOverview = describe_columns(task)
+    return overview
+
+
 @contextmanager
 def noted_warnings() -> Iterator[list[str]]:
     """What the readers warn of within this context; it is not printed."""
@@ -46,4 +71,4 @@ def noted_warnings() -> Iterator[list[str]]:
         yield warnings
     finally:
         logger.removeHandler(handler)
-        warnings += [record.getMessage() for record in handler.buffer]
+        warnings += dict.fromkeys(record.getMessage() for record in handler.buffer)

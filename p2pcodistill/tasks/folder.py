@@ -3,6 +3,7 @@
 | module | has |
 |---|---|
 | `check` | `check_data` and `describe_data`, both `(config, *, batch_size, num_ranks)`; either may be left out |
+| | `describe_columns(config)`, for tasks that learn from the columns of a table |
 | `task` | `make_task(spec, *, rank, num_ranks, device)`, and `make_model(config)` if that needs no data or download |
 | `saved` | `load(config, path, device)`, for `evaluate` and `predict`; see `tasks/saved.py` |
 """

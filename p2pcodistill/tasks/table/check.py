@@ -8,16 +8,22 @@ from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.data.formats.base import Table
 from p2pcodistill.data.labels import ClassFinder
 from p2pcodistill.errors import DataError
+from p2pcodistill.tasks.data_summary import noted_warnings
 from p2pcodistill.tasks.table.features import find_features
+from p2pcodistill.tasks.table.overview import describe_columns
 from p2pcodistill.tasks.table.sources import labelled_tables
+
+__all__ = ["check_data", "describe_columns"]
 
 
 def check_data(config: TableConfig, *, batch_size: int, num_ranks: int) -> None:
     """Raise DataError if a table lacks a column, if its first rows have one that cannot be learnt from, or if any row
     lacks its group."""
     if config.data:
-        features = find_features(config)
+        with noted_warnings():  # the workers give them
+            features = find_features(config)
         for table in labelled_tables([*config.data, *config.held_out], config):
+            table.is_quiet = True
             features.require_in(table)
             if config.group_column:
                 _require_groups(table, table.find(config.group_column, "task.group_column"), config)

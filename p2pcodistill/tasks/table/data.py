@@ -6,7 +6,7 @@ Axes of arrays: N rows, D columns of numbers, C columns of categories.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
@@ -51,12 +51,15 @@ class SiteRows:
     train: NDArray[np.uint32]
     held_out: Rows
     groups: NDArray[np.uint64] | None = None
+    categories: dict[str, dict[int, str]] = field(default_factory=dict)
+    """See `Encoder.categories`."""
 
 
 def load_site_rows(config: TableConfig, features: Features) -> SiteRows:
     """Read and split the rows. Without `held_out`, one in eight is held out, from each class, and with all its copies or the
     rest of its group. Raises DataError, which names the file and the fix."""
-    rows, keys_N = _read(config.data, config, features)
+    encoder = Encoder(features, config)
+    rows, keys_N = _read(config.data, config, features, encoder)
     source = ", ".join(map(str, config.data)) or "the example"
     if not config.classes and config.measured_columns != () and _has_two_values(rows.labels_N):
         raise DataError(
@@ -68,7 +71,7 @@ def load_site_rows(config: TableConfig, features: Features) -> SiteRows:
         keys_N = _mixed(np.add(keys_N, np.arange(len(rows), dtype=np.uint64)))
     is_trained_N = np.ones(len(rows), bool)
     if config.held_out:
-        given, given_keys_N = _read(config.held_out, config, features)
+        given, given_keys_N = _read(config.held_out, config, features, encoder)
         held_out = given.take(spread_evenly(config.max_held_out_examples, len(given)).numpy())
         if tells_apart:
             common = given_keys_N[np.isin(given_keys_N, keys_N, kind="sort")].tolist()
@@ -81,14 +84,16 @@ def load_site_rows(config: TableConfig, features: Features) -> SiteRows:
     train = np.arange(len(rows), dtype=np.uint32)[is_trained_N]
     if config.num_shards > 1 or config.max_examples:
         train = train[_choose_shards(rows.labels_N[train], keys_N[train], config)]
-    return SiteRows(rows, train, held_out, keys_N[train] if config.group_column else None)
+    return SiteRows(rows, train, held_out, keys_N[train] if config.group_column else None, encoder.categories)
 
 
-def _read(paths: Sequence[Path], config: TableConfig, features: Features) -> tuple[Rows, NDArray[np.uint64]]:
+def _read(
+    paths: Sequence[Path], config: TableConfig, features: Features, encoder: Encoder
+) -> tuple[Rows, NDArray[np.uint64]]:
     """The rows, and the key of each one's group or content."""
     # These grow in place, where joining arrays at the end would need twice the memory.
     numbers, codes, labels, keys = (bytearray() for _ in range(4))
-    for part in Encoder(features, config).labelled(labelled_tables(paths, config), config.group_column):
+    for part in encoder.labelled(labelled_tables(paths, config), config.group_column):
         numbers += part.numbers_BD.tobytes()
         codes += part.codes_BC.tobytes()
         labels += part.labels_B.tobytes()

@@ -9,26 +9,34 @@ Axes of arrays: B rows, D columns of numbers, C columns of categories.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pcodistill.config.table_format import category_of
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.data.batches import RowBatch, row_batches
 from p2pcodistill.data.formats.base import Table
+from p2pcodistill.data.formats.blocks import Block
 from p2pcodistill.data.labels import ClassFinder
 from p2pcodistill.data.left_out import LeftOutRows
 from p2pcodistill.data.validation import group_key, key_of
+from p2pcodistill.data.values import Labelled, split_unit
 from p2pcodistill.errors import DataError
+from p2pcodistill.tasks.table.categories import ListedCategories, unlisted_category
+from p2pcodistill.tasks.table.comparison import Comparison, Trained
 from p2pcodistill.tasks.table.features import Features
 
 ROW_BITS = 16
 _MAX_NUMBER = 1e18
 """Squares of larger ones would leave the range of float32."""
 _MAX_REMEMBERED = 100_000
+_MIN_COLUMNS_OF_BLANKS = 3
+"""With fewer columns, a row of gaps is an ordinary row."""
 
 
 def num_embeddings(features: Features, num_buckets: int) -> int:
@@ -51,20 +59,32 @@ class LabelledRows:
 
 
 class Encoder:
-    """Every method raises DataError, which names the row and column of a cell that it cannot use, but not the cell."""
+    """Every method raises DataError, which names the row and column of a cell that it cannot use, but not the cell.
 
-    def __init__(self, features: Features, config: TableConfig) -> None:
+    For a model that is `trained`, it finds categories in the spelling that the model knows, and holds the rows against
+    training: call `warn` after the last.
+    """
+
+    def __init__(self, features: Features, config: TableConfig, trained: Trained | None = None) -> None:
         self._features, self._config = features, config
         self._classes = ClassFinder(config.classes)
         self._listed: dict[str, dict[str, int]] = {}
+        self._finders: dict[str, ListedCategories] = {}
         self._first_bucket = 0
         for name, values in features.categories.items():
             if values:
                 self._listed[name] = {
                     value: row for row, value in enumerate(("", *values), self._first_bucket)
                 }
+                self._finders[name] = ListedCategories(values)
                 self._first_bucket += len(values) + 1
         self._remembered: dict[tuple[str, str], int] = {}
+        self.categories: dict[str, dict[int, str]] = {name: {} for name in features.categories}
+        """By column and code, the categories that were read, up to a hundred thousand; "" is a gap."""
+        self._gap_codes_C = np.array(self.gap_codes, np.int32)
+        self._is_counted_M = np.array([not name.startswith("redcap_") for name in features.names], bool)
+        """REDCap fills its own columns in every row."""
+        self._comparison = None if trained is None else Comparison(features, config, trained)
 
     @property
     def gap_codes(self) -> list[int]:
@@ -73,32 +93,115 @@ class Encoder:
 
     def inputs(self, batch: RowBatch) -> tuple[NDArray[np.float32], NDArray[np.int32]]:
         """(numbers_BD, codes_BC) of the rows."""
-        features = self._features
-        numbers_BD = np.empty((len(batch.rows), len(features.numbers)), np.float32)
-        for place, name in enumerate(features.numbers):
-            numbers_BD[:, place] = _numbers(
-                batch, name, "if the model is yet to be trained, task.categories can list the column"
-            )
-        codes_BC = np.empty((len(batch.rows), len(features.categories)), np.int32)
-        for place, name in enumerate(features.categories):
-            codes_BC[:, place] = self._codes(batch, name)
+        numbers_BD, codes_BC = self._inputs(batch)
+        self._compare(batch.table, numbers_BD, codes_BC)
         return numbers_BD, codes_BC
+
+    def is_blank(self, numbers_BD: NDArray[np.float32], codes_BC: NDArray[np.int32]) -> NDArray[np.bool_]:
+        """Which rows have no value at all, as those of other forms in a REDCap export."""
+        is_gap_BM = np.hstack([np.isnan(numbers_BD), codes_BC == self._gap_codes_C])[:, self._is_counted_M]
+        is_blank_B: NDArray[np.bool_] = np.logical_and(
+            is_gap_BM.all(axis=1), is_gap_BM.shape[1] >= _MIN_COLUMNS_OF_BLANKS
+        )
+        return is_blank_B
 
     def labelled(self, tables: Iterable[Table], group_column: str | None = None) -> Iterator[LabelledRows]:
         """Yield the rows of all `tables` that have a label. The others are left out, and counted in a warning."""
         label_column, left_out, num_kept = self._config.label_column, LeftOutRows(self._config.format), 0
         for table in tables:
             self._features.require_in(table)
-            groups = [table.find(group_column, "task.group_column")] if group_column else []
-            for batch in row_batches(table, [*self._features.names, label_column, *groups]):
-                (numbers_BD, codes_BC), labels_B = self.inputs(batch), self._labels(batch)
-                is_kept_B = ~np.isnan(labels_B)
-                for place in np.flatnonzero(~is_kept_B).tolist():
-                    left_out.add(table, batch.rows[place], label_column)
-                num_kept += int(is_kept_B.sum())
-                groups_B = _groups(batch, groups[0], is_kept_B) if groups else np.empty(0, np.uint64)
-                yield LabelledRows(numbers_BD[is_kept_B], codes_BC[is_kept_B], labels_B[is_kept_B], groups_B)
+            group = table.find(group_column, "task.group_column") if group_column else None
+            for rows, part in self._parts(table, group):
+                if (is_left_out_B := np.isnan(part.labels_B)).any():
+                    is_blank_B = self.is_blank(part.numbers_BD, part.codes_BC)
+                    for place in np.flatnonzero(is_left_out_B).tolist():
+                        left_out.add(table, rows[place], label_column, is_example=not is_blank_B[place])
+                    kept_B = ~is_left_out_B
+                    part = LabelledRows(
+                        part.numbers_BD[kept_B], part.codes_BC[kept_B], part.labels_B[kept_B], part.groups_B
+                    )
+                num_kept += len(part.labels_B)
+                self._compare(table, part.numbers_BD, part.codes_BC, part.labels_B)
+                yield part
         left_out.finish(num_kept)
+
+    def warn(self) -> None:
+        """Log in what the rows since the last call were unlike those of training."""
+        if self._comparison is not None:
+            self._comparison.warn()
+        self._remembered.clear()
+
+    def _compare(
+        self,
+        table: Table,
+        numbers_BD: NDArray[np.float32],
+        codes_BC: NDArray[np.int32],
+        labels_B: NDArray[np.float32] | None = None,
+    ) -> None:
+        if self._comparison is not None:
+            kept_B = ~self.is_blank(numbers_BD, codes_BC)
+            self._comparison.add(
+                table.source,
+                numbers_BD[kept_B],
+                codes_BC[kept_B],
+                None if labels_B is None else labels_B[kept_B],
+            )
+
+    def _parts(self, table: Table, group: str | None) -> Iterator[tuple[Sequence[int], LabelledRows]]:
+        """All rows with their numbers, also those without a label; only the others have a group."""
+        features, label = self._features, self._config.label_column
+        texts = [*features.categories, *([label] if self._config.classes else []), *filter(None, [group])]
+        numbers = [*features.numbers, *([] if self._config.classes else [label])]
+        done = range(0)
+        with closing(table.blocks(numbers, texts)) as blocks:
+            for block in blocks:
+                try:
+                    part = self._of_block(table, block, group)
+                except DataError:  # which is raised again below, with its row
+                    break
+                yield block.rows, part
+                done = range(done.start or block.rows.start, block.rows.stop)
+        for batch in row_batches(table, [*numbers, *texts], after=done):
+            (numbers_BD, codes_BC), labels_B = self._inputs(batch), self._labels(batch)
+            groups_B = _groups(batch, group, ~np.isnan(labels_B)) if group else np.empty(0, np.uint64)
+            yield batch.rows, LabelledRows(numbers_BD, codes_BC, labels_B, groups_B)
+
+    def _of_block(self, table: Table, block: Block, group: str | None) -> LabelledRows:
+        """Texts go the way of all others, but each distinct one only once."""
+
+        def column(name: str, encode: Callable[[RowBatch, str], Any]) -> Any:
+            if name in block.numbers:
+                numbers_B = block.numbers[name]
+                if table.missing_numbers:
+                    numbers_B = np.where(np.isin(numbers_B, [*table.missing_numbers]), np.nan, numbers_B)
+                return _in_range(numbers_B, table, block.rows, name)
+            distinct, index_B = block.texts[name]
+            batch = RowBatch(table, [block.rows[0]] * len(distinct), {table.find(name): distinct})
+            return np.asarray(encode(batch, name))[index_B]
+
+        numbers_BD, codes_BC = self._stacked(len(block.rows), column)
+        labels_B = column(self._config.label_column, lambda batch, _: self._labels(batch))
+        groups_B = np.empty(0, np.uint64)
+        if group:
+            keys_B = column(group, lambda batch, name: _groups(batch, name, np.ones(len(batch.rows), bool)))
+            groups_B = keys_B[~np.isnan(labels_B)]
+        return LabelledRows(numbers_BD, codes_BC, labels_B, groups_B)
+
+    def _inputs(self, batch: RowBatch) -> tuple[NDArray[np.float32], NDArray[np.int32]]:
+        return self._stacked(len(batch.rows), lambda name, encode: encode(batch, name))
+
+    def _stacked(
+        self, num_rows: int, column: Callable[[str, Callable[[RowBatch, str], Any]], Any]
+    ) -> tuple[NDArray[np.float32], NDArray[np.int32]]:
+        """(numbers_BD, codes_BC), given what applies an encoding to a `column`."""
+        features = self._features
+        numbers_BD = np.empty((num_rows, len(features.numbers)), np.float32)
+        for place, name in enumerate(features.numbers):
+            numbers_BD[:, place] = column(name, _numbers)
+        codes_BC = np.empty((num_rows, len(features.categories)), np.int32)
+        for place, name in enumerate(features.categories):
+            codes_BC[:, place] = column(name, self._codes)
+        return numbers_BD, codes_BC
 
     def _labels(self, batch: RowBatch) -> NDArray[np.float32]:
         column = self._config.label_column
@@ -115,22 +218,35 @@ class Encoder:
         for row, cell in zip(batch.rows, batch.cells(column), strict=True):
             text = cell if isinstance(cell, str) else batch.table.as_written(cell, row, column)
             if (code := remembered.get((column, text))) is None:
-                code = self._code(batch.table, text, row, column)
+                category = self.category(batch.table, cell, row, column)
+                code = self._pack(column, category)
+                if self._comparison is not None:
+                    self._comparison.meet(column, category, code)
                 if len(remembered) < _MAX_REMEMBERED:
                     remembered[column, text] = code
+                    self.categories[column].setdefault(code, category)
             codes.append(code)
         return codes
 
-    def _code(self, table: Table, text: str, row: int, column: str) -> int:
-        category, listed = category_of(text), self._listed.get(column, {})
-        if category not in listed and table.is_missing(text):  # a listed category may be called NA
-            category = ""
-        if listed and category not in listed:
-            raise DataError(
-                f"{table.place(row)}: the value in {column!r} is not one of task.categories: correct it, or list it "
-                "at all sites before training"
-            )
-        return self._pack(column, category)
+    def category(self, table: Table, cell: Any, row: int, column: str) -> str:
+        """The category that a `cell` of `table` stands for in one of the features' columns; "" for a gap."""
+        values = (cell, cell.code) if isinstance(cell, Labelled) else (cell,)
+        texts = [table.as_written(value, row, column) for value in values]
+        is_missing = table.is_missing(cell) or table.is_missing(texts[0])
+        if column in self._finders:
+            found = next(filter(None, map(self._finders[column].find, texts)), None)  # which may be called NA
+            if found is None and not is_missing:
+                raise DataError(
+                    f"{table.place(row)}: the value in {column!r} is not one of task.categories: correct it, map it in "
+                    "task.format.values, or list it at all sites before training"
+                )
+            return found or ""
+        if is_missing:
+            return ""
+        categories = [unlisted_category(text, self._features.spelling) for text in texts]
+        if self._comparison is None:
+            return categories[0]
+        return self._comparison.as_trained(column, categories, partial(self._pack, column))
 
     def _pack(self, column: str, category: str) -> int:
         if column in self._listed:
@@ -141,16 +257,29 @@ class Encoder:
         return first << ROW_BITS | second
 
 
-def _numbers(batch: RowBatch, column: str, other_fix: str) -> NDArray[np.float32]:
+def _numbers(
+    batch: RowBatch,
+    column: str,
+    other_fix: str = "if the model is yet to be trained, task.categories can list the column",
+) -> NDArray[np.float32]:
     numbers = batch.table.as_numbers(batch.cells(column), batch.rows, column)
     if None in numbers:
+        place = numbers.index(None)
+        cell = batch.cells(column)[place]
+        fix = "map it to a number in task.format.values, or list it in task.format.missing"
+        if isinstance(cell, str) and split_unit(cell):
+            fix = "or name its unit in task.format.units"
         raise DataError(
-            f"{batch.table.place(batch.rows[numbers.index(None)])}: the value in {column!r} is no number: correct it, or "
-            f"list it in task.format.missing; {other_fix}"
+            f"{batch.table.place(batch.rows[place])}: the value in {column!r} is no number: correct it, {fix}; {other_fix}"
         )
-    numbers_B = np.array(numbers, np.float64)
+    return _in_range(np.array(numbers, np.float64), batch.table, batch.rows, column)
+
+
+def _in_range(
+    numbers_B: NDArray[np.float64], table: Table, rows: Sequence[int], column: str
+) -> NDArray[np.float32]:
     if (is_huge_B := np.abs(numbers_B) > _MAX_NUMBER).any():
-        place = batch.table.place(batch.rows[int(is_huge_B.argmax())])
+        place = table.place(rows[int(is_huge_B.argmax())])
         raise DataError(
             f"{place}: the number in {column!r} is beyond {_MAX_NUMBER:g}: correct it, or leave the cell empty"
         )

@@ -5,11 +5,12 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
-import re
 from collections.abc import Generator, Sequence
 from contextlib import closing
 from itertools import islice
 from typing import Any
+
+from pydantic import Field
 
 from p2pcodistill.config.strict import StrictModel
 from p2pcodistill.config.table_format import category_of, simplified
@@ -17,11 +18,12 @@ from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.data.columns import listed
 from p2pcodistill.data.formats.base import SAMPLE_ROWS, Table
 from p2pcodistill.errors import DataError
+from p2pcodistill.tasks.table.categories import SPELLING, listed_categories
+from p2pcodistill.tasks.table.doubts import numbers_in_disguise
+from p2pcodistill.tasks.table.samples import MIN_ROWS_OF_IDS, Sample
 from p2pcodistill.tasks.table.sources import labelled_tables
 
 _MAX_SAMPLE_CELLS = 1_000_000
-_MIN_ROWS_OF_IDS = 20
-_NAME_OF_IDS = re.compile(r"(?:^|[\W_])(?:id|mrn|index)$|^unnamed: \d+$|^(?:patient|subject|record|case)id$")
 _logger = logging.getLogger("p2pcodistill")
 
 
@@ -31,6 +33,8 @@ class Features(StrictModel):
     numbers: tuple[str, ...]
     categories: dict[str, tuple[str, ...]]
     """Each with all its values, sorted; without any if they are hashed."""
+    spelling: int = Field(default=1, ge=1, le=SPELLING)
+    """See `categories.unlisted_category`."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -40,7 +44,8 @@ class Features(StrictModel):
     @property
     def digest(self) -> str:
         """The same at sites whose models can be combined."""
-        return hashlib.sha256(json.dumps([self.numbers, self.categories]).encode()).hexdigest()
+        categories = {name: [*map(category_of, values)] for name, values in self.categories.items()}
+        return hashlib.sha256(json.dumps([self.numbers, categories]).encode()).hexdigest()
 
     def require_in(self, table: Table) -> None:
         """Raise DataError unless `table` has all columns."""
@@ -56,10 +61,7 @@ def find_features(config: TableConfig) -> Features:
 
     Raises DataError for a table that lacks one of them, and for a column that seems to hold ids.
     """
-    categories = {
-        simplified(name): tuple(sorted({*map(category_of, values)}))
-        for name, values in config.categories.items()
-    }
+    categories = {simplified(name): listed_categories(values) for name, values in config.categories.items()}
     names = sorted(map(simplified, config.features) if config.features else _other_columns(config))
     known = {*categories, *map(simplified, config.scales)}
     samples = _samples_of([name for name in names if name not in known], config)
@@ -70,6 +72,9 @@ def find_features(config: TableConfig) -> Features:
     if ids := [
         name for name, sample in samples.items() if sample.has_ids(name, is_asked_for=name in asked_for)
     ]:
+        for name in ids:
+            if doubt := numbers_in_disguise(name, samples[name]):
+                raise DataError(f"{', '.join(map(str, config.data))}: {name!r} {doubt}")
         raise DataError(
             f"{', '.join(map(str, config.data))}: most rows differ in {listed(ids)}, as ids, dates and notes do: leave out "
             "such columns (task.ignored_columns, or task.group_column for a patient's id), or list them in "
@@ -83,6 +88,7 @@ def find_features(config: TableConfig) -> Features:
     return Features(
         numbers=tuple(name for name in names if name not in categories),
         categories=dict(sorted(categories.items())),
+        spelling=SPELLING,
     )
 
 
@@ -102,48 +108,13 @@ def _other_columns(config: TableConfig) -> set[str]:
     return names
 
 
-class _Sample:
-    """The first values of a column that are not missing."""
-
-    def __init__(self) -> None:
-        self.texts: list[str] = []
-        self._numbers: list[float] = []
-
-    def add(self, table: Table, value: Any, row: int, column: str) -> None:
-        if not table.is_missing(value):
-            self.texts.append(table.as_written(value, row, column))
-            # In CSV, true and false are no numbers either.
-            if not isinstance(value, bool) and (number := table.as_number(value, row, column)) is not None:
-                self._numbers.append(number)
-
-    @property
-    def has_numbers(self) -> bool:
-        """If most values are numbers, the others are mistakes, which the reader will name."""
-        return 2 * len(self._numbers) >= len(self.texts)
-
-    def has_ids(self, name: str, *, is_asked_for: bool) -> bool:
-        """Whether a model could only learn the rows by heart from this column."""
-        if len(self.texts) < _MIN_ROWS_OF_IDS:
-            return False
-        if not self.has_numbers:
-            is_named_so = _NAME_OF_IDS.search(name) is not None and not is_asked_for
-            return len({*self.texts}) > len(self.texts) / (10 if is_named_so else 2)
-        distinct = sorted({*self._numbers})
-        if is_asked_for or not all(number.is_integer() for number in distinct):
-            return False
-        is_counting = len(distinct) == len(self._numbers) == distinct[-1] - distinct[0] + 1
-        return is_counting or (
-            _NAME_OF_IDS.search(name) is not None and len(distinct) > len(self._numbers) / 10
-        )
-
-
-def _samples_of(names: Sequence[str], config: TableConfig) -> dict[str, _Sample]:
+def _samples_of(names: Sequence[str], config: TableConfig) -> dict[str, Sample]:
     """The values in the first rows, and of a column that has none there, its first ones further down."""
-    samples = {name: _Sample() for name in names}
+    samples = {name: Sample() for name in names}
     if not names:
         return samples
-    num_rows = max(_MIN_ROWS_OF_IDS, min(SAMPLE_ROWS, _MAX_SAMPLE_CELLS // len(names)))
-    with closing(_rows_of(names, config)) as rows:
+    num_rows = max(MIN_ROWS_OF_IDS, min(SAMPLE_ROWS, _MAX_SAMPLE_CELLS // len(names)))
+    with closing(first_rows(names, config)) as rows:
         for table, row, values in islice(rows, num_rows):
             for name, value in zip(names, values, strict=True):
                 samples[name].add(table, value, row, name)
@@ -152,15 +123,18 @@ def _samples_of(names: Sequence[str], config: TableConfig) -> dict[str, _Sample]
             table, row, values = found
             for place, name in list(unseen.items()):
                 samples[name].add(table, values[place], row, name)
-                if len(samples[name].texts) >= _MIN_ROWS_OF_IDS:
+                if len(samples[name].texts) >= MIN_ROWS_OF_IDS:
                     del unseen[place]
     return samples
 
 
-def _rows_of(
+def first_rows(
     names: Sequence[str], config: TableConfig
 ) -> Generator[tuple[Table, int, list[Any]], None, None]:
+    """Yield the table, the number and the cells of each row of `config.data`, for a look at them: nothing is noted of what
+    is left out. Raises DataError."""
     for table in labelled_tables(config.data, config):
+        table.is_quiet = True
         Features(numbers=tuple(names), categories={}).require_in(table)
         with closing(table.rows(names)) as rows:
             for row, values in rows:

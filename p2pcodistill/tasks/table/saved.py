@@ -6,7 +6,6 @@ Axes of arrays: B rows of a batch, N all rows, C columns of categories, K classe
 from __future__ import annotations
 
 import logging
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -25,7 +24,8 @@ from p2pcodistill.metrics.classification import score_classes
 from p2pcodistill.metrics.regression import score_numbers
 from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.tasks.model_folder import find_model, read_json
-from p2pcodistill.tasks.saved import PREDICTION, Predicted, class_columns
+from p2pcodistill.tasks.saved import PREDICTION, Predicted, class_columns, with_gaps
+from p2pcodistill.tasks.table.comparison import Trained
 from p2pcodistill.tasks.table.encoding import Encoder
 from p2pcodistill.tasks.table.features import Features
 from p2pcodistill.tasks.table.model import TableNetwork, embedding_rows
@@ -72,7 +72,6 @@ class SavedTableModel:
         self.features = parse_model(
             Features, read_json(folder / _FEATURES_FILE), source=str(folder / _FEATURES_FILE)
         )
-        self._encoder = Encoder(self.features, config)
         with torch.random.fork_rng(devices=[]):
             network = TableNetwork(self.features, config, Statistics.unknown(self.features, config))
         try:
@@ -86,26 +85,35 @@ class SavedTableModel:
                 f"{folder / _WEIGHTS_FILE} is missing, corrupted or of another model: copy the whole folder again"
             )
         network.load_state_dict(saved, strict=False)
-        self._is_trained_E = (
-            None if network.categories is None else network.categories.weight.detach().any(dim=1)
-        )
+        is_trained_E = None if network.categories is None else network.categories.weight.detach().any(dim=1)
+
+        def has_category(column: str, category: str, code: int) -> bool:
+            return is_trained_E is not None and bool(is_trained_E[embedding_rows(torch.tensor(code))].all())
+
+        self._encoder = Encoder(self.features, config, Trained(network.moments.numpy().copy(), has_category))
         self._network = network.to(device).eval()
-        self._num_unknown: Counter[str] = Counter()
 
     def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
         """See `SavedModel`."""
+        num_blank = 0
         # One column is enough to find the header. `require_in` then names all that are lacking.
         for table in tables_in(data, self.config, {"": self.features.names[0]}):
             self.features.require_in(table)
             for batch in row_batches(table):
-                outputs_BK = self._outputs(*self._encoder.inputs(batch))
+                inputs = self._encoder.inputs(batch)
+                has_values_B = ~self._encoder.is_blank(*inputs)
+                num_blank += int((~has_values_B).sum())
+                outputs_BK = self._outputs(*inputs)[has_values_B]
                 if self.config.classes:
-                    yield Predicted(batch.columns, class_columns(outputs_BK, self.config.classes))
+                    added = class_columns(outputs_BK, self.config.classes)
                 else:  # with the digits that float32 has
-                    yield Predicted(
-                        batch.columns, {PREDICTION: [float(str(number)) for number in outputs_BK[:, 0]]}
-                    )
-        self._warn_of_unknown()
+                    added = {PREDICTION: [float(str(number)) for number in outputs_BK[:, 0]]}
+                yield Predicted(batch.columns, with_gaps(added, has_values_B.tolist()))
+        if num_blank:
+            _logger.warning(
+                "%d row(s) have no value in any column of the model, and get no prediction", num_blank
+            )
+        self._encoder.warn()
 
     def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:
         """See `SavedModel`."""
@@ -117,7 +125,7 @@ class SavedTableModel:
             outputs.append(self._outputs(part.numbers_BD, part.codes_BC))
             labels.append(part.labels_B)
             advance(len(part.labels_B))
-        self._warn_of_unknown()
+        self._encoder.warn()
         outputs_NK, labels_N = np.concatenate(outputs), np.concatenate(labels)
         if self.config.classes:
             return score_classes(outputs_NK, labels_N, self.config.classes)
@@ -136,27 +144,15 @@ class SavedTableModel:
         outputs = [
             self._outputs(*self._encoder.inputs(batch)) for batch in row_batches(table, self.features.names)
         ]
-        self._warn_of_unknown()
+        self._encoder.warn()
         return np.concatenate([np.empty((0, len(self.config.classes) or 1), np.float32), *outputs])
 
     @torch.no_grad()
     def _outputs(self, numbers_BD: NDArray[np.float32], codes_BC: NDArray[np.int32]) -> NDArray[np.float32]:
         """The probabilities of the classes, or the number."""
         numbers, codes = torch.from_numpy(numbers_BD), torch.from_numpy(codes_BC)
-        if self._is_trained_E is not None:
-            num_unknown_C = (~self._is_trained_E[embedding_rows(codes)].all(dim=-1)).sum(dim=0)
-            self._num_unknown.update(dict(zip(self.features.categories, num_unknown_C.tolist(), strict=True)))
         outputs_BK: torch.Tensor = self._network(numbers.to(self._device), codes.to(self._device))
         return (outputs_BK.softmax(1) if self.config.classes else outputs_BK).cpu().numpy()
-
-    def _warn_of_unknown(self) -> None:
-        for name, count in (+self._num_unknown).items():
-            _logger.warning(
-                "%d row(s) have a category or gap in %r that the model was not trained on: check its spelling",
-                count,
-                name,
-            )
-        self._num_unknown.clear()
 
 
 load = SavedTableModel

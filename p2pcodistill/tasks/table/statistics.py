@@ -19,6 +19,7 @@ from torch import Tensor
 from p2pcodistill.config.table_format import simplified
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.tasks.table.data import SiteRows
+from p2pcodistill.tasks.table.drift import Moments, is_rescaled, other_codes
 from p2pcodistill.tasks.table.features import Features
 
 MIN_ROWS = 5
@@ -28,7 +29,7 @@ _BATCH_CELLS = 1 << 18
 _SAMPLE_ROWS = 100_000
 _MAX_DISTANCE = 3.0
 """Means that are more standard deviations apart than this suggest different units."""
-_MAX_SPREAD_RATIO = 10.0
+_MAX_SPREAD_RATIO = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,29 +91,41 @@ def mean_and_deviation(moments_3M: Tensor) -> tuple[Tensor, Tensor]:
 
 def differences(own: Statistics, theirs: Statistics, features: Features, member: str) -> Iterator[str]:
     """A warning for each column that seems to mean something else at the site `member`."""
-    here, there = (
-        torch.stack([each.moments_3M[0], *mean_and_deviation(each.moments_3M)]).T.tolist()
-        for each in (own, theirs)
-    )
+    here, there = ([Moments.of(*column) for column in each.moments_3M.T.tolist()] for each in (own, theirs))
     names = [*(f"the column {name!r}" for name in features.numbers), "the label"]
-    for name, (has, mean, deviation), (they_have, their_mean, their_deviation) in zip(
-        names, here, there, strict=False
-    ):
-        narrow, wide = sorted([deviation, their_deviation])
-        if (
-            has
-            and they_have
-            and (abs(mean - their_mean) > _MAX_DISTANCE * wide or wide > _MAX_SPREAD_RATIO * narrow > 0)
-        ):
+    for name, one, other in zip(names, here, there, strict=False):
+        if not (one.share and other.share):
+            continue
+        if codes := other_codes(one, other):
             yield (
-                f"{name} is {mean:.3g} ± {deviation:.2g} here, but {their_mean:.3g} ± {their_deviation:.2g} at {member}: "
-                "check that both sites use the same unit, and no number for a missing value"
+                f"{name} has the codes {codes[0]} here, but {codes[1]} at {member}: one of the two sites has to map them "
+                "in task.format.values"
+            )
+        elif _seem_other_units(one, other):
+            yield (
+                f"{name} is {one} here, but {other} at {member}: check that both sites use the same unit, and no number "
+                "for a missing value"
             )
     for name, ours, others in zip(
         features.categories, own.frequent_CF.tolist(), theirs.frequent_CF.tolist(), strict=True
     ):
-        if any(ours) and any(others) and not {*ours} & {*others} - {0}:
+        if _seem_other_categories({*ours} - {0}, {*others} - {0}):
             yield (
                 f"the column {name!r} has other categories here than at {member}: check that both sites spell them alike, "
-                "or leave it out with task.ignored_columns"
+                "map them in task.format.values, or leave it out with task.ignored_columns"
             )
+
+
+def _seem_other_units(one: Moments, other: Moments) -> bool:
+    if one.has_only(0) and other.has_only(0):  # an event may be rare at one site
+        return False
+    narrow, wide = sorted([one.deviation, other.deviation])
+    is_far = abs(one.mean - other.mean) > _MAX_DISTANCE * wide
+    return is_far or wide > _MAX_SPREAD_RATIO * narrow > 0 or is_rescaled(one, other)
+
+
+def _seem_other_categories(ours: set[int], others: set[int]) -> bool:
+    """Of long lists, only the most frequent are known, and these may differ by chance."""
+    fewer, more = sorted([len(ours), len(others)])
+    num_common = len(ours & others)
+    return fewer > 0 and (num_common == 0 or (more < _NUM_FREQUENT and num_common <= fewer / 2))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -67,9 +68,10 @@ class TableTask:
             self._centre, self._unit = self._scale_of_label()
         # A clinic may have fewer rows than the batches of the others.
         batch_size = max(1, min(spec.training.batch_size, self.num_examples // num_ranks))
-        self._order = ExampleOrder(
-            self.num_examples, batch_size=batch_size, seed=spec.training.seed, rank=rank, num_ranks=num_ranks
+        self._make_order = partial(
+            ExampleOrder, batch_size=batch_size, seed=spec.training.seed, rank=rank, num_ranks=num_ranks
         )
+        self._order = self._make_order(self.num_examples)
         self.fine_tuning = FineTuning(
             [*self._describe(spec.training.num_steps, batch_size * num_ranks)], self._save
         )
@@ -124,10 +126,17 @@ class TableTask:
 
     def state_dict(self) -> dict[str, Any]:
         """This rank's position in its data."""
-        return self._order.state_dict()
+        return self._order.state_dict() | {"spelling": self._features.spelling}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a position that `state_dict` returned."""
+        if (
+            spelling := state.get("spelling", 1)
+        ) != self._features.spelling:  # the weights have been trained with it
+            self._features = self._features.model_copy(update={"spelling": spelling})
+            self._site = load_site_rows(self._config, self._features)
+            self.num_examples, self.groups = len(self._site.train), self._site.groups
+            self._order = self._make_order(self.num_examples)
         self._order.load_state_dict(state)
 
     def _scale_of_label(self) -> tuple[float, float]:
