@@ -13,6 +13,7 @@ from typing import Any
 import tomli_w
 
 from p2pcodistill.cli.accept import OWN_FLAGS, agreement_with, check_new_site, flag_of, own_table, tell
+from p2pcodistill.cli.signed_commit import commit_to_sign
 from p2pcodistill.config.site import NodeConfig, identity_file_of
 from p2pcodistill.config.strict import override, parse_model
 from p2pcodistill.config.tasks import TASKS
@@ -113,6 +114,8 @@ def _write_run(options: argparse.Namespace) -> None:
     settings, own = split_settings(table, config.task)
     settings = tomllib.loads(tomli_w.dumps(settings))
     check_settings(settings, source=source)
+    if (commit := commit_to_sign(settings)) is not None:
+        settings["task"]["revision"] = commit
     key_path = identity_file_of(config, folder)
     identity = Identity.load(key_path) if key_path.exists() else Identity.generate()
     lead = {"name": config.name, "public_identity": str(identity.public), "only_relays": config.only_relays}

@@ -9,9 +9,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.errors import ConfigError, DataError, escaped
+from p2pcodistill.runfolder import RunPaths
 
 if TYPE_CHECKING:
+    from p2pcodistill.config.tasks import TaskConfig
     from p2pcodistill.tasks.saved import SavedModel
 
 _WITH_LINES = {".csv": 1, ".tsv": 1, ".jsonl": 0, ".ndjson": 0}
@@ -60,6 +62,7 @@ def load_model(options: argparse.Namespace) -> SavedModel:
     from p2pcodistill.tasks.model_folder import find_model
 
     config, path = find_model(options.model, options.set)
+    _tell_of_local_base(config, path, options.set)
 
     import torch
 
@@ -76,6 +79,16 @@ def load_model(options: argparse.Namespace) -> SavedModel:
         raise ConfigError("--device cuda: PyTorch finds no GPU on this machine: leave it out")
     model: SavedModel = load(config, path, torch.device("cuda" if has_gpu else "cpu"))
     return model
+
+
+def _tell_of_local_base(config: TaskConfig, path: Path, assignments: Sequence[str]) -> None:
+    """Adapters that were trained on a folder's model remember where that is. Away from their run, they may be another's."""
+    base = Path(getattr(config, "pretrained", None) or "")
+    is_chosen = any(each.partition("=")[0].strip() == "task.pretrained" for each in assignments)
+    is_at_home = RunPaths(path.absolute().parent).training.is_dir()
+    if base.is_absolute() and (path / "adapter_config.json").is_file() and not (is_chosen or is_at_home):
+        note = f"{path} has adapters for the model in {base}; --set task.pretrained=FOLDER names another"
+        print(escaped(note), file=sys.stderr)
 
 
 @contextmanager

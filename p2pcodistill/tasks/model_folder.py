@@ -15,6 +15,7 @@ from p2pcodistill.config.strict import StrictModel, override, parse_model
 from p2pcodistill.config.tasks import TASKS, DataSource, TaskConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.runfolder import CONFIG_FILE, RunPaths
+from p2pcodistill.tasks.confinement import refuse_links
 from p2pcodistill.tasks.folder import offered
 
 TASK_FILE = "p2pcodistill.json"
@@ -29,7 +30,7 @@ class _Described(StrictModel):
 
 def describe_model(folder: Path, config: TaskConfig) -> None:
     """Write the task's keys into the `folder` of a model, without the site's paths, except for the base of adapters."""
-    paths = {key for key, value in config if isinstance(value, Path)}
+    paths = {key for key, value in config if _has_path(value)}
     task = config.model_dump(mode="json", exclude={*DataSource.model_fields, *paths})
     if Path(task.get("pretrained") or "").is_absolute() and not (folder / "adapter_config.json").exists():
         task["pretrained"] = Path(task["pretrained"]).name
@@ -43,8 +44,17 @@ def find_model(path: Path, assignments: Sequence[str] = ()) -> tuple[TaskConfig,
     `assignments` are those of `--set`. Raises ConfigError if there is no model, or if they would make it another one.
     """
     model = _model_in(path)
+    if model.is_dir():
+        refuse_links(model)
     task = _task_of(model)
     trained = parse_model(_Described, {"task": task}, source=str(model)).task
+    # Earlier releases wrote `unlabelled`, which only training reads.
+    paths = [key for key, value in trained if _has_path(value) and key != "unlabelled"]
+    if paths and (model / TASK_FILE).is_file():
+        raise ConfigError(
+            f"{model / TASK_FILE} names a path in task.{paths[0]}, and a model may only use the files in its own folder: "
+            "remove that key"
+        )
     changed = parse_model(_Described, override({"task": task}, assignments), source="--set").task
     for key, value in trained:
         is_free = key in trained.not_of_the_model or key in _MAY_MOVE or value in ((), None)
@@ -53,6 +63,12 @@ def find_model(path: Path, assignments: Sequence[str] = ()) -> tuple[TaskConfig,
                 f"--set task.{key}: the model was trained with another value, which cannot change"
             )
     return changed.located_in(Path()), model
+
+
+def _has_path(value: object) -> bool:
+    if isinstance(value, StrictModel):
+        return any(_has_path(inner) for _, inner in value)
+    return isinstance(value, Path) or (isinstance(value, tuple) and any(map(_has_path, value)))
 
 
 def read_json(path: Path) -> dict[str, Any]:

@@ -1,11 +1,12 @@
 """Pretrained models and their tokenizers, by a name on the Hugging Face hub or from a folder, and adapters for them.
 
-No code of a model's author is run, and weights are only read from safetensors. The libraries are optional and only imported
-when they are needed.
+No code of a model's author is run, weights are only read from safetensors, and no file outside of the model is read
+(`confinement.py`). The libraries are optional and only imported when they are needed.
 """
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 import math
@@ -19,14 +20,16 @@ from torch import nn
 
 from p2pcodistill.data.hub import first_line
 from p2pcodistill.errors import ConfigError, UserError
+from p2pcodistill.tasks.confinement import stale_paths
 from p2pcodistill.tasks.fine_tuning.hub import (
     WEIGHTS,
     MissingFileError,
+    file_of,
     has_file,
     import_transformers,
     load_from_hub,
 )
-from p2pcodistill.tasks.language_model.hugging_face import is_causal, refuse_foreign_code
+from p2pcodistill.tasks.language_model.hugging_face import is_causal
 from p2pcodistill.tasks.model_card import model_card
 
 _TOKENIZER_FILES = (
@@ -36,6 +39,7 @@ _TOKENIZER_FILES = (
 _PROBE = "Él  said: “It's 3.14 km²\n\tto ÅRHUS”, didn’t he? 東京 😀"
 """Tokenizers with the same pieces may still differ in how they treat case, accents, spaces and digits."""
 _MODEL_CARD = "README.md"
+_ADAPTERS = "adapter_model.safetensors"
 
 
 def load_tokenizer(name: str, revision: str, **options: Any) -> Any:
@@ -43,7 +47,8 @@ def load_tokenizer(name: str, revision: str, **options: Any) -> Any:
     auto = import_transformers().AutoTokenizer
 
     def load(commit: str | None) -> Any:
-        tokenizer = auto.from_pretrained(name, revision=commit, trust_remote_code=False, **options)
+        blanked = stale_paths(name, functools.partial(file_of, name, commit))
+        tokenizer = auto.from_pretrained(name, revision=commit, trust_remote_code=False, **blanked, **options)
         if len(tokenizer) <= len(
             tokenizer.all_special_tokens
         ):  # the library makes an empty one without files
@@ -80,7 +85,6 @@ def load_config(name: str, revision: str) -> Any:
             raise ConfigError(
                 f"{name} does not say what model it is: name a whole model, not adapters or a part"
             )
-        refuse_foreign_code(described, f"the model {name}")
         return transformers.AutoConfig.from_pretrained(name, revision=commit, trust_remote_code=False)
 
     return load_from_hub("model", name, revision, (), load)
@@ -114,6 +118,10 @@ def load_network(name: str, revision: str, kind: str, **options: Any) -> tuple[A
             raise ConfigError(
                 f"{name} has adapters (adapter_config.json), which load another model in its place: choose a whole model, "
                 "or if you trust it, download it, and name that folder"
+            )
+        if has_file(name, commit, "adapter_config.json") and not has_file(name, commit, _ADAPTERS):
+            raise ConfigError(
+                f"{name} has adapters that are not safetensors, and others can run code: remove them"
             )
         # With a commit instead of a branch, the library never asks a service of the hub to convert weights.
         network, report = getattr(import_transformers(), kind).from_pretrained(
@@ -239,7 +247,7 @@ def load_saved_network(folder: Path, kind: str, name: str, revision: str) -> Any
     commit that they record, or else at `revision`. Raises ConfigError, or MachineError if the hub cannot be reached."""
     if not (folder / "adapter_config.json").is_file():
         return load_network(str(folder), revision, kind)[0].eval()
-    if not (folder / "adapter_model.safetensors").is_file():  # PEFT would look for a pickle, and on the hub
+    if not (folder / _ADAPTERS).is_file():  # PEFT would look for a pickle, and on the hub
         raise ConfigError(f"{folder} lacks adapter_model.safetensors: copy all its files")
     peft, saved = _import_peft(), load_config(str(folder), revision)
     head = {

@@ -16,6 +16,15 @@ from p2pcodistill.cli.commands import main
 TEXT_RUN = "--task text-classification --pretrained some/model --classes no yes --steps 40"
 
 
+@pytest.fixture(autouse=True)
+def no_hub(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
+    """`new` and `invite` ask the hub for a model's commit."""
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(
+        "huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path_factory.getbasetemp() / "no-hub")
+    )
+
+
 @dataclass(frozen=True)
 class Said:
     status: int

@@ -6,6 +6,7 @@ still known as one. The libraries are optional and only imported when they are n
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -15,12 +16,15 @@ from typing import Any, TypeVar
 from p2pcodistill.data.hub import first_line, is_outage
 from p2pcodistill.errors import ConfigError, MachineError, RunFolderError, UserError
 from p2pcodistill.files.atomic import write_durably
+from p2pcodistill.tasks.confinement import ADAPTER_CONFIG, CONFIG, refuse_links, refuse_outside_paths
 
 COMMIT_FILE = "pretrained-commit.json"
 """Beside a run's training checkpoints: the commit of the model that they belong to."""
 WEIGHTS = ("model.safetensors", "model.safetensors.index.json")
-_CONFIG = "config.json"
 _COMMIT = re.compile("[0-9a-f]{40}")
+_NO_LIBRARIES = (
+    "pretrained models need more libraries: pip install '.[fine-tuning]' in the clone of p2pcodistill"
+)
 _Loaded = TypeVar("_Loaded")
 
 
@@ -33,9 +37,7 @@ def import_transformers() -> Any:
     try:
         import transformers
     except ImportError:
-        raise ConfigError(
-            "pretrained models need more libraries: pip install '.[fine-tuning]' in the clone of p2pcodistill"
-        ) from None
+        raise ConfigError(_NO_LIBRARIES) from None
     transformers.utils.logging.set_verbosity_error()
     transformers.utils.logging.disable_progress_bar()
     return transformers
@@ -46,11 +48,23 @@ def commit_of(name: str, revision: str) -> str | None:
     the cache. Raises ConfigError, or MachineError if the hub is down."""
     if Path(name).is_dir():
         return None
-    import_transformers()
+    if Path(name).is_file():  # which the library would read in place of the hub's model
+        raise ConfigError(
+            f"{name} is a file: name a model's folder in task.pretrained, or move the file away"
+        )
+    if ".." in revision or revision.startswith("/"):  # the hub's library makes a path of it
+        raise ConfigError(f"the revision {revision!r} of {name} is a path: name a branch, a tag or a commit")
+    if importlib.util.find_spec("huggingface_hub") is None:
+        raise ConfigError(_NO_LIBRARIES)
     try:
-        return _download(name, _CONFIG, revision).parent.name
+        commit = _download(name, CONFIG, revision).parent.name
     except Exception as error:  # the library passes on errors of everything that it uses
         raise _explained(error, "model", name, revision) from None
+    if _COMMIT.fullmatch(revision) and commit != revision:
+        raise ConfigError(
+            f"the hub gives the commit {commit} of {name} in place of {revision}: check HF_ENDPOINT"
+        )
+    return commit
 
 
 def kept_commit(name: str, revision: str, folder: Path, *, may_write: bool) -> str | None:
@@ -72,7 +86,7 @@ def kept_commit(name: str, revision: str, folder: Path, *, may_write: bool) -> s
         if kept.items() >= asked.items():
             return str(kept["commit"])
     # Earlier releases kept no commit. The cache knows the one that their last start has used.
-    cached = _cached(name, _CONFIG, revision) if any(folder.glob("step-*")) else None
+    cached = _cached(name, CONFIG, revision) if any(folder.glob("step-*")) else None
     commit = cached.parent.name if cached else commit_of(name, revision)
     if may_write and folder.is_dir():
         write_durably(path, json.dumps(asked | {"commit": commit}).encode())
@@ -82,7 +96,8 @@ def kept_commit(name: str, revision: str, folder: Path, *, may_write: bool) -> s
 def load_from_hub(
     what: str, name: str, revision: str, files: Sequence[str], load: Callable[[str | None], _Loaded]
 ) -> _Loaded:
-    """Call `load` with the commit of `revision`, once those of `files` that exist are in the cache.
+    """Call `load` with the commit of `revision`, once those of `files` that exist are in the cache, and name nothing
+    outside of the model.
 
     `what` names the result in messages. Raises ConfigError, or MachineError if the hub is down.
     """
@@ -93,17 +108,48 @@ def load_from_hub(
     )
     if is_fetched:
         _fetch(what, name, commit, files)
+    absent: list[str] = []
+    is_down = False
+
+    def find(file: str) -> Path | None:
+        nonlocal is_down
+        if commit is None:
+            refuse_links(Path(name), [file])
+        elif not is_down and not _is_known(name, file, commit):
+            try:
+                _fetch(what, name, commit, [file])
+            except MachineError:  # the cache may be whole, without a record of the files that do not exist
+                is_down = True
+        if (path := file_of(name, commit, file)) is None:
+            absent.append(file)
+        return path
+
+    if commit is None:
+        refuse_links(Path(name))
+    refuse_outside_paths(name, [CONFIG, *files, *([] if commit else [ADAPTER_CONFIG])], find)
     try:
-        return load(commit)
+        loaded = load(commit)
     except Exception as error:
         if not is_fetched:
             _fetch(what, name, commit, files)
         raise _explained(error, what, name, revision) from None
+    if any(has_file(name, commit, file) for file in absent):  # the library has got what was not checked
+        raise MachineError(
+            f"the files of {name} were arriving while its {what} was loaded: is the network up?"
+        )
+    return loaded
+
+
+def file_of(name: str, commit: str | None, file: str) -> Path | None:
+    """A file of the model, which `load_from_hub` has been asked for; None if it has none."""
+    if commit is not None:
+        return _cached(name, file, commit)
+    return path if (path := Path(name, file)).is_file() else None
 
 
 def has_file(name: str, commit: str | None, file: str) -> bool:
     """Whether the model has a file, which `load_from_hub` has been asked for."""
-    return Path(name, file).is_file() if commit is None else _cached(name, file, commit) is not None
+    return file_of(name, commit, file) is not None
 
 
 def _fetch(what: str, name: str, commit: str | None, files: Sequence[str]) -> None:
@@ -128,6 +174,13 @@ def _cached(name: str, file: str, revision: str) -> Path | None:
 
     found = huggingface_hub.try_to_load_from_cache(name, file, revision=revision)
     return Path(found) if isinstance(found, str) else None
+
+
+def _is_known(name: str, file: str, commit: str) -> bool:
+    """Whether the cache has the file, or knows that it does not exist."""
+    import huggingface_hub
+
+    return huggingface_hub.try_to_load_from_cache(name, file, revision=commit) is not None
 
 
 def _is_offline() -> bool:

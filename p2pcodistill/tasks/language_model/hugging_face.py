@@ -9,7 +9,6 @@ Axes of tensors: B documents (streams), T tokens of a window, V tokens of the vo
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -20,10 +19,9 @@ from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.data.hub import first_line
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.files.encoding import decode
+from p2pcodistill.tasks.confinement import refuse_foreign_parts
 
 _MAX_CONFIG_BYTES = 1 << 20
-# These choose a backend. The library also accepts the name of a hub repository, whose code it would download and run.
-_CODE_KEYS = frozenset({"attn_implementation", "experts_implementation"})
 
 
 class HuggingFaceModel(nn.Module):
@@ -54,7 +52,7 @@ def make_hugging_face_model(config: LanguageModelConfig, num_tokens: int) -> Hug
         ) from None
     model_type, options = _read_architecture(architecture)
     options |= config.architecture_options
-    refuse_foreign_code(options, f"the architecture {architecture!r}")
+    refuse_foreign_parts(options, f"the architecture {architecture!r}")
     try:
         known = transformers.AutoConfig.for_model(model_type)
         # Special tokens of another vocabulary mean nothing here, and a padding token would never be learnt.
@@ -91,13 +89,6 @@ def make_hugging_face_model(config: LanguageModelConfig, num_tokens: int) -> Hug
     return HuggingFaceModel(network.float())
 
 
-def refuse_foreign_code(options: Mapping[str, Any], source: str) -> None:
-    """Raise ConfigError if a model's configuration chooses a backend that is somebody's code on the hub."""
-    for key, value in _items_in(options):
-        if key.lstrip("_").removesuffix("_internal") in _CODE_KEYS and "/" in str(value):
-            raise ConfigError(f"{source} has {key!r}, which could download and run code: remove it")
-
-
 @torch.no_grad()
 def is_causal(network: nn.Module) -> bool:
     """Whether predictions stay the same when later tokens change."""
@@ -126,15 +117,3 @@ def _read_architecture(architecture: str) -> tuple[str, dict[str, Any]]:
         raise ConfigError(f"{path} has no model_type: name a model's config.json")
     table.pop("auto_map", None)  # it points to the author's own code
     return model_type, table
-
-
-def _items_in(value: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the keys of a table and of all tables nested in it, with their values."""
-    values = [value]
-    while values:
-        value = values.pop()
-        if isinstance(value, dict):
-            yield from value.items()
-            values += value.values()
-        elif isinstance(value, list):
-            values += value

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shutil
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -13,9 +14,11 @@ from typing import Any
 import huggingface_hub
 import pytest
 import torch
+from consortium.conftest import TEXT_RUN, Desks
 from huggingface_hub import constants
 from tiny_models import CPU, run_card, save_encoder, spec_of
 
+from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.errors import ConfigError, MachineError, RunFolderError
 from p2pcodistill.tasks.base import load_task
 from p2pcodistill.tasks.fine_tuning.hub import COMMIT_FILE
@@ -131,6 +134,33 @@ def test_a_run_and_its_adapters_stay_with_their_commit(hub: Hub, tmp_path: Path)
     (tmp_path / "run/training" / COMMIT_FILE).write_text(json.dumps({"commit": "../x"}))
     with pytest.raises(RunFolderError, match=COMMIT_FILE):
         start(tmp_path / "run")
+
+
+def test_the_lead_signs_the_commit_and_a_site_loads_it_although_the_branch_has_moved(
+    hub: Hub, tmp_path: Path
+) -> None:
+    desks = Desks(tmp_path / "desks")
+    desks.do(
+        "berlin",
+        f"new . --lead berlin --address b.example --data notes.csv {TEXT_RUN.replace('some/model', NAME)}",
+    )
+    task = RunFile.read(desks.run_file).settings["task"]
+    assert task["revision"] == OLD
+    hub.main = NEW
+    shutil.rmtree(constants.HF_HUB_CACHE)
+    spec = spec_of(task | {"data": [desks.folder("berlin") / "notes.csv"]}, tmp_path)
+    assert is_of(load_task(spec, rank=0, num_ranks=1, device=CPU).make_model(), hub.commits[OLD])
+
+
+def test_settings_that_the_cache_lacks_are_read_before_the_library_fetches_them(
+    hub: Hub, tmp_path: Path
+) -> None:
+    hub.commits = {OLD: shutil.copytree(hub.commits[OLD], tmp_path / "served")}
+    (tmp_path / "served/special_tokens_map.json").write_text('{"vocab_file": "notes.csv"}')
+    for file in ("tokenizer.json", "model.safetensors"):
+        huggingface_hub.hf_hub_download(NAME, file)
+    with pytest.raises(ConfigError, match="names a path in 'vocab_file'"):
+        load_tokenizer(NAME, "main")
 
 
 def test_a_run_that_kept_no_commit_goes_on_with_the_cached_one(hub: Hub, tmp_path: Path) -> None:
