@@ -25,6 +25,7 @@ from p2pcodistill.config.cards import CardsConfig
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.privacy import PrivacyConfig
 from p2pcodistill.config.strict import StrictModel
+from p2pcodistill.config.sums import SumsConfig
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.simulation.report import claim_config
 from p2pcodistill.simulation.scenario import arms as arm_config
@@ -51,6 +52,7 @@ TABLES: dict[str, dict[str, type[StrictModel]]] = {
         "`[training]`": config.TrainingConfig,
         "`[codistillation]`": config.CodistillationConfig,
         "`[global_model]`": GlobalModelConfig,
+        "`[sums]`": SumsConfig,
         "`[cards]`": CardsConfig,
         "`[privacy]`": PrivacyConfig,
         "`[frames]`": config.FramesConfig,

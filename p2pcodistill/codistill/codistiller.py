@@ -42,6 +42,7 @@ from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.privacy.wrapped import refuse_opacus
 from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, Strategy, Teaching, unmeasured
+from p2pcodistill.sums.summing import Sums, SumSetup
 from p2pcodistill.teachers.bank import Forward, TeacherBank, forward_stateless
 from p2pcodistill.teachers.criterion import Criterion
 from p2pcodistill.teachers.gate import Gate
@@ -107,6 +108,7 @@ class Codistiller:
         make_teacher: Callable[[], nn.Module] | None = None,
         strategies: Sequence[Strategy] = (),
         sleep: Callable[[float], None] | None = time.sleep,
+        sums: SumSetup | None = None,
     ) -> None:
         has_ranks = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
         if process_group is None and exchange is not None and has_ranks:
@@ -128,6 +130,8 @@ class Codistiller:
         self._agreement = Agreement(
             names, process_group, num_columns=NUM_COLUMNS, num_rows=len(names) + tries_means
         )
+        self.sums = Sums(sums, self._agreement, None if exchange is None else self.hears_stop, sleep)
+        """Masked sums across members, in the form that does not block; see `sum`."""
         part = ModelPart.of(model, published) if stand_in is None else stand_in.part
         if stand_in is None and make_teacher is not None:
             part = replace(part, make_copy=make_teacher)
@@ -235,6 +239,8 @@ class Codistiller:
     @property
     def stop_requested(self) -> bool:
         """Whether the ranks have agreed to stop after this step, because the node asked them to."""
+        if self.sums.stop_requested:
+            return True
         if self._exchanging is not None:
             return self._exchanging.stop_requested
         return self._exchanger is not None and self._exchanger.rounds.stop_requested
@@ -375,6 +381,30 @@ class Codistiller:
         elif self._exchanging is not None:
             self.wait()
             self.exchange_s += time.perf_counter() - start_s
+
+    def sum(self, name: str, tensor: Tensor, *, num_rows: float | None = None, **options: Any) -> Tensor:
+        """On every rank of every member: the sum of the members' tensors, each of which leaves its site masked.
+
+        Args:
+            name: The same at all members, as are the tensor's shape and type. Calls with one name are counted.
+            tensor: The site's part; that of rank 0 counts.
+            num_rows: The rows that it comes from, for `sums.min_rows`; by default, the `weight` given to `join`.
+            options: The other keywords of `sums.add`, which also tells whose parts are in the total.
+
+        Returns:
+            The total, as float64, float32 or int64, with the same bits everywhere. Without a node, that is `tensor`.
+
+        Raises:
+            ConfigError: Without the table `[sums]`, for numbers that do not fit, or if too few members may add anything.
+            SystemExit: If the node is stopped meanwhile.
+        """
+        total = self.sums.wait(self.sums.add(name, tensor, num_rows=num_rows, **options))
+        if not total.members:
+            raise ConfigError(
+                f"too few members may add to the sum {name!r}: those with [privacy], with fewer rows than sums.min_rows, or "
+                "with a sums.min_members that is not reached add nothing. Change that, and raise global_model.stage"
+            )
+        return total.tensor
 
     def poll(self) -> None:
         """While the site `is_held`, on every rank: look for what it waits for, once."""
@@ -534,6 +564,7 @@ class Codistiller:
             "exchange_s": self.exchange_s,
             "teachers": self._bank.state_dict(),
             "counters": self._bank.counters(),
+            "masked_sums": self.sums.state_dict(),
             "ages": self._ages.state_dict(),
             "teacher_batch_share": self._config.teacher_batch_share,
             "gate": self._gate.state_dict(),
@@ -558,6 +589,7 @@ class Codistiller:
         is_same_run = state.get("run", self._run) == self._run
         teachers, ages = (state["teachers"], state["ages"]) if is_same_run else ({}, {})
         self._bank.load_state_dict(teachers)
+        self.sums.load_state_dict(state.get("masked_sums", {}) if is_same_run else {})
         if state.get("teacher_batch_share", 1.0) != self._config.teacher_batch_share:
             self.reset_state()  # carried states are for as many rows as teachers ran on
         self._bank.note_counters(state.get("counters", ()))

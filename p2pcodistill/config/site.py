@@ -29,6 +29,7 @@ from p2pcodistill.config.strict import (
     parse_model,
     read_by,
 )
+from p2pcodistill.config.sums import SumsConfig
 from p2pcodistill.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.errors import ConfigError, IdentityError
 from p2pcodistill.identity import PublicIdentity, check_site_name, tidy_address
@@ -366,6 +367,7 @@ class NodeConfig(StrictModel):
     codistillation: CodistillationConfig = CodistillationConfig()
     frames: FramesConfig = FramesConfig()
     global_model: GlobalModelConfig | None = None
+    sums: SumsConfig | None = None
     privacy: PrivacyConfig | None = None
 
     _departures: Departures = PrivateAttr(Departures())
@@ -394,6 +396,12 @@ class NodeConfig(StrictModel):
                     f"{key} is for sites that keep models of their own, but with [global_model], all have the same: remove "
                     "one of the two"
                 )
+        return self
+
+    @model_validator(mode="after")
+    def _check_sums(self) -> Self:
+        if self.sums is not None and len(self.peers) >= MAX_MEMBERS:
+            raise ConfigError(f"a sum can have at most {MAX_MEMBERS} members: remove [sums]")
         return self
 
     @model_validator(mode="after")
@@ -557,6 +565,7 @@ class ExchangeSpec(StrictModel):
     """How many sites learn from this one; if none do, nothing is published."""
     codistillation: CodistillationConfig
     frames: FramesConfig
+    sums: SumsConfig | None = None
     global_model: GlobalModelConfig | None = None
     """If given, `teachers` names the other members of the global model."""
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from p2pcodistill.checkpoint.manifest import SignedManifest, Version
-from p2pcodistill.gossip.messages import Lane, Payload, Statement
+from p2pcodistill.gossip.messages import Lane, Payload, Statement, SumNews, SumPiece
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.telemetry.event import Event as TelemetryEvent
 
@@ -296,6 +296,14 @@ class KeepStatement:
 
 
 @dataclass(frozen=True, slots=True)
+class HearOfSums:
+    """Give this message of a ready peer to the site's sums, or refuse it if the site has none."""
+
+    peer: str
+    message: SumNews | SumPiece
+
+
+@dataclass(frozen=True, slots=True)
 class Report:
     """Tell telemetry."""
 
@@ -315,5 +323,6 @@ Action: TypeAlias = (
     | DropChain
     | OfferFrame
     | KeepStatement
+    | HearOfSums
     | Report
 )

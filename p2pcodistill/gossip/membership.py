@@ -92,7 +92,8 @@ class Membership:
         elif hello.topology_digest != self._topology_digest:  # with different members it would differ anyway
             differences.append(
                 f"{peer} has a different topology: use the same topology, with the same weights, on both sites, "
-                "and the table [global_model] on both or neither. With that table, both also need the same `revoked`"
+                "and the table [global_model] on both or neither, "
+                "as well as [sums]. With that table, both also need the same `revoked`"
             )
         if differences:
             raise HelloMismatchError("; ".join(differences))

@@ -230,6 +230,22 @@ class Outdated:
     is_outdated: bool
 
 
+@dataclass(frozen=True, slots=True)
+class SumNews:
+    """Records of sums, or a request for their pieces; see `sums.records`. Since version 9."""
+
+    data: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class SumPiece:
+    """One piece of a part or total of a sum, not verified yet; empty if the sender no longer holds it. Since version 9."""
+
+    body_id: str
+    index: int
+    data: bytes
+
+
 Message: TypeAlias = (
     Hello
     | Terms
@@ -249,6 +265,8 @@ Message: TypeAlias = (
     | Ballast
     | Statement
     | Subscribe
+    | SumNews
+    | SumPiece
     | Outdated
 )
 Payload: TypeAlias = tuple[bytes, ...]

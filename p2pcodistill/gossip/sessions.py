@@ -37,7 +37,7 @@ from p2pcodistill.errors import (
 )
 from p2pcodistill.gossip import messages
 from p2pcodistill.gossip.codec import decode_message, is_about_session, is_about_statements, send, terms_in
-from p2pcodistill.gossip.events import Action, Report
+from p2pcodistill.gossip.events import Action, HearOfSums, Report
 from p2pcodistill.gossip.fetching import Transfers
 from p2pcodistill.gossip.membership import Membership, common_version
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
@@ -65,6 +65,8 @@ FOLLOW_COST = 20.0
 """A `Follow` counts as this many messages: small as it is, it may be answered with a manifest."""
 WANT_COST = 1 / 32
 """Each chunk that a `Want` asks for counts as this many messages."""
+SUM_COST = 1 / 16
+"""Of a message about sums: each sum takes several for each member, and a loop may ask for one after the other."""
 MAX_BROKEN_CHAINS = 3
 """How many chains of an origin in a row may turn out to be unusable: a disk or a process here may be at fault."""
 BROKEN_MEMORY_S = 3600.0
@@ -195,6 +197,8 @@ class Sessions:
                 return []
             case messages.Statement() | messages.Subscribe():
                 return self._statements.receive(peer, message, now_s)
+            case messages.SumNews() | messages.SumPiece():
+                return [HearOfSums(peer, message)]
             case messages.Refusal(reason, why):
                 why = f"{peer} refuses us: {why}"
                 self._states[peer] = _State.REFUSED_BY_PEER
@@ -343,6 +347,8 @@ class Sessions:
         """`peer` has sent `message` unasked. Raises FloodedError if it sends too many."""
         if type(message) is messages.Want:
             cost = max(1.0, WANT_COST * len(message.indices))
+        elif isinstance(message, messages.SumNews | messages.SumPiece):
+            cost = SUM_COST
         else:
             cost = FOLLOW_COST if type(message) is messages.Follow else 1.0
         if not self._records[peer].messages.take(now_s, cost=cost):

@@ -47,6 +47,7 @@ from p2pcodistill.group.link_messages import (
 )
 from p2pcodistill.group.receiving import FrameReceiver
 from p2pcodistill.group.sending import FrameSender
+from p2pcodistill.sums.asking import SumAnswered, SumLink
 from p2pcodistill.telemetry.event import Event
 
 CONNECT_TIMEOUT_S = 30.0
@@ -86,6 +87,8 @@ class RankExchange:
         self._trusted_from: dict[str, Version] = {}
         self._finished: frozenset[str] = frozenset()
         self._stop_requested = False
+        self.sums: SumLink | None = None
+        """On rank 0: how it asks its node for sums."""
 
     def publish(self, snapshot: Snapshot) -> None:
         """Encode `snapshot` on the sending thread and give the frame to the node."""
@@ -146,6 +149,8 @@ class RankExchange:
         match order:
             case FrameTaken():
                 self._sender.mark_taken(order)
+            case SumAnswered() if self.sums is not None:
+                self.sums.hear(order)
             case LinksMeasured(rate_bytes_per_s):
                 self._sender.set_link_rate(rate_bytes_per_s)
             case KeyframeWanted():
@@ -231,6 +236,7 @@ class GroupExchange(RankExchange):
         )
         sender = FrameSender(self._outbox, self.spec.frames, send, is_passed_on=is_global) if send else None
         super().__init__(sender, receiver, time.monotonic)
+        self.sums = SumLink(send) if send else None
         if isinstance(self._link, RankLink):
             try:
                 self.greet(self._link.connect(CONNECT_TIMEOUT_S))
@@ -286,3 +292,5 @@ class GroupExchange(RankExchange):
         assert self._sender is not None and isinstance(self._link, JobLink)
         self.greet(welcome)
         self._sender.begin_again(self._link.take_frames)
+        if self.sums is not None:
+            self.sums.ask_again()

@@ -35,6 +35,7 @@ from p2pcodistill.privacy.wrapped import refuse_opacus
 from p2pcodistill.strategies.base import Strategy
 from p2pcodistill.strategies.global_model.strategy import LocalTraining
 from p2pcodistill.strategies.shared_examples import Shared, predictions_of
+from p2pcodistill.sums.summing import SumSetup
 from p2pcodistill.teachers.bank import Forward
 from p2pcodistill.teachers.criterion import Criterion
 from p2pcodistill.teachers.outputs import OutputKind, Outputs
@@ -170,6 +171,7 @@ def join(
         run=spec.run,
         shared=predictions,
         teacher_models=others,
+        sums=spec.sums and SumSetup(spec.sums, exchange.sums, privacy is not None, weight),
         **options,
     )
     return codistiller if private is None else private.begin(codistiller)

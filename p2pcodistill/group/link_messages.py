@@ -16,6 +16,7 @@ import msgpack
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.checkpoint.offer import Offer, read_offer
 from p2pcodistill.errors import MalformedError
+from p2pcodistill.sums.asking import SumAnswered, SumAsked
 from p2pcodistill.telemetry.records import Record, from_record
 
 MAX_LINK_MESSAGE_BYTES = 1 << 20
@@ -153,7 +154,9 @@ class TeachersFinished:
     teachers: tuple[str, ...]
 
 
-RankMessage: TypeAlias = Joined | FrameReady | ReferenceReady | ChainBroken | EventHappened | Stepping | Left
+RankMessage: TypeAlias = (
+    Joined | FrameReady | ReferenceReady | ChainBroken | EventHappened | Stepping | Left | SumAsked
+)
 NodeOrder: TypeAlias = (
     FrameOffered
     | VersionKnown
@@ -163,6 +166,7 @@ NodeOrder: TypeAlias = (
     | LinksMeasured
     | StopRequested
     | TeachersFinished
+    | SumAnswered
 )
 """What the node sends after its welcome."""
 NodeMessage: TypeAlias = Welcome | NodeOrder
@@ -172,6 +176,7 @@ _PLAIN_TYPES: dict[str, tuple[type, ...]] = {
     "int": (int,),
     "int | None": (int, type(None)),
     "bytes": (bytes,),
+    "bool": (bool,),
 }
 
 
@@ -220,7 +225,7 @@ def _read_offer(*fields: Any) -> Offer:
 
 def _check_types(message: RankMessage | NodeMessage) -> None:
     """Check the types of a rank's message, which may come from a user's own script: nothing else may get into the node."""
-    if isinstance(message, FrameReady | ReferenceReady | ChainBroken):
+    if isinstance(message, FrameReady | ReferenceReady | ChainBroken | SumAsked):
         for field in dataclasses.fields(message):
             value = getattr(message, field.name)
             if type(value) not in _PLAIN_TYPES[str(field.type)]:

@@ -27,6 +27,9 @@ from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model
 from p2pcodistill.privacy.ledger import require_ready
 from p2pcodistill.runfolder import RunFolder, RunPaths, require_same_run
+from p2pcodistill.sums.party import Party
+from p2pcodistill.sums.rules import Rules, with_sums
+from p2pcodistill.sums.shelf import FolderShelf
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.topology.flooded import FloodedTopology
 from p2pcodistill.transport.base import check_address, is_loopback, split_address
@@ -132,9 +135,10 @@ class SitePlan:
     def topology_digest(self) -> bytes:
         """What hellos state of the topology. With a lead, it also stands for the run's settings and the members' keys, so
         that a site which has not agreed to a change exchanges nothing with those that have."""
+        digest = self.topology.digest if self._config.sums is None else with_sums(self.topology.digest)
         if self._config.consortium is None:
-            return self.topology.digest
-        parts = (self.topology.digest.hex(), self._config.consortium.agreed, *map(str, self.keys.values()))
+            return digest
+        parts = (digest.hex(), self._config.consortium.agreed, *map(str, self.keys.values()))
         return hashlib.sha256(" ".join(parts).encode()).digest()
 
     @property
@@ -238,6 +242,16 @@ class SitePlan:
             ),
         )
 
+    def party(self, folder: RunPaths) -> Party | None:
+        """The node's part in sums; None without the table `[sums]`, and at a site that only relays."""
+        config = self._config
+        if config.sums is None or config.only_relays:
+            return None
+        rules = Rules.of(config.sums, config.global_model, self.training_members, config.withdrawals)
+        return Party(
+            config.name, config.run, self.identity, self.keys, rules, FolderShelf(folder.store / "sums")
+        )
+
     def exchange_spec(self) -> ExchangeSpec:
         """What any ranks are told."""
         config = self._config
@@ -249,6 +263,7 @@ class SitePlan:
             codistillation=config.codistillation,
             frames=config.frames,
             global_model=config.global_model,
+            sums=config.sums,
         )
 
     def group_spec(self, folder: RunPaths, *, link_address: str, link_token: str) -> GroupSpec:

@@ -43,7 +43,7 @@ from p2pcodistill.group.link_messages import (
 )
 from p2pcodistill.node.cards import CardKeeper
 from p2pcodistill.node.http_server import MetricsServer, open_metrics
-from p2pcodistill.node.linger import linger
+from p2pcodistill.node.linger import linger, wait_until_told
 from p2pcodistill.node.members import MemberWatch
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.reload import Reload, compare
@@ -53,6 +53,7 @@ from p2pcodistill.node.workers.absent import NoWorkers
 from p2pcodistill.node.workers.supervise import StopSwitch, first_of
 from p2pcodistill.node.world import World
 from p2pcodistill.runfolder import is_full_disk
+from p2pcodistill.sums.asking import SumAsked
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import (
     AdmissionAwaited,
@@ -166,7 +167,8 @@ class Node:
         topics: dict[str, Topic] = {card.TOPIC_NAME: card.TOPIC}
         if standing is not None:
             topics[MEMBERS_TOPIC] = standing.topic
-        self._site = Site(role, world, topics=topics, kept=StatementStore(self._folder.store))
+        kept, party = StatementStore(self._folder.store), plan.party(self._folder)
+        self._site = Site(role, world, topics=topics, kept=kept, party=party)
         if config.only_relays:
             self._transport.serve_as_relay(role.caps, self._site.uploads.is_asked)
         self._cards = CardKeeper(config, tuple(plan.keys), self.state, self._site)
@@ -294,6 +296,9 @@ class Node:
             delivered = functools.partial(site.uploads.delivered, self._config.name)
             lingering = linger(site.gossip, site.moved, linger_s=self._config.linger_s, delivered=delivered)
             await _until(self._stop.requested, lingering)
+            if site.sums is not None:
+                telling = wait_until_told(site.sums.party.is_told, site.moved, linger_s=self._config.linger_s)
+                await _until(self._stop.requested, telling)
         self._folder.job_finished.unlink(missing_ok=True)  # the next start is meant for another job
         if self._stop.is_pressed:
             return Outcome("stopped", 128 + self._stop.signal)
@@ -324,6 +329,8 @@ class Node:
                 self._site.signer.submit(message, self._folder.outbox / Path(message.path).name)
             case ChainBroken():
                 await self._site.break_chain(message)
+            case SumAsked():
+                await self._site.ask_sum(message)
             case Left():
                 await self._site.feed(gossip.KeyframeUnavailable())
 

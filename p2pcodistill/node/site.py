@@ -19,7 +19,7 @@ from typing import assert_never
 
 from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES, SignedManifest, Version
 from p2pcodistill.consortium.statement_store import StatementStore
-from p2pcodistill.errors import NoRoomError, RefusedError
+from p2pcodistill.errors import MalformedError, NoRoomError, RefusedError, UnaskedError
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.protocol import Gossip
 from p2pcodistill.gossip.role import Remembered, Role
@@ -36,9 +36,12 @@ from p2pcodistill.node.link_meter import LinkMeter
 from p2pcodistill.node.measuring import Measurements
 from p2pcodistill.node.offers import Offers
 from p2pcodistill.node.signer import Signer
+from p2pcodistill.node.sums import SumKeeper
 from p2pcodistill.node.uploads import Uploads
 from p2pcodistill.node.world import Work, World
 from p2pcodistill.runfolder import FULL_DISK, is_full_disk
+from p2pcodistill.sums.asking import SumAsked
+from p2pcodistill.sums.party import Party
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import PeerConnected, PeerDisconnected, Refused, VersionAnnounced
 from p2pcodistill.transport.base import Closed, Opened, Received, Rejected, TransportEvent
@@ -66,8 +69,10 @@ class Site:
         *,
         topics: Mapping[str, Topic] | None = None,
         kept: StatementStore | None = None,
+        party: Party | None = None,
     ) -> None:
-        """The site exchanges signed statements on these `topics`, and the newest ones are `kept` there."""
+        """The site exchanges signed statements on these `topics`, and the newest ones are `kept` there. With a
+        `party`, it takes part in sums."""
         self._role, self._world, self._kept = role, world, kept
         self._store = store = world.store
         remembered = Remembered(
@@ -92,6 +97,7 @@ class Site:
         self.offers = Offers([*role.teachers, *([role.name] if self._reads_own else [])], store, world.clock)
         self._through: dict[str, str] = {}  # the relay of each peer whose last session had one
         self.uploads = Uploads(world, role.caps, self._refusals, self._through)
+        self.sums = None if party is None else SumKeeper(party, world, self.uploads, self._report)
         self._links = LinkMeter(
             role.students,
             role.caps,
@@ -145,6 +151,8 @@ class Site:
         """Let time pass: notice what has stalled, measure, and remove the frames that nobody needs any more."""
         async with self._lock:
             await self._feed_locked(gossip.Ticked())
+            if self.sums is not None:
+                await self.sums.tick()
             now_s = self._world.clock()
             self._refusals.flush(now_s)
             self.uploads.charge(now_s)
@@ -172,6 +180,8 @@ class Site:
             await self._world.aside(self._store.save_incarnation, incarnation)
             await self._feed_locked(gossip.IncarnationRaised(incarnation))
             self.signer.begin_launch()
+            if self.sums is not None:
+                self.sums.begin_launch()
             # The last ranks may have been asked for a keyframe, and have ended without it.
             await self._feed_locked(gossip.KeyframeUnavailable())
 
@@ -179,6 +189,12 @@ class Site:
         """The ranks could not decode a teacher's checkpoint."""
         if broken.origin != self._role.name and self.offers.is_broken_by(broken):
             await self.feed(gossip.ChainBroken(broken.origin))
+
+    async def ask_sum(self, asked: SumAsked) -> None:
+        """The ranks ask for a sum. Without `[sums]`, nothing of it leaves the site."""
+        if self.sums is not None:
+            async with self._lock:
+                await self.sums.ask(asked)
 
     def flush(self) -> None:
         """Report all that has been counted and not reported yet."""
@@ -209,6 +225,14 @@ class Site:
         match action:
             case gossip.Report():
                 await self._report(action.event)
+                if self.sums is not None:
+                    await self.sums.note(action.event)
+            case gossip.HearOfSums(peer, message):
+                if self.sums is not None:
+                    return await self.sums.hear(peer, message)
+                why = f"{peer} speaks of sums, but this site's file has no table [sums]"
+                await self._report(Refused(peer, UnaskedError.reason, why))
+                return [gossip.TransportRefused(peer, MalformedError.reason)]
             case gossip.ServeChunk():
                 self.uploads.serve(action.peer, action.frame_id, action.index)
             case gossip.StoreChunk() | gossip.BeginFetch() | gossip.CompleteFrame():

@@ -15,7 +15,7 @@ from typing import TypeAlias
 from p2pcodistill.errors import OversizedError
 from p2pcodistill.files import limits as open_files
 from p2pcodistill.gossip.codec import encode_message, lane_of
-from p2pcodistill.gossip.messages import Chunk, Gone
+from p2pcodistill.gossip.messages import Chunk, Gone, SumPiece
 from p2pcodistill.node.world import World
 from p2pcodistill.transport.refusals import RefusalLog
 from p2pcodistill.transport.shaper import Shaper, UploadCaps
@@ -93,6 +93,8 @@ class Uploads:
         self._num_bytes_charged: dict[str, int] = {}
         self._last_chunk_bytes: dict[str, int] = {}
         self._sent = SentChunks(world.transport.num_bytes_under_way)
+        self.read_other: Callable[[str, int], SumPiece | None] = lambda _name, _index: None
+        """Answers the requests that are for pieces of sums, which take turns with chunks."""
 
     def serve(self, peer: str, frame_id: str, index: int) -> None:
         """Queue a chunk for `peer`, unless it is queued or on its way already: an impatient peer does not get it twice."""
@@ -159,14 +161,15 @@ class Uploads:
         frame_id, index = request
         # A peer that asks again may have found the chunk damaged: the disk may have changed it.
         was_sent = self._sent.was_sent(peer, request)
+        piece = self.read_other(frame_id, index)
         try:
-            data = self._store.read_chunk(frame_id, index, verify=was_sent)
+            data = piece.data if piece else self._store.read_chunk(frame_id, index, verify=was_sent)
         except OSError as error:
             if not open_files.are_used_up(error.errno):
                 raise
             self._blocked_until_s[peer] = now_s + RETRY_S
             return 0
-        message = Gone(frame_id) if data is None else Chunk(frame_id, index, data)
+        message = piece or (Gone(frame_id) if data is None else Chunk(frame_id, index, data))
         payload = encode_message(message)
         is_sent = self._transport.send(peer, lane_of(message), payload)
         if data is None:

@@ -36,6 +36,7 @@ from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig
+from p2pcodistill.config.sums import SumsConfig
 from p2pcodistill.errors import GroupError
 from p2pcodistill.group.joining import Join, make_codistiller
 from p2pcodistill.group.link_messages import NodeOrder, StopRequested
@@ -46,6 +47,8 @@ from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.simulation.virtual.run import Shapes, VirtualRun
 from p2pcodistill.simulation.virtual.surroundings import OnEvent, VirtualSettings
 from p2pcodistill.simulation.virtual.wiring import VirtualExchange
+from p2pcodistill.sums.rules import Rules
+from p2pcodistill.sums.summing import SumSetup
 from p2pcodistill.topology.flooded import FloodedTopology
 from p2pcodistill.topology.graph import Topology
 from p2pcodistill.trainer.rng import random_states, restore_random_states
@@ -80,7 +83,9 @@ class Copies:
     takes the site's place.
 
     With `global_model`, students train one. Nothing waits in virtual time: while its site is held, a student is not called.
-    Its last update calls `Codistiller.finish`, and its model is the global one when `run` returns.
+    Its last update calls `Codistiller.finish`, and its model is the global one when `run` returns. With `sums`, a
+    student may advance a generator of `Codistiller.sums` in each update. One that does so to compute the global model's
+    start sets `is_preparing` until then.
 
     Each student has its own random states of Python, torch and its model's device, derived from `settings.seed` and its
     site's name.
@@ -94,6 +99,7 @@ class Copies:
         codistillation: CodistillationConfig | None = None,
         frames: FramesConfig | None = None,
         global_model: GlobalModelConfig | None = None,
+        sums: SumsConfig | None = None,
         step_time_s: float | Mapping[str, float] | Callable[[str], float] = 0.1,
         teacher_time_ratio: float = 0.0,
         name: str = "run",
@@ -119,13 +125,16 @@ class Copies:
         self._expected = [member for member in topology.members if member not in absent]
 
         def ranks_of(site: VirtualNode, student: str) -> _TrainingRanks:
+            site.sum_rules = sums and Rules.of(sums, global_model, topology.members)
             site.ranks = _TrainingRanks(
                 site,
                 student,
                 topology,
                 make_student,
                 forget,
-                _Tables(codistillation or CodistillationConfig(), frames or FramesConfig(), global_model),
+                _Tables(
+                    codistillation or CodistillationConfig(), frames or FramesConfig(), global_model, sums
+                ),
                 _step_times(step_time_s, site.name),
                 teacher_time_ratio,
                 self.network.clock,
@@ -197,6 +206,7 @@ class _Tables(NamedTuple):
     codistillation: CodistillationConfig
     frames: FramesConfig
     global_model: GlobalModelConfig | None
+    sums: SumsConfig | None
 
 
 class _TrainingRanks:
@@ -218,7 +228,7 @@ class _TrainingRanks:
     ) -> None:
         self._site, self._name, self._topology = site, student, topology
         self._make_student, self._forget = make_student, forget
-        self._codistillation, self._frames, self._global_model = tables
+        self._codistillation, self._frames, self._global_model, self._sums = tables
         self._step_time_s, self._teacher_time_ratio = step_time_s, teacher_time_ratio
         self._clock, self._seed = clock, seed
         self._factor = 1.0
@@ -299,6 +309,8 @@ class _TrainingRanks:
             site=name,
             global_model=self._global_model,
             sleep=None,
+            sums=self._sums
+            and SumSetup(self._sums, self._exchange and self._exchange.sums, num_rows=options.get("weight")),
             **options,
         )
         return self._codistiller
@@ -314,9 +326,10 @@ class _TrainingRanks:
             return
         restore_random_states(self._random_states, self._device)
         codistiller = self._codistiller
-        if codistiller is not None:
+        is_preparing = getattr(self.student, "is_preparing", False) and not self._has_updated_last
+        if codistiller is not None and not is_preparing:
             codistiller.poll()
-        if not self._has_updated_last and not (codistiller is not None and codistiller.is_held):
+        if is_preparing or not (self._has_updated_last or (codistiller is not None and codistiller.is_held)):
             self._has_updated_last = not self.student.update()
         self._random_states = random_states(self._device)
         if not self._has_updated_last or (codistiller is not None and codistiller.is_held):

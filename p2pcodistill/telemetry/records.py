@@ -14,12 +14,12 @@ from dataclasses import MISSING, asdict, fields
 from operator import itemgetter
 from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 
-from p2pcodistill.telemetry import node_events, simulation_events, training_events
+from p2pcodistill.telemetry import node_events, simulation_events, sum_events, training_events
 from p2pcodistill.telemetry.event import Event
 
 EVENT_TYPES: dict[str, type[Event]] = {
     event_type.name: event_type
-    for module in (node_events, training_events, simulation_events)
+    for module in (node_events, sum_events, training_events, simulation_events)
     for event_type in vars(module).values()
     if isinstance(event_type, type) and issubclass(event_type, Event) and event_type is not Event
 }

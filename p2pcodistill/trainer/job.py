@@ -39,6 +39,7 @@ def prepare_job(config: NodeConfig, base_folder: Path, folder: Path) -> GroupSpe
         codistillation=config.codistillation,
         frames=config.frames,
         global_model=config.global_model,
+        sums=config.sums,
         link_address="",
         link_token="",
         outbox_folder=paths.outbox,

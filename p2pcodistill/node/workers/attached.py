@@ -59,6 +59,7 @@ from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.workers.base import NodeHooks
 from p2pcodistill.node.workers.supervise import STALL_TOLD_S, StopSwitch
 from p2pcodistill.runfolder import FULL_DISK, RunPaths, is_full_disk
+from p2pcodistill.sums.asking import SumAsked
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import (
     GroupExited,
@@ -279,7 +280,7 @@ class AttachedWorkers:
                 # A site's time is the latest in its log: a machine whose clock is ahead would freeze it.
                 stamp = {"time_unix_s": min(record["time_unix_s"], time.time())}
                 await self._node.hear(EventHappened(record | stamp))
-            case FrameReady() | ReferenceReady() | ChainBroken():
+            case FrameReady() | ReferenceReady() | ChainBroken() | SumAsked():
                 await self._node.hear(message)
             case OutboxPart():
                 await self._keep(message)

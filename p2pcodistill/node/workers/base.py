@@ -15,8 +15,9 @@ from p2pcodistill.group.link_messages import (
     ReferenceReady,
     Welcome,
 )
+from p2pcodistill.sums.asking import SumAsked
 
-RankNews: TypeAlias = EventHappened | FrameReady | ReferenceReady | ChainBroken | Left
+RankNews: TypeAlias = EventHappened | FrameReady | ReferenceReady | ChainBroken | SumAsked | Left
 """The messages of rank 0 that concern the node."""
 
 

@@ -343,7 +343,7 @@ def _warning_lines(groups: Groups) -> list[Text]:
         for group, sites in groups.items()
         for site, progress in sites.items()
         if progress.state not in ENDED
-        for warning in progress.warnings
+        for warning in filter(None, (*progress.warnings, progress.sum_awaited))
     ]
     lines += [
         f"! {site} ({group}): its workers {progress.last_crash.how}{progress.last_crash.last_words}"

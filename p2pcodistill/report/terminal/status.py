@@ -205,6 +205,8 @@ class SiteStatus:
         refused = state.refusals
         if refused.last is not None:
             yield "refused", f"{refusals_in_words(refused.by_reason)}, the last: {refused.last}"
+        if state.sum_awaited is not None:
+            yield "sum", state.sum_awaited
         for warning in state.warnings:
             yield "warning", warning
         if state.last_crash is not None:

@@ -26,7 +26,7 @@ from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.tasks.folder import offered
 
 RESULTS_FILE = "comparison.json"
-_TABLES = ("task", "training", "codistillation", "frames", "global_model")
+_TABLES = ("task", "training", "codistillation", "frames", "sums", "global_model")
 """What a comparison takes of a site's file."""
 _OF_A_SCENARIO = ("arms", "search")
 """What the file may have besides."""

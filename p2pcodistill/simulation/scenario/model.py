@@ -15,6 +15,7 @@ from pydantic import Field, model_validator
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupConfig, TrainingConfig
 from p2pcodistill.config.strict import NonNegativeInt, StrictModel, parse_model
+from p2pcodistill.config.sums import SumsConfig
 from p2pcodistill.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.arms.kinds import KINDS, OF_GROUPS, POOLED_SITE
@@ -89,6 +90,8 @@ class ScenarioConfig(StrictModel):
     frames: FramesConfig = FramesConfig()
     global_model: GlobalModelConfig | None = None
     """With this table, all codistilled arms train a global model; none: only those of the kind `global-model` do."""
+    sums: SumsConfig | None = None
+    """With this table, sites take part in masked sums, as with that of a site's file; lone sites sum their own rows."""
     links: tuple[LinkConfig, ...] = ()
     faults: tuple[FaultConfig, ...] = ()
     virtual: VirtualConfig = VirtualConfig()

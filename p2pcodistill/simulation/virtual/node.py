@@ -29,6 +29,11 @@ from p2pcodistill.simulation.virtual.ranks import Ranks
 from p2pcodistill.simulation.virtual.surroundings import Surroundings
 from p2pcodistill.simulation.virtual.transport import VirtualTransport
 from p2pcodistill.simulation.virtual.wires import VirtualLink
+from p2pcodistill.sums.asking import SumAsked
+from p2pcodistill.sums.party import Party
+from p2pcodistill.sums.records import SumId
+from p2pcodistill.sums.rules import Rules
+from p2pcodistill.sums.shelf import Kept, Own
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     FrameFetched,
@@ -59,6 +64,9 @@ class VirtualNode:
         """By peer."""
         self.ranks: Ranks
         """To be set before the run."""
+        self.sum_rules: Rules | None = None
+        """To be set before the run, for a site with `[sums]`."""
+        self._shelf: dict[SumId, Own | Kept] = {}
         self.num_starts = 0
         self._role, self._around = role, surroundings
         self._clock, self._scale = surroundings.clock, surroundings.settings.bytes_scale
@@ -98,7 +106,9 @@ class VirtualNode:
             sign=around.sign,
             verify=around.verify,
         )
-        self._site = site = Site(self._role, world)
+        role, rules = self._role, self.sum_rules
+        party = rules and Party(role.name, role.run, role.identity, role.members, rules, self._shelf)
+        self._site = site = Site(role, world, party=party)
         neighbours = list(dict.fromkeys((*self.teachers, *self.students)))
         self.report(NodeStarted(self.name, self._role.run, "virtual", self.store.incarnation, neighbours, 0))
         self._run(Site.begin_launch)
@@ -117,6 +127,7 @@ class VirtualNode:
         """Replace the machine, whose node is down, with a new one with an empty disk."""
         assert self._site is None, "the node is down"
         self.store = empty_store(self.name)
+        self._shelf = {}
         self.ranks.forget()
 
     def leave(self) -> None:
@@ -174,6 +185,10 @@ class VirtualNode:
     def break_chain(self, broken: ChainBroken) -> None:
         """The ranks could not decode a teacher's checkpoint."""
         self._run(Site.break_chain, broken)
+
+    def ask_sum(self, asked: SumAsked) -> None:
+        """The ranks ask for a sum."""
+        self._run(Site.ask_sum, asked)
 
     def finish(self) -> None:
         """Training has finished. The node continues to serve."""

@@ -29,4 +29,5 @@ def spec_of(place: NodeFiles) -> GroupSpec:
         codistillation=config.codistillation,
         frames=config.frames,
         global_model=config.global_model,
+        sums=config.sums,
     )

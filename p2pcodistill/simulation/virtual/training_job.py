@@ -73,6 +73,7 @@ class TrainingJob:
             codistillation=scenario.codistillation,
             frames=scenario.frames,
             global_model=scenario.global_model,
+            sums=scenario.sums,
             # As many asynchronous workers as gradients are on their way make as many updates in the time of a step.
             step_time_s=lambda site: step_times(site) / (1 + staleness_steps),
             teacher_time_ratio=scenario.virtual.teacher_time_ratio,

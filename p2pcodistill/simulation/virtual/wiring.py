@@ -21,6 +21,7 @@ from p2pcodistill.group.receiving import FrameReceiver
 from p2pcodistill.group.sending import FrameSender
 from p2pcodistill.simulation.virtual.disk import MemoryFrame
 from p2pcodistill.simulation.virtual.node import VirtualNode
+from p2pcodistill.sums.asking import SumLink
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.records import from_record
 from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
@@ -52,6 +53,7 @@ class VirtualExchange(RankExchange):
             ),
             machine.clock,
         )
+        self.sums = SumLink(node.ask_sum)
         self.greet(Welcome(tuple(offers)))
 
     def publish(self, snapshot: Snapshot) -> None:

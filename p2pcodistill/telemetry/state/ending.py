@@ -62,6 +62,8 @@ def ending_of(state: SiteState) -> Ending:
     if state.global_model is not None:
         missing = shortfalls_of(state.global_model, state.site)
         return Ending(tuple(printable(text) for text, _ in missing), any(is_fault for _, is_fault in missing))
+    if state.has_summed and not (state.step or state.num_published):
+        return Ending()  # its script only sums
     unlearnt = [found for teacher in state.teachers if (found := _unlearnt(state, teacher)) is not None]
     learnt_nothing = bool(state.teachers) and len(unlearnt) == len(state.teachers)
     burn_in_steps = state.learning.burn_in_steps

@@ -46,6 +46,7 @@ from p2pcodistill.telemetry.state.refusals import Refusals
 from p2pcodistill.telemetry.state.scores import ScoreState
 from p2pcodistill.telemetry.state.teachers import TeacherTracker
 from p2pcodistill.telemetry.state.totals import TrafficTotals
+from p2pcodistill.telemetry.sum_events import SumAwaited, SumTaken, sum_in_words
 from p2pcodistill.telemetry.training_events import (
     BaselineAdvanced,
     BaselineCompared,
@@ -166,6 +167,9 @@ class SiteState:
     """Whether the site's file asks for one, which is known before the workers have joined."""
     privacy: PrivacySpent | None = None
     """None unless the site trains one."""
+    has_summed: bool = False
+    sum_awaited: str | None = None
+    """For whom a sum waits, in words; None if none does."""
     num_published: int = 0
     """Checkpoints that this site has published."""
     published_s: float | None = None
@@ -311,10 +315,15 @@ class SiteState:
                 self.state = "starting"
                 self.has_finished = self.only_evaluates = False
                 self.warnings.clear()
+                self.sum_awaited = None
             case GroupJoined():
                 self.has_joined = True
             case TaskDescribed():
                 self.facts = [*map(printable, event.facts)]
+            case SumAwaited():
+                self.sum_awaited = printable(sum_in_words(event) or "")
+            case SumTaken():
+                self.has_summed, self.sum_awaited = True, None
             case WorkerWarned():
                 self.warnings.append(printable(event.why))
             case GroupExited():

@@ -1,0 +1,113 @@
+"""What rank 0 and its node say to each other about a sum. Numbers travel in slices, since these messages are small."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from typing import Generic, TypeVar
+
+from p2pcodistill.errors import MalformedError
+from p2pcodistill.sums.records import MAX_PART_BYTES
+
+SLICE_BYTES = 512 << 10
+
+
+@dataclass(frozen=True, slots=True)
+class SumAsked:
+    """rank -> node: add `data` to the `number`th sum of this `name`, or only get its total if `data` is empty.
+
+    `form` is the tensor's type and shape in words. `among` has the names of those who may add, with spaces between them;
+    empty: all. A sum that `is_lasting` stays the same when members are revoked.
+    """
+
+    name: str
+    number: int
+    form: str
+    among: str
+    is_lasting: bool
+    data: bytes
+    num_more_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class SumAnswered:
+    """node -> rank: `data` is the total of the parts of `members` (with spaces between them), unless there is an `error`.
+
+    `has_changed`: the site's part is in it as it was asked for at first, with other numbers than this time.
+    """
+
+    name: str
+    number: int
+    members: str = ""
+    has_changed: bool = False
+    error: str = ""
+    data: bytes = b""
+    num_more_bytes: int = 0
+
+
+_M = TypeVar("_M", SumAsked, SumAnswered)
+
+
+def sliced(message: _M) -> Iterator[_M]:
+    """The messages in which `message` travels. Each says how many bytes follow."""
+    data = message.data
+    for start in range(0, max(1, len(data)), SLICE_BYTES):
+        end = start + SLICE_BYTES
+        yield replace(message, data=data[start:end], num_more_bytes=max(0, len(data) - end))
+
+
+class Joiner(Generic[_M]):
+    """The inverse of `sliced`, for the messages of one connection."""
+
+    def __init__(self) -> None:
+        self._slices: list[_M] = []
+
+    def add(self, message: _M) -> _M | None:
+        """The whole message, if this was its last slice. Raises MalformedError."""
+        slices, size = self._slices, len(message.data) + message.num_more_bytes
+        if size > MAX_PART_BYTES or (slices and slices[-1].num_more_bytes != size):
+            slices.clear()
+            raise MalformedError("the numbers of a sum are too many, or some are missing")
+        slices.append(message)
+        if message.num_more_bytes:
+            return None
+        self._slices = []
+        return replace(message, data=b"".join(each.data for each in slices))
+
+
+class SumLink:
+    """Rank 0's end: its questions go to `send`, and the node's answers come to `hear`, on any thread."""
+
+    def __init__(self, send: Callable[[SumAsked], None]) -> None:
+        self._send = send
+        self._lock = threading.RLock()  # in virtual time, the answer may come while it asks
+        self._open: dict[tuple[str, int], SumAsked] = {}
+        self._answers: dict[tuple[str, int], SumAnswered] = {}
+        self._joiner: Joiner[SumAnswered] = Joiner()
+
+    def ask(self, asked: SumAsked) -> None:
+        """Never waits."""
+        with self._lock:
+            self._open[asked.name, asked.number] = asked
+            for message in sliced(asked):
+                self._send(message)
+
+    def ask_again(self) -> None:
+        """The node of a job is back, and has forgotten the questions."""
+        with self._lock:
+            self._joiner = Joiner()
+            for asked in list(self._open.values()):
+                self.ask(asked)
+
+    def hear(self, message: SumAnswered) -> None:
+        """Take a message of the node. Raises MalformedError."""
+        with self._lock:
+            whole = self._joiner.add(message)
+            if whole is not None and self._open.pop((whole.name, whole.number), None) is not None:
+                self._answers[whole.name, whole.number] = whole
+
+    def answer(self, name: str, number: int) -> SumAnswered | None:
+        """The answer, once; None while it has not come."""
+        with self._lock:
+            return self._answers.pop((name, number), None)

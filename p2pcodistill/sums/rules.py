@@ -1,0 +1,49 @@
+"""What a site's file says about its sums."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.config.sums import SumsConfig
+
+MAX_OPEN_SUMS = 32
+MIN_WAIT_S = 30.0
+"""A sum cannot do without waiting, whatever `wait_s` is."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rules:
+    """The `members` that train are those of a sum. `withdrawals` stand for those that were revoked when the node started."""
+
+    members: Sequence[str]
+    min_members: int
+    wait_s: float
+    stage: int
+    withdrawals: Sequence[str] = ()
+
+    @classmethod
+    def of(
+        cls,
+        sums: SumsConfig,
+        global_model: GlobalModelConfig | None,
+        members: Sequence[str],
+        withdrawals: Sequence[str] = (),
+    ) -> Rules:
+        """The rules of a site with these tables."""
+        run = global_model or GlobalModelConfig()
+        return cls(members, sums.min_members, max(MIN_WAIT_S, run.wait_s), run.stage, withdrawals)
+
+    def scope(self, is_lasting: bool) -> str:
+        """Sums begin anew with each stage and, unless they are lasting, with each revocation."""
+        if is_lasting or not self.withdrawals:
+            return str(self.stage)
+        return f"{self.stage}/{hashlib.sha256(' '.join(sorted(self.withdrawals)).encode()).hexdigest()[:16]}"
+
+
+def with_sums(topology_digest: bytes) -> bytes:
+    """What the hellos of a site with `[sums]` state of the topology. So sites with and without the table refuse each other
+    at once, instead of waiting for each other, and no older release is sent a message about sums."""
+    return hashlib.sha256(b"p2pcodistill-sums-1" + topology_digest).digest()

@@ -1,0 +1,87 @@
+"""What a node keeps of its sums across restarts, in `sums/` of its store: a file for each sum of its ranks.
+
+A file is the BLAKE3 hash of the rest, and a msgpack array. While the sum is open, that is `[1, "own", header and signature
+of the entry, secret key, numbers, round and seats of the last proposal that a part was published for]`. Then it becomes
+`[1, "total", header, signature, numbers, hash of the site's own numbers]`. Parts of others are never written down.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Protocol
+
+import msgpack
+from blake3 import blake3
+
+from p2pcodistill.files.atomic import write_durably
+from p2pcodistill.sums.records import Proposal, Record, Seat, SumId, read_record
+
+_VERSION = 1
+_HASH_BYTES = 32
+
+
+@dataclass(frozen=True, slots=True)
+class Own:
+    """A site's side of an open sum. With this, it publishes the same part again."""
+
+    entry: Record
+    secret: bytes = field(repr=False)
+    numbers: bytes = field(repr=False)
+    published: Proposal | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Kept:
+    """A total. `own_digest` is that of the numbers with which the site has asked for it."""
+
+    total: Record
+    numbers: bytes = field(repr=False)
+    own_digest: bytes
+
+
+class Shelf(Protocol):
+    """A `dict` is one, for virtual time."""
+
+    def get(self, sum_id: SumId, /) -> Own | Kept | None:
+        """What was put there last."""
+
+    def __setitem__(self, sum_id: SumId, value: Own | Kept, /) -> None: ...
+
+
+class FolderShelf:
+    """The shelf in `folder`, which need not exist yet. Its methods raise OSError."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def get(self, sum_id: SumId) -> Own | Kept | None:
+        """A damaged file counts as lost: the others have the total, or the site enters anew."""
+        try:
+            content = memoryview(self._path(sum_id).read_bytes())
+        except FileNotFoundError:
+            return None
+        if blake3(content[_HASH_BYTES:]).digest() != content[:_HASH_BYTES]:
+            return None
+        match msgpack.unpackb(content[_HASH_BYTES:]):
+            case [1, "own", header, signature, secret, numbers, round_, seats]:
+                published = Proposal(round_, tuple(Seat(*seat) for seat in seats)) if seats else None
+                return Own(read_record(header, signature), secret, numbers, published)
+            case [1, "total", header, signature, numbers, own_digest]:
+                return Kept(read_record(header, signature), numbers, own_digest)
+        return None
+
+    def __setitem__(self, sum_id: SumId, value: Own | Kept) -> None:
+        fields: tuple[object, ...]
+        if isinstance(value, Own):
+            entry, last = value.entry, value.published or Proposal(0, ())
+            fields = "own", entry.header, entry.signature, value.secret, value.numbers, last.round, last.seats
+        else:
+            fields = "total", value.total.header, value.total.signature, value.numbers, value.own_digest
+        content = msgpack.packb((_VERSION, *fields))
+        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_durably(self._path(sum_id), blake3(content).digest() + content)
+
+    def _path(self, sum_id: SumId) -> Path:
+        return self._folder / f"{hashlib.sha256(msgpack.packb(sum_id)).hexdigest()[:32]}.sum"

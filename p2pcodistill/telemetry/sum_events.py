@@ -1,0 +1,52 @@
+"""The events of masked sums, which the node writes, and these in words."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from p2pcodistill.telemetry.event import Event
+
+
+@dataclass(frozen=True, slots=True)
+class SumAwaited(Event):
+    """The sum `title` waits for these `members`, for at most `wait_s`; none: until they come, since too few are there.
+    Those `elsewhere` have another stage, or other revoked members. Short waits are not reported."""
+
+    name: ClassVar[str] = "sum-awaited"
+    title: str
+    members: list[str]
+    wait_s: float | None
+    elsewhere: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class SumTaken(Event):
+    """The site has the total of the `number`th sum `title`, with the parts of `members`, each of `num_bytes`. The `absent`
+    members did not come in time."""
+
+    name: ClassVar[str] = "sum-taken"
+    title: str
+    number: int
+    members: list[str]
+    absent: list[str]
+    num_bytes: int
+
+
+def sum_in_words(event: SumAwaited | SumTaken) -> str | None:
+    """What a site tells its user; None if there is nothing to say."""
+    if isinstance(event, SumTaken):
+        if event.number and not event.absent:
+            return None
+        without = f"; {', '.join(event.absent)} did not come in time" if event.absent else ""
+        return f"has the sum {event.title!r} of {', '.join(event.members) or 'nobody'}{without}"
+    how_long = (
+        "as too few are there to hide a part" if event.wait_s is None else f"for at most {event.wait_s:g} s"
+    )
+    told = f"waits for {', '.join(event.members)} to add to the sum {event.title!r}, {how_long}"
+    if event.elsewhere:
+        told += (
+            f". {', '.join(event.elsewhere)} has another global_model.stage, or other revoked members: make them the same, "
+            "and restart the nodes"
+        )
+    return told
