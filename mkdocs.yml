@@ -46,6 +46,7 @@ nav:
       - how-to/differential-privacy.md
       - how-to/deploying.md
       - how-to/manage-members.md
+      - how-to/lost-keys.md
       - how-to/watch-the-federation.md
       - how-to/firewalls.md
       - how-to/containers.md

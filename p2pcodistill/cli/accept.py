@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import shlex
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -13,15 +15,17 @@ from p2pcodistill.config.cards import FIELDS, FIGURES
 from p2pcodistill.config.consortium import ConsortiumConfig
 from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import load_toml, override, parse_model
-from p2pcodistill.consortium.members import Member, fingerprint
+from p2pcodistill.consortium.last_day import require_not_over
+from p2pcodistill.consortium.members import Member, MemberList, fingerprint
 from p2pcodistill.consortium.request import PREFIX, Request, terms_of
 from p2pcodistill.consortium.run_file import SUFFIX, RunFile
 from p2pcodistill.consortium.settings import merge_settings
 from p2pcodistill.consortium.site_file import full_address, listen_for, set_key, write_site_file
 from p2pcodistill.consortium.standing import (
     Standing,
-    newest_number,
+    remember,
     require_lead,
+    require_newest,
     require_own_part,
     require_place,
 )
@@ -102,24 +106,50 @@ def check_new_site(
 
 def agreement_with(run_file: RunFile) -> dict[str, str]:
     """The keys of `[consortium]` by which a site agrees to this file."""
-    listed = run_file.listed
-    return {"run_file": run_file.run + SUFFIX, "lead": listed.lead.public_identity, "agreed": listed.settings}
+    lead = str(run_file.signed.signer)
+    return {"run_file": run_file.run + SUFFIX, "lead": lead, "agreed": run_file.listed.settings}
+
+
+@dataclass(frozen=True, slots=True)
+class _Agreement:
+    """What a site is about to agree to. Nothing is written before `record` is called."""
+
+    config: NodeConfig
+    identity: Identity
+    changes: list[str]
+    record: Callable[[], None]
+    has_new_settings: bool = False
 
 
 def accept(options: argparse.Namespace) -> None:
-    """The command. Nothing is written unless all is in order."""
+    """The command. Nothing is written unless all is in order, and has been shown."""
     run_file, path = RunFile.read(options.run_file), Path(f"{check_site_name(options.name)}.toml")
-    lead, lead_key = run_file.listed.lead.name, fingerprint(run_file.listed.lead.identity)
-    if options.lead_key is not None and _digits(options.lead_key) != _digits(lead_key):
+    lead, lead_key = run_file.listed.lead_name, fingerprint(run_file.signed.signer)
+    vouchers = [_digits(fingerprint(key)) for key in run_file.signed.vouchers]
+    if options.lead_key is not None and _digits(options.lead_key) not in vouchers:
         raise ConfigError(
             f"{options.run_file} is forged, or of another run: it is signed by the key {lead_key}"
         )
     is_new = not path.exists()
-    config, identity, own, changes = (_first if is_new else _again)(options, run_file, path)
-    assert config.consortium is not None, "it has just been checked"
-    _tell_table(f"{config.name} agrees to:", describe_terms(run_file, config))
+    agreement = (_first if is_new else _again)(options, run_file, path)
+    config, identity, changes = agreement.config, agreement.identity, agreement.changes
+    own = _entry_of(config, identity)
+    require_not_over(config)
+    _tell_table(
+        f"{config.name} {'would agree' if options.dry_run else 'agrees'} to:",
+        describe_terms(run_file, config),
+    )
     _tell_table("Changed since it last agreed:", (("", change) for change in changes))
     tell()
+    if options.dry_run:
+        tell(
+            f"Nothing was written. To agree, run this again without --dry-run. The file is signed by the key {lead_key}."
+        )
+        return
+    agreement.record()
+    if run_file.listed.handovers:
+        assert config.consortium is not None, "it has just been checked"
+        remember(run_file.signed, config.consortium.run_file)
     if is_new:
         tell(
             f"Wrote {path} and the secret key {identity_file_of(config, Path()).name}. Both stay on this machine."
@@ -133,7 +163,7 @@ def accept(options: argparse.Namespace) -> None:
         tell(
             f"No member can be reached yet: once {lead} has admitted one with an address, accept its file again."
         )
-    if changes and is_locked(run_folder_of(config, Path())):
+    if agreement.has_new_settings and is_locked(run_folder_of(config, Path())):
         tell("Its node is running with the old settings: stop it.")
     start = f"p2pcodistill node {shlex.quote(str(path))}"
     if own in run_file.listed.members:
@@ -145,9 +175,7 @@ def accept(options: argparse.Namespace) -> None:
         print(Request(own, terms_of(run_file)).sign(identity))
 
 
-def _first(
-    options: argparse.Namespace, run_file: RunFile, path: Path
-) -> tuple[NodeConfig, Identity, Member, list[str]]:
+def _first(options: argparse.Namespace, run_file: RunFile, path: Path) -> _Agreement:
     table = override(own_table(options), options.set)
     table["consortium"] = agreement_with(run_file) | table.get("consortium", {})
     config = check_new_site(
@@ -155,23 +183,25 @@ def _first(
     )
     key_path, copy = identity_file_of(config, Path()), Path(run_file.run + SUFFIX)
     identity = Identity.load(key_path) if key_path.exists() else Identity.generate()
-    own = _entry_of(config, identity)
-    require_place(config, identity, run_file.listed, run_file.statement.serial)
-    if not copy.exists():
-        run_file.write(copy)
-    elif terms_of(RunFile.read(copy)) != terms_of(run_file):
+    there = RunFile.read(copy) if copy.exists() else None
+    if there is not None and terms_of(there) != terms_of(run_file):
         raise ConfigError(
             f"{copy} in this folder is of another run, or has other settings: accept in another folder"
         )
-    if not key_path.exists():
-        identity.save(key_path)
-    write_site_file(path, table, run=run_file.run)
-    return config, identity, own, []
+    require_newest(config, Path(), run_file, options.run_file)
+    require_place(config, identity, run_file.listed, run_file.statement.serial)
+
+    def record() -> None:
+        if there != run_file:
+            run_file.write(copy)
+        if not key_path.exists():
+            identity.save(key_path)
+        write_site_file(path, table, run=run_file.run)
+
+    return _Agreement(config, identity, [], record)
 
 
-def _again(
-    options: argparse.Namespace, run_file: RunFile, path: Path
-) -> tuple[NodeConfig, Identity, Member, list[str]]:
+def _again(options: argparse.Namespace, run_file: RunFile, path: Path) -> _Agreement:
     table = load_toml(path)
     if not isinstance(table.get("consortium"), dict):
         raise ConfigError(f"{path} exists already, and belongs to no lead's run: accept in another folder")
@@ -181,34 +211,55 @@ def _again(
         raise ConfigError(
             f"{path} exists already: leave out {', '.join(given)}, and change that file if you need to"
         )
-    keys = {"consortium.agreed": run_file.listed.settings}
+    keys = {"consortium.agreed": run_file.listed.settings, "consortium.lead": str(run_file.signed.signer)}
     if options.address and (address := full_address(options.address)) != before.address:
         keys |= {"consortium.address": address, "listen": listen_for(address)}
     table = override(table, [f'{key}="{value}"' for key, value in keys.items()])
     config = check_new_site(table, run_file, Path(), source=str(path), run_source=str(options.run_file))
-    number, known = run_file.statement.serial, newest_number(config, Path(), run_file)
-    if number < known:
-        raise ConfigError(
-            f"{options.run_file} is replayed or out of date: it has list {number}, and this site has {known}"
-        )
+    require_newest(config, Path(), run_file, options.run_file)
+    old = None
+    with contextlib.suppress(ConfigError):  # a copy that is lost or damaged is replaced
+        old = RunFile.read(before.run_file, may_be_edited=True)
     if before.pinned not in (None, run_file.listed.digest):
-        raise ConfigError(
-            f"{options.run_file} has other members than are pinned: `p2pcodistill members {path} --unpin` allows it"
-        )
+        _require_pinned(options, run_file, old, before, path)
+        keys["consortium.pinned"] = run_file.listed.digest
     identity = Identity.load(identity_file_of(config, Path()))
-    require_place(config, identity, run_file.listed, number)
-    changes = []
-    if before.agreed != run_file.listed.settings:
+    require_place(config, identity, run_file.listed, run_file.statement.serial)
+    has_new_settings, changes = before.agreed != run_file.listed.settings, []
+    if has_new_settings:
         changes = ["the settings; the file with the former ones has been replaced"]
-        if (
-            before.run_file.exists()
-            and (old := RunFile.read(before.run_file, may_be_edited=True)).listed.settings == before.agreed
-        ):
+        if old is not None and old.listed.settings == before.agreed:
             changes = changed_settings(old.settings, run_file.settings)
-    for key, value in keys.items():
-        set_key(path, key, value)
-    run_file.write(before.run_file)
-    return config, identity, _entry_of(config, identity), changes
+    changes += _changed_members(old.listed, run_file.listed) if old else []
+
+    def record() -> None:
+        for key, value in keys.items():
+            set_key(path, key, value)
+        run_file.write(before.run_file)
+
+    return _Agreement(config, identity, changes, record, has_new_settings)
+
+
+def _require_pinned(
+    options: argparse.Namespace, run_file: RunFile, old: RunFile | None, before: ConsortiumConfig, path: Path
+) -> None:
+    """Raise ConfigError if `run_file` has members that are not pinned. Whom it revokes is out all the same."""
+    pinned = old.listed.members if old is not None and old.listed.digest == before.pinned else ()
+    if {member.seat for member in run_file.listed.members} <= {member.seat for member in pinned}:
+        return
+    why = f"{options.run_file} has other members than are pinned: `p2pcodistill members {path} --unpin` allows it"
+    if old is not None and (gone := old.listed.without(run_file.listed)) and not options.dry_run:
+        remember(run_file.signed, before.run_file)
+        why += f". That it revokes {', '.join(gone)} counts from now on"
+    raise ConfigError(why)
+
+
+def _changed_members(before: MemberList, after: MemberList) -> list[str]:
+    changes = [f"+ member {after.find(name)}" for name in after.without(before)]
+    changes += [f"- member {name}" for name in before.without(after)]
+    if before.keys != after.keys:
+        changes.append(f"the lead is {after.lead_name}, with the key {fingerprint(after.keys[-1])}")
+    return changes
 
 
 def _entry_of(config: NodeConfig, identity: Identity) -> Member:
@@ -238,19 +289,33 @@ def show_members(options: argparse.Namespace) -> None:
     if options.pin:
         if standing.awaited is not None:
             raise ConfigError(f"there are no members to pin yet: {config.name} {standing.awaited}")
+        if standing.objection is not None:
+            raise ConfigError(standing.objection)
         if standing.statement != standing.run_file.statement:  # the pinned list has to outlast the run folder
             RunFile(standing.run_file.settings, listed, standing.statement).write(standing.path)
         set_key(path, "consortium.pinned", listed.digest)
-    print(f"run {config.run}, list {standing.statement.serial}, signed by {listed.lead.name}")
+    handovers = listed.handovers
+    print(
+        f"run {config.run}, list {standing.statement.serial}, {'led' if handovers else 'signed'} by {listed.lead_name}"
+    )
     for member in listed.members:
         print(f"  {member}")
+    for member in listed.retired:
+        print(f"  revoked, with its contribution kept: {member.name} (key {fingerprint(member.identity)})")
     for member in listed.revoked:
         print(f"  revoked: {member.name} (key {fingerprint(member.identity)})")
+    for one, key in zip(handovers, listed.keys[1:], strict=True):
+        print(f"  after list {one.number}, {one.lead} signs with the key {fingerprint(key)}")
+    if config.last_day is not None:
+        print(f"its last day is {config.last_day} (UTC)")
     if options.pin or (config.consortium and config.consortium.pinned):
         print(
-            f"{config.name} has pinned these members: it exchanges nothing with sites that go on to other ones"
+            f"{config.name} has pinned these members: it follows revocations, but exchanges nothing with sites that go on "
+            "to further members"
         )
     elif standing.awaited is not None and not standing.is_revoked:
         print(f"{config.name} {standing.awaited}")
+    if standing.objection is not None:
+        print(standing.objection)
     if (options.pin or options.unpin) and is_locked(run_folder_of(config, path.parent)):
         tell("Its node is running: restart it for this to take effect.")

@@ -15,6 +15,7 @@ from typing import Any
 
 from p2pcodistill.config.site import NodeConfig, PeerConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import parse_or_list
+from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.standing import Standing, among_members
 from p2pcodistill.errors import AddressError, ConfigError, RunFolderError, UserError
 from p2pcodistill.identity import Identity
@@ -110,8 +111,9 @@ def _checks(
     run_folder = run_folder_of(config, base_folder)
     if "identity" not in doubtful:
         yield lambda: Identity.load(identity_file_of(config, base_folder))
+    yield lambda: require_not_over(config)
     if "topology" not in doubtful:
-        yield lambda: build_topology(config.topology, config.training_members, base_folder=base_folder)
+        yield lambda: build_topology(config.topology, config.placed_members, base_folder=base_folder)
     for peer in config.peers:
         yield functools.partial(_require_address, peer)
     for listen in filter(None, (config.listen, config.job.listen)):
@@ -159,7 +161,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
     if config.consortium is not None:
         standing = Standing(config, base_folder)
         names = ", ".join(member.name for member in standing.listed.members)
-        yield f"members, by list {standing.statement.serial} of {standing.listed.lead.name}: {names}"
+        yield f"members, by list {standing.statement.serial} of {standing.listed.lead_name}: {names}"
         if standing.awaited is not None:
             yield f"it {standing.awaited}"
     is_known = (plan.run_folder / CONFIG_FILE).exists()

@@ -1,4 +1,5 @@
-"""The arguments of the commands of a run that one site leads: `new`, `accept`, `admit`, `revoke`, `invite` and `members`."""
+"""The arguments of the commands of a run that one site leads: `new`, `accept`, `admit`, `revoke`, `invite`, `hand-over` and
+`members`."""
 
 from __future__ import annotations
 
@@ -23,6 +24,11 @@ examples:
 
 Accept a newer file of the same run with --name alone.
 """
+_HAND_OVER_EPILOG = """\
+examples:
+  p2pcodistill hand-over berlin.toml --new-key /media/stick/lead.key
+  p2pcodistill hand-over berlin.toml --to tokyo --key /media/stick/lead.key
+"""
 _CHANGE = (
     "The new list travels from node to node. Each node restarts its workers from their last training checkpoint, with the "
     "new members."
@@ -39,7 +45,7 @@ def add_consortium(commands: Commands) -> None:
         help="as the lead, admit sites to the run",
         description=f"Add sites to the signed list of members, or change their addresses. {_CHANGE}",
     )
-    _add_file(admit, "the lead's own file")
+    add_lead_file(admit)
     admit.add_argument(
         "lines",
         metavar="LINE",
@@ -51,10 +57,17 @@ def add_consortium(commands: Commands) -> None:
     revoke = commands.add_parser(
         "revoke",
         help="as the lead, remove sites from the run",
-        description=f"Remove sites from the signed list of members. Their keys are never admitted again. {_CHANGE}",
+        description="Remove sites from the signed list of members. Their keys are never admitted again. In a run with "
+        f"a global model, the others then train again without them, unless you give --keep. {_CHANGE}",
     )
-    _add_file(revoke, "the lead's own file")
+    add_lead_file(revoke)
     revoke.add_argument("names", metavar="NAME", nargs="+", help="the name of a member")
+    revoke.add_argument(
+        "--keep",
+        action="store_true",
+        help="leave the site's contribution in the global model, for a lost key or a friendly leaving; revoking it again "
+        "without --keep takes that out",
+    )
     revoke.set_defaults(call=_calling("leading", "revoke"))
 
     invite = commands.add_parser(
@@ -62,8 +75,10 @@ def add_consortium(commands: Commands) -> None:
         help="as the lead, sign the run's file again after editing it",
         description="Sign the run's file as it is now. If its settings have changed, every site has to accept it again.",
     )
-    _add_file(invite, "the lead's own file")
+    add_lead_file(invite)
     invite.set_defaults(call=_calling("leading", "invite"))
+
+    _add_hand_over(commands)
 
     members = commands.add_parser(
         "members",
@@ -72,9 +87,33 @@ def add_consortium(commands: Commands) -> None:
     )
     _add_file(members, "the site's own file")
     pin = members.add_mutually_exclusive_group()
-    pin.add_argument("--pin", action="store_true", help="from now on, refuse every list with other members")
+    pin.add_argument(
+        "--pin", action="store_true", help="from now on, take no further members; revocations still count"
+    )
     pin.add_argument("--unpin", action="store_true", help="accept the lead's changes again")
     members.set_defaults(call=_calling("accept", "show_members"))
+
+
+def _add_hand_over(commands: Commands) -> None:
+    hand_over = commands.add_parser(
+        "hand-over",
+        help="as the lead, let another key or member sign from now on",
+        description="Pass the right to sign the run's file on: to a key that is kept off the node, or to a successor. "
+        "The sites follow by themselves, and take no further list from the present key.",
+        epilog=_HAND_OVER_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add_lead_file(hand_over)
+    hand_over.add_argument(
+        "--to", metavar="NAME", help="the member that leads from now on (default: the same one)"
+    )
+    hand_over.add_argument(
+        "--new-key",
+        metavar="KEY",
+        help="the key that signs from now on: a file, which is written if it does not exist, or a public identity from "
+        "'keygen' (default: the key of that member's site)",
+    )
+    hand_over.set_defaults(call=_calling("leading", "hand_over"))
 
 
 def _add_new(commands: Commands) -> None:
@@ -98,6 +137,9 @@ def _add_new(commands: Commands) -> None:
     )
     run.add_argument("--steps", metavar="STEPS", type=int, help="length of the run in optimizer steps")
     run.add_argument("--topology", metavar="SPEC", help="who connects to whom, by name (default: full)")
+    run.add_argument(
+        "--last-day", metavar="DATE", help="after this day, such as 2027-03-31, no node runs any more"
+    )
     run.add_argument(
         "--no-global-model",
         action="store_true",
@@ -133,6 +175,9 @@ def _add_accept(commands: Commands) -> None:
     accept.add_argument("--name", metavar="NAME", required=True, help="this site's name in the run")
     accept.add_argument(
         "--lead-key", metavar="FINGERPRINT", help="refuse the file unless the lead's key has this fingerprint"
+    )
+    accept.add_argument(
+        "--dry-run", action="store_true", help="only show what the site would agree to, and what has changed"
     )
     _add_own(accept, "a folder with this site's copy of the run's model, if it is not to come from the hub")
     accept.set_defaults(call=_calling("accept", "accept"))
@@ -178,6 +223,17 @@ def _add_own(parser: argparse._ActionsContainer, pretrained_help: str) -> None:
         action="append",
         default=[],
         help="set any other key, such as group.device=cuda; may be repeated",
+    )
+
+
+def add_lead_file(parser: argparse.ArgumentParser) -> None:
+    """Add `file` and `key` to the arguments of a command that signs: see `signing.signing`."""
+    _add_file(parser, "the run's file (with --key), or the lead's own file")
+    parser.add_argument(
+        "--key",
+        metavar="KEY_FILE",
+        type=Path,
+        help="the key that signs the lists, if it is not the site's own",
     )
 
 

@@ -1,51 +1,37 @@
-"""What the lead of a run does: `admit` and `revoke` members, and `invite` again after an edit. Each signs the next list."""
+"""What the lead of a run does: `admit` and `revoke` members, `invite` again after an edit, and `hand-over`. Each signs the
+next list."""
 
 from __future__ import annotations
 
 import argparse
-import asyncio
-import contextlib
-import fcntl
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from p2pcodistill.cli.accept import tell
-from p2pcodistill.config.consortium import ConsortiumConfig
-from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
-from p2pcodistill.config.strict import load_toml, parse_model
-from p2pcodistill.consortium.members import MAX_MEMBERS, Member, MemberList, fingerprint
+from p2pcodistill.cli.signing import signing
+from p2pcodistill.config.site import run_folder_of
+from p2pcodistill.consortium.handover import Handover
+from p2pcodistill.consortium.members import MAX_MEMBERS, MemberList, fingerprint
 from p2pcodistill.consortium.request import MAX_REQUEST_CHARS, PREFIX, parse_requests, terms_of
 from p2pcodistill.consortium.run_file import RunFile
-from p2pcodistill.consortium.settings import merge_settings
-from p2pcodistill.consortium.site_file import set_key
-from p2pcodistill.consortium.standing import (
-    Standing,
-    newest_number,
-    require_fit,
-    require_lead,
-    require_own_part,
-)
-from p2pcodistill.errors import ConfigError, UserError
+from p2pcodistill.errors import ConfigError, RefusedError
 from p2pcodistill.files.encoding import decode
-from p2pcodistill.identity import Identity
-from p2pcodistill.node.members import deliver
-from p2pcodistill.node.plan import SitePlan
-from p2pcodistill.runfolder import is_locked
+from p2pcodistill.identity import Identity, PublicIdentity, tidy_key
 
 
 def admit(options: argparse.Namespace) -> None:
     """The command. All lines are admitted, or none."""
     requests = parse_requests("".join(map(_text_of, options.lines)))
-    with _leading(options.file) as (config, standing):
-        members = {member.name: member for member in standing.listed.members}
+    with signing(options.file, options.key) as lead:
+        members = {member.name: member for member in lead.former.members}
         for request in requests:
             member, known = request.member, members.get(request.member.name)
-            if request.terms != terms_of(standing.run_file):
+            if request.terms != terms_of(lead.run_file):
                 raise ConfigError(
-                    f"{member.name} has accepted another run, or other settings of this one: send it {standing.path} again"
+                    f"{member.name} has accepted another run, or other settings of this one: send it {lead.run_path} again"
                 )
-            if standing.listed.has_revoked(member.identity):
+            if lead.former.has_revoked(member.identity):
                 raise ConfigError(
                     f"the line of {member.name} is replayed: its key has been revoked. It needs a new one"
                 )
@@ -55,10 +41,10 @@ def admit(options: argparse.Namespace) -> None:
             ):
                 raise ConfigError(
                     f"there is a member {member.name} already, with the key {fingerprint(known.identity)}: the new site has "
-                    "to choose another name, or revoke that member first"
+                    "to choose another name, or revoke that member first (with --keep, if its key was only lost)"
                 )
             members[member.name] = member
-        news = [member for member in members.values() if member not in standing.listed.members]
+        news = [member for member in members.values() if member not in lead.former.members]
         if not news:
             tell(
                 f"Nothing has changed: {', '.join(request.member.name for request in requests)} had been admitted."
@@ -66,71 +52,153 @@ def admit(options: argparse.Namespace) -> None:
             return
         if not any(member.address for member in members.values()):
             raise ConfigError("no member would have an address: first admit one that has, such as a relay")
-        former = _sign(standing, tuple(members.values()), standing.listed.revoked)
+        listed = lead.sign(members=tuple(members.values())).listed
         for member in news:
-            tell(f"{'Moved' if former.find(member.name) else 'Admitted'} {member}.")
-        _warn_of_addresses(standing.listed)
-        _spread(config, standing, former, options.file)
+            tell(f"{'Moved' if lead.former.find(member.name) else 'Admitted'} {member}.")
+            if any(member.name == one.name for one in lead.former.absent):
+                tell(f"It takes over the contribution that was kept of {member.name}.")
+        _warn_of_addresses(listed)
+        lead.spread()
 
 
 def revoke(options: argparse.Namespace) -> None:
-    """The command."""
-    with _leading(options.file) as (config, standing):
-        listed = standing.listed
-        for name in options.names:
-            if name == listed.lead.name:
-                raise ConfigError(f"{name} is the lead, which cannot be revoked: stop its node instead")
-            if listed.find(name) is None:
-                raise ConfigError(
-                    f"{name!r} is not a member: they are {', '.join(one.name for one in listed.members)}"
-                )
-        gone = [member for member in listed.members if member.name in options.names]
-        former = _sign(standing, [one for one in listed.members if one not in gone], (*listed.revoked, *gone))
+    """The command. Without --keep, it also takes out the contribution of a name that was revoked with it."""
+    with signing(options.file, options.key) as lead:
+        former, names = lead.former, dict.fromkeys(options.names)
+        for name in names:
+            _require_revocable(former, name, keeps=options.keep)
+        gone = [member for member in former.members if member.name in names]
+        has_model = "global_model" in lead.run_file.settings
+        kept = [member for member in gone if options.keep and has_model and not member.only_relays]
+        unkept = [member for member in former.retired if member.name in names and not options.keep]
+        if len(gone) == len(former.members):
+            raise ConfigError("no member would be left: stop the nodes instead")
+        run_file = lead.sign(
+            members=tuple(member for member in former.members if member not in gone),
+            revoked=(*former.revoked, *unkept, *(member for member in gone if member not in kept)),
+            retired=(*(member for member in former.retired if member not in unkept), *kept),
+        )
         for member in gone:
             tell(f"Revoked {member}. It keeps what it has received so far.")
-        _warn_of_addresses(standing.listed)
-        _spread(config, standing, former, options.file)
+        trained = list(dict.fromkeys(member.name for member in (*gone, *unkept) if not member.only_relays))
+        for sentence in _consequences(run_file, trained, keeps=options.keep):
+            tell(sentence)
+        _warn_of_older_releases(former, run_file.listed)
+        _warn_of_addresses(run_file.listed)
+        lead.spread()
+
+
+def _require_revocable(listed: MemberList, name: str, *, keeps: bool) -> None:
+    if (member := listed.find(name)) is not None:
+        if member.identity == listed.keys[-1]:
+            raise ConfigError(
+                f"the key of {name} signs the lists, so it cannot be revoked: first `p2pcodistill hand-over` to another "
+                "member or key"
+            )
+    elif any(one.name == name for one in listed.retired):
+        if keeps:
+            raise ConfigError(
+                f"{name} has been revoked with --keep already: leave that out to remove its contribution"
+            )
+    elif any(one.name == name for one in listed.revoked):
+        raise ConfigError(f"{name} has been revoked already, and its contribution cannot be brought back")
+    else:
+        raise ConfigError(
+            f"{name!r} is not a member: they are {', '.join(one.name for one in listed.members)}"
+        )
+
+
+def _consequences(run_file: RunFile, names: Sequence[str], *, keeps: bool) -> Iterator[str]:
+    """What becomes of the models, now that these members, which trained, are revoked."""
+    if not names:
+        return
+    who = ", ".join(names)
+    if "global_model" not in run_file.settings:
+        yield f"This run has no global model: the others stop learning from {who}, and keep what they have learnt so far."
+    elif keeps:
+        yield f"The global model keeps what has come from {who}, and nobody trains again."
+        yield f"To take that out later: revoke {' '.join(names)} again, without --keep."
+    else:
+        yield (
+            f"The others train again without {who}, so that the global model owes nothing to {who}. That takes as long as "
+            "the run did. Sites that have finished have to start their nodes again: until then, their models still have "
+            f"what came from {who}, as do all copies that were made of them."
+        )
 
 
 def invite(options: argparse.Namespace) -> None:
     """The command."""
-    path: Path = options.file
-    table = load_toml(path)
-    if not isinstance(table.get("consortium"), dict):
-        raise ConfigError(f"{path} has no [consortium]: give the lead's own file, which `new --lead` wrote")
-    consortium = parse_model(ConsortiumConfig, table["consortium"], source=f"{path}, [consortium]")
-    run_path = path.parent / consortium.run_file
-    edited = RunFile.read(run_path, may_be_edited=True)
-    require_lead(edited, consortium, run_path)
-    table = merge_settings(
-        edited.settings, table, base_folder=path.parent, source=str(path), run_source=str(run_path)
-    )
-    config = parse_model(NodeConfig, table, source=str(path))
-    identity = Identity.load(identity_file_of(config, path.parent))
-    if identity.public != edited.listed.lead.identity:
-        raise ConfigError(f"only the lead, {edited.listed.lead.name}, can sign {run_path}")
-    require_own_part(config, edited)
-    require_fit(edited.settings, edited.listed)
-    number = edited.statement.serial
-    if (known := newest_number(config, path.parent, edited)) > number:
-        raise ConfigError(
-            f"{run_path} is an old copy: it has list {number}, and there is a list {known}. Edit the newest one"
-        )
-    if RunFile.sign(edited.settings, edited.listed, number, identity) == edited:
-        tell(f"{run_path} has not changed. Send it to the sites that you invite.")
-        return
-    RunFile.sign(edited.settings, edited.listed, number + 1, identity).write(run_path)
-    set_key(path, "consortium.agreed", edited.listed.settings)
-    if edited.listed.settings == consortium.agreed:
-        tell(f"Signed list {number + 1} in {run_path}. The members get it from the node of {config.name}.")
-        return
-    tell(
-        f"Signed {run_path} with new settings. Send it to all sites: each has to accept it again, and restart its node."
-    )
-    if run_folder_of(config, path.parent).exists():
+    with signing(options.file, options.key, is_edited=True) as lead:
+        try:
+            lead.run_file.signed.verify(lead.run_file.run)
+        except RefusedError:
+            pass
+        else:
+            tell(f"{lead.run_path} has not changed. Send it to the sites that you invite.")
+            return
+        agreed = lead.config and lead.config.consortium and lead.config.consortium.agreed
+        number = lead.sign().statement.serial
+    if lead.config is None:
+        tell(f"Signed list {number} in {lead.run_path}. Send it to all sites: each has to accept it again.")
+    elif lead.former.settings == agreed:
         tell(
-            "A run folder keeps the task and training of its first start. If these have changed, change `run`, too."
+            f"Signed list {number} in {lead.run_path}. The members get it from the node of {lead.config.name}."
         )
+    else:
+        tell(
+            f"Signed {lead.run_path} with new settings. Send it to all sites: each has to accept it again, and restart its "
+            "node."
+        )
+        if run_folder_of(lead.config, lead.path.parent).exists():
+            tell(
+                "A run folder keeps the task and training of its first start. If these have changed, change `run`, too."
+            )
+
+
+def hand_over(options: argparse.Namespace) -> None:
+    """The command."""
+    if options.to is None and options.new_key is None:
+        raise ConfigError(
+            "say who signs from now on: --to with a member's name, --new-key with a key's file, or both"
+        )
+    with signing(options.file, options.key) as lead:
+        former = lead.former
+        heir = former.lead if options.to is None else former.find(options.to)
+        if heir is None:
+            raise ConfigError(
+                f"{options.to!r} is not a member: they are {', '.join(one.name for one in former.members)}"
+            )
+        public, unsaved = (heir.identity, None) if options.new_key is None else _new_key(options.new_key)
+        if public == lead.key.public:
+            raise ConfigError(f"the key {fingerprint(public)} signs the lists already: name another one")
+        if former.has_revoked(public):
+            raise ConfigError(f"the key {fingerprint(public)} has been revoked: name another one")
+        if unsaved is not None:
+            unsaved.save(Path(options.new_key))
+            tell(
+                f"Wrote the secret key {options.new_key}. Keep it off the node, and keep a copy in a second place."
+            )
+        handover = Handover.sign(lead.run_file.run, lead.next_number, heir.name, lead.key, public)
+        listed = lead.sign(handovers=(*former.handovers, handover)).listed
+        how = "" if public == heir.identity else ", whose file its commands need as --key"
+        tell(
+            f"After list {handover.number}, {heir.name} signs, with the key {fingerprint(public)}{how}. A site that has "
+            f"this list takes no other from the key {fingerprint(lead.key.public)}."
+        )
+        _warn_of_older_releases(former, listed)
+        lead.spread()
+
+
+def _new_key(argument: str) -> tuple[PublicIdentity, Identity | None]:
+    """The key that a public identity or a file's path stands for, and its secret if that file has yet to be written."""
+    if not argument:
+        raise ConfigError("--new-key has an empty value: is a variable of your shell not set?")
+    if tidy_key(argument).lower().startswith("p2p1-"):
+        return PublicIdentity.parse(argument), None
+    if Path(argument).exists():
+        return Identity.load(Path(argument)).public, None
+    identity = Identity.generate()
+    return identity.public, identity
 
 
 def _text_of(argument: str) -> str:
@@ -145,32 +213,6 @@ def _text_of(argument: str) -> str:
     return decode(content, argument, error=ConfigError)
 
 
-@contextlib.contextmanager
-def _leading(path: Path) -> Iterator[tuple[NodeConfig, Standing]]:
-    """The site of this file, which has to be the lead. Two commands at once would sign different lists of one number."""
-    load_toml(path)
-    with path.open("rb") as lock:
-        with contextlib.suppress(OSError):  # not every file system has locks
-            fcntl.flock(lock, fcntl.LOCK_EX)
-        config, standing = Standing.of_file(path)
-        if not standing.is_lead:
-            raise ConfigError(f"only the lead, {standing.listed.lead.name}, can change the members")
-        if config.consortium and config.consortium.pinned:
-            raise ConfigError(f"the members are pinned: `p2pcodistill members {path} --unpin` allows changes")
-        yield config, standing
-
-
-def _sign(standing: Standing, members: Sequence[Member], revoked: Sequence[Member]) -> MemberList:
-    """Sign the next list and write it into the run's file. Returns the one before it."""
-    former, settings = standing.listed, standing.run_file.settings
-    listed = former.model_copy(update={"members": tuple(members), "revoked": tuple(revoked)})
-    run_file = RunFile.sign(settings, listed, standing.statement.serial + 1, standing.identity)
-    require_fit(settings, run_file.listed)
-    run_file.write(standing.path)
-    standing.adopt(run_file.statement)
-    return former
-
-
 def _warn_of_addresses(listed: MemberList) -> None:
     """Say so if the sites cannot do without one member. Two sites need each other anyway."""
     reachable = [member.name for member in listed.members if member.address]
@@ -182,27 +224,9 @@ def _warn_of_addresses(listed: MemberList) -> None:
         )
 
 
-def _spread(config: NodeConfig, standing: Standing, former: MemberList, path: Path) -> None:
-    """See to it that the new list reaches the members, or say how it will."""
-    what = f"list {standing.statement.serial}"
-    if is_locked(run_folder_of(config, path.parent)):
-        tell(f"The node of {config.name} is running, and passes {what} on to the members that are connected.")
-        return
-    # New members cannot pass it on: the others do not know their keys yet.
-    wanted = [member.name for member in standing.listed.members[1:] if former.find(member.name)]
-    if not wanted:
-        tell(f"The members get {what} when this site's node runs: p2pcodistill node {path}")
-        return
-    try:
-        config = standing.among_members(config)
-        told = asyncio.run(deliver(standing, config, SitePlan(config, base_folder=path.parent), wanted))
-    except UserError as error:  # the list is signed all the same
-        tell(f"The members cannot be called: {error}")
-        told = []
-    if told:
-        tell(f"Sent {what} to {', '.join(told)}. The others get it from there.")
-    else:
+def _warn_of_older_releases(former: MemberList, listed: MemberList) -> None:
+    if (listed.retired or listed.handovers) and not (former.retired or former.handovers):
         tell(
-            f"No member could be reached, so none has {what} yet. Start this site's node, or send {standing.path} to one of "
-            f"{', '.join(wanted)}, to accept it there."
+            "A node of a release without `revoke --keep` and `hand-over` cannot follow this list or later ones, and says "
+            "so. Update such nodes."
         )

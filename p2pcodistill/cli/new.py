@@ -17,6 +17,7 @@ from p2pcodistill.cli.signed_commit import commit_to_sign
 from p2pcodistill.config.site import NodeConfig, identity_file_of
 from p2pcodistill.config.strict import override, parse_model
 from p2pcodistill.config.tasks import TASKS
+from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import MemberList, fingerprint, short_digest
 from p2pcodistill.consortium.run_file import SUFFIX, RunFile
 from p2pcodistill.consortium.settings import check_settings, split_settings
@@ -76,7 +77,7 @@ KINDS = tuple(_KINDS)
 """What the sites of a new run can train."""
 
 
-_WITH_A_LEAD = ("task", "classes", "steps", "topology", "no_global_model", "address", *OWN_FLAGS)
+_WITH_A_LEAD = ("task", "classes", "steps", "topology", "last_day", "no_global_model", "address", *OWN_FLAGS)
 
 
 def new(options: argparse.Namespace) -> None:
@@ -107,6 +108,7 @@ def _write_run(options: argparse.Namespace) -> None:
     table = _whole_table(options, run)
     told = table.pop("consortium", {})
     config = parse_model(NodeConfig, table, source=source)
+    require_not_over(config)
     is_suited = "task" in table and config.task.starts_alike and not config.task.exchanges_predictions
     if is_suited and not options.no_global_model:
         table.setdefault("global_model", {})
@@ -147,6 +149,8 @@ def _whole_table(options: argparse.Namespace, run: str) -> dict[str, Any]:
         table["task"] = task
     if options.steps is not None:
         table["training"] = {"num_steps": options.steps}
+    if options.last_day is not None:
+        table["last_day"] = options.last_day
     table = override(table, options.set)
     has_code = any(
         isinstance(table.get(name), dict) and key in table[name]

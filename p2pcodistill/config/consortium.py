@@ -21,14 +21,14 @@ class ConsortiumConfig(StrictModel):
     run_file: Path
     """This site's copy of the run's file. A running node notices when it is replaced by a newer one."""
     lead: PublicIdentityText
-    """The public identity of the lead. Only what it has signed counts."""
+    """The public identity of the lead's key. Only what it has signed counts, or a key to which it has handed over."""
     agreed: Digest
     """A digest of the settings to which this site has agreed. A run's file with other settings is refused."""
     address: Address | None = None
     """Where the others can reach this site, as it has told the lead; none: it only dials out."""
     pinned: Digest | None = None
     """A digest of the only members that this site accepts, which `p2pcodistill members --pin` writes; none: it accepts
-    whomever the lead admits."""
+    whomever the lead admits. Revocations count in any case."""
     addresses: dict[SiteName, Address] = Field(default_factory=dict)
     """Where this site reaches members, if not at the address in the list, such as `{ tokyo = "tcp://127.0.0.1:5601" }` for a
     tunnel."""

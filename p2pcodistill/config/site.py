@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+from datetime import date
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
@@ -340,10 +341,15 @@ class NodeConfig(StrictModel):
     no_proxy: tuple[Annotated[str, read_by(check_rule)], ...] = ()
     """Hosts, domains and networks that are dialled without the proxy, such as `["lab.example", "10.0.0.0/8"]`."""
     revoked: tuple[SiteName, ...] = ()
-    """Members whose keys are no longer trusted: they are refused, and nobody waits for them. Takes effect on reload."""
+    """Members whose keys are no longer trusted: they are refused, nobody waits for them, and nobody passes this site's
+    checkpoints on to them. In a global model, the site then only exchanges with members that have revoked the same. Takes
+    effect on reload."""
     retired: tuple[SiteName, ...] = ()
     """Members that have left as friends, or lost their keys: they are refused, and nobody waits for them, but what they have
     contributed stays in the model. Takes effect on reload."""
+    last_day: date | None = None
+    """When this day has ended (UTC), such as `2027-03-31`, the node stops and does not start again; none: no limit. In a run
+    with a lead, a site can only bring the run's own forward."""
     max_frame_bytes: PositiveInt = 4 << 30
     """Refuse frames of teachers that are larger than this."""
     max_upload_mbit: PositiveFloat | None = None
@@ -460,6 +466,11 @@ class NodeConfig(StrictModel):
         """The members that train, in the order in which topologies place them. Raises ConfigError."""
         relays = self.relay_members
         return tuple(name for name in self.ordered_members if name not in relays)
+
+    @property
+    def placed_members(self) -> tuple[str, ...]:
+        """The `training_members` without those whom the lead has retired: the topology's graph. Raises ConfigError."""
+        return tuple(name for name in self.training_members if name not in self._departures.unplaced)
 
     @property
     def has_own_training(self) -> bool:

@@ -1,11 +1,11 @@
-"""The list of a run's members. The lead signs it as a statement (`gossip.statements`), with a serial number."""
+"""The list of a run's members. The lead signs it with a serial number: see `signed_list`."""
 
 from __future__ import annotations
 
 import hashlib
 import json
 from collections.abc import Iterable
-from typing import Annotated, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -13,11 +13,15 @@ from p2pcodistill.config.consortium import Address, Digest, PublicIdentityText
 from p2pcodistill.config.departures import Departures
 from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.config.strict import SiteName, StrictModel, parse_model
+from p2pcodistill.consortium.handover import MAX_HANDOVERS, Handover, check_chain
 from p2pcodistill.errors import AddressError, ConfigError, MalformedError
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.transport.base import check_address
 
-TOPIC = "members"
+NEWER = "install_a_newer_p2pcodistill_to_read_this"
+"""The key that gives the format of a list with retired members or handovers. Releases that only know the first format name
+the first key that they do not know, and so tell their user what to do."""
+FORMAT = 2
 MAX_MEMBERS = 256
 MAX_RELAYS = 2
 """A site that only dials out connects to this many members that can be reached, besides its neighbours."""
@@ -57,40 +61,73 @@ class Member(StrictModel):
         """The parsed public identity."""
         return PublicIdentity.parse(self.public_identity)
 
+    @property
+    def seat(self) -> tuple[str, str, bool]:
+        """Who it is, wherever it can be reached."""
+        return self.name, self.public_identity, self.only_relays
+
     def __str__(self) -> str:
         where = "only dials out" if self.address is None else f"at {self.address}"
         return f"{self.name} (key {fingerprint(self.identity)}, {where}{', only relays' * self.only_relays})"
 
 
+def format_mark(table: dict[str, Any]) -> dict[str, int]:
+    """What has to come first in the `table` of a list's entries: nothing, if the first format can express them."""
+    return {NEWER: FORMAT} if table.get("retired") or table.get("handovers") else {}
+
+
+def unmarked(table: dict[str, Any], *, source: str) -> dict[str, Any]:
+    """`table` without its `format_mark`. Raises ConfigError, which names `source`, if it is of a format yet to come."""
+    if table.get(NEWER, FORMAT) != FORMAT:
+        raise ConfigError(f"{source} was written by a newer release of p2pcodistill: install that here, too")
+    return {key: value for key, value in table.items() if key != NEWER}
+
+
 class MemberList(StrictModel):
-    """Who belongs to the run whose settings have the digest `settings`: the lead first, then the others in the order of
-    their admission. The keys of the `revoked` are never admitted again."""
+    """Who belongs to the run whose settings have the digest `settings`, in the order of their admission.
+
+    The keys of the `revoked` and the `retired` are never admitted again. What the retired have contributed stays in the
+    global model. The first member leads, unless there are `handovers`.
+    """
 
     format: Literal[1] = 1
     settings: Digest
     members: Annotated[tuple[Member, ...], Field(min_length=1, max_length=MAX_MEMBERS)]
     revoked: Annotated[tuple[Member, ...], Field(max_length=MAX_MEMBERS)] = ()
+    retired: Annotated[tuple[Member, ...], Field(max_length=MAX_MEMBERS)] = ()
+    handovers: Annotated[tuple[Handover, ...], Field(max_length=MAX_HANDOVERS)] = ()
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        names: set[str] = set()
+        names: dict[str, Member] = {}
         for member in self.members:
             # Names become those of files, and not every file system tells capitals apart.
-            if member.name.lower() in names:
+            if names.setdefault(member.name.lower(), member) is not member:
                 raise ConfigError(f"the member {member.name!r} is listed twice")
-            names.add(member.name.lower())
+        for member in self.retired:
+            heir = names.setdefault(member.name.lower(), member)
+            if heir.name != member.name or heir.only_relays:
+                raise ConfigError(
+                    f"the contribution of {member.name!r} is kept, so only a site that trains can take its name, spelt "
+                    "the same way"
+                )
         owners: dict[bytes, Member] = {}
-        for member in (*self.members, *self.revoked):
+        for member in self._everybody:
             for key in (member.identity.signing_key, member.identity.curve_key):
                 if owners.setdefault(key, member) is not member:
                     raise ConfigError(f"{owners[key].name!r} and {member.name!r} have a key in common")
+        check_chain(self.handovers)
+        if all(member.name != self.lead_name for member in self._everybody):
+            raise ConfigError(f"the lead, {self.lead_name!r}, has never been a member")
         return self
 
     @classmethod
     def decode(cls, body: bytes) -> MemberList:
         """The list in the body of a statement. Raises MalformedError."""
         try:
-            return parse_model(cls, json.loads(body), source="it is no list of members")
+            if not isinstance(table := json.loads(body), dict):
+                raise ValueError("not a table")
+            return parse_model(cls, unmarked(table, source="it"), source="it is no list of members")
         except (ValueError, RecursionError):
             raise MalformedError("it is no list of members") from None
         except ConfigError as error:
@@ -98,12 +135,35 @@ class MemberList(StrictModel):
 
     def encode(self) -> bytes:
         """What is signed."""
-        return self.model_dump_json().encode()
+        table = self.model_dump(mode="json", exclude={"format"})
+        if mark := format_mark(table):
+            return json.dumps(mark | table, separators=(",", ":")).encode()
+        return self.model_dump_json(exclude={"retired", "handovers"}).encode()
+
+    @property
+    def _everybody(self) -> tuple[Member, ...]:
+        return (*self.members, *reversed(self.retired), *reversed(self.revoked))
+
+    @property
+    def lead_name(self) -> str:
+        """Who signs the next list."""
+        return self.handovers[-1].lead if self.handovers else self.members[0].name
 
     @property
     def lead(self) -> Member:
-        """The member that signs the list."""
-        return self.members[0]
+        """The site of the lead. With a key that is kept apart, that may be one which has been revoked."""
+        return next(member for member in self._everybody if member.name == self.lead_name)
+
+    @property
+    def keys(self) -> tuple[PublicIdentity, ...]:
+        """The keys that have had the right to sign, from the run's first one to that which signs the next list."""
+        first = self.handovers[0].by if self.handovers else self.members[0].public_identity
+        return tuple(map(PublicIdentity.parse, (first, *(one.to for one in self.handovers))))
+
+    @property
+    def absent(self) -> tuple[Member, ...]:
+        """The retired members whose names nobody has taken again, each with its last key."""
+        return tuple({one.name: one for one in self.retired if self.find(one.name) is None}.values())
 
     @property
     def training_names(self) -> tuple[str, ...]:
@@ -113,15 +173,21 @@ class MemberList(StrictModel):
     @property
     def digest(self) -> str:
         """Of who the members are, wherever they can be reached. This is what a site pins."""
-        return short_digest([(one.name, one.public_identity, one.only_relays) for one in self.members])
+        return short_digest([member.seat for member in self.members])
 
     def find(self, name: str) -> Member | None:
         """The member of this name."""
         return next((member for member in self.members if member.name == name), None)
 
     def has_revoked(self, public: PublicIdentity) -> bool:
-        """Whether one of these keys belonged to a member that was revoked."""
-        return any(member.identity.has_key_of(public) for member in self.revoked)
+        """Whether one of these keys belonged to a member that was revoked, with its contribution or without."""
+        return any(member.identity.has_key_of(public) for member in (*self.revoked, *self.retired))
+
+    def revocations_since(self, former: MemberList) -> dict[str, bool]:
+        """The names that have lost their seat or their contribution since `former`, and whether the contribution stays."""
+        withdrawn = [member.name for member in self.revoked if member not in former.revoked]
+        kept = {member.name for member in self.retired}
+        return {name: name in kept for name in former.without(self)} | dict.fromkeys(withdrawn, False)
 
     def without(self, others: MemberList) -> list[str]:
         """The names of the members that are not among `others`, or have another key there."""
@@ -130,14 +196,12 @@ class MemberList(StrictModel):
 
 
 def with_members(config: NodeConfig, listed: MemberList, *, is_waiting: bool) -> NodeConfig:
-    """The site of `config` among these members.
+    """The site of `config` among these members. In a global model, retired ones are its peers too.
 
     A site that `is_waiting`, because it is not admitted or nobody else is, dials all of them: any may have a newer list.
     """
     assert config.consortium is not None, "other sites list their peers themselves"
-    withdrawals = tuple(f"{member.name}/{fingerprint(member.identity)}" for member in listed.revoked)
-    config = config.with_departures(Departures(withdrawals))
-    others = [member for member in listed.members if member.name != config.name]
+    absent = [one for one in listed.absent if config.global_model is not None and one.name != config.name]
     peers = tuple(
         PeerConfig(
             name=member.name,
@@ -145,15 +209,19 @@ def with_members(config: NodeConfig, listed: MemberList, *, is_waiting: bool) ->
             address=config.consortium.addresses.get(member.name, member.address),
             only_relays=member.only_relays,
         )
-        for member in others
-    )
+        for member in listed.members
+        if member.name != config.name
+    ) + tuple(PeerConfig(name=member.name, public_identity=member.public_identity) for member in absent)
+    names, unplaced = [peer.name for peer in peers], tuple(member.name for member in absent)
+    retired = {*config.retired} - {*config.departures.unplaced} | {*unplaced}
     update: dict[str, object] = {
         "peers": peers,
-        "revoked": tuple(name for name in config.revoked if any(peer.name == name for peer in peers)),
-        "retired": tuple(name for name in config.retired if any(peer.name == name for peer in peers)),
-        "members": () if is_waiting else listed.training_names,
+        "revoked": tuple(name for name in config.revoked if name in names),
+        "retired": tuple(name for name in names if name in retired and name not in config.revoked),
+        "members": () if is_waiting else (*listed.training_names, *unplaced),
         "relays": tuple(_reachable(peers)),
     }
+    config = config.with_departures(_departures(listed, unplaced, [config.name, *names]))
     own = listed.find(config.name)
     if is_waiting or own is None:
         return config.model_copy(update=update | {"topology": "full"})
@@ -161,6 +229,12 @@ def with_members(config: NodeConfig, listed: MemberList, *, is_waiting: bool) ->
     return config.model_copy(
         update=update | {"relays": tuple(_reachable(peers))[: MAX_RELAYS * needs_relays]}
     )
+
+
+def _departures(listed: MemberList, unplaced: tuple[str, ...], names: Iterable[str]) -> Departures:
+    withdrawals = [f"{one.name}/{fingerprint(one.identity)}" for one in listed.revoked if not one.only_relays]
+    former = {name: tuple(one.identity for one in listed.retired if one.name == name) for name in names}
+    return Departures(tuple(withdrawals), unplaced, {name: keys for name, keys in former.items() if keys})
 
 
 def _reachable(peers: Iterable[PeerConfig]) -> list[str]:

@@ -43,8 +43,8 @@ class Request:
 
 
 def terms_of(run_file: RunFile) -> bytes:
-    """What stands for a run, its lead and its settings in a request."""
-    return bytes.fromhex(short_digest([run_file.listed.lead.public_identity, run_file.listed.settings]))
+    """What stands for a run, its first key and its settings in a request."""
+    return bytes.fromhex(short_digest([str(run_file.listed.keys[0]), run_file.listed.settings]))
 
 
 def parse_requests(text: str) -> list[Request]:

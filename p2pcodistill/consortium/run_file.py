@@ -9,24 +9,24 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import re
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 import tomli_w
-from pydantic import Field
 
-from p2pcodistill.checkpoint.manifest import MAX_COUNTER
 from p2pcodistill.config.strict import StrictModel, load_toml, parse_model
-from p2pcodistill.consortium.members import MAX_MEMBERS, TOPIC, Member, MemberList, short_digest
+from p2pcodistill.consortium.handover import ListNumber, SignatureText
+from p2pcodistill.consortium.members import MemberList, format_mark, short_digest, unmarked
 from p2pcodistill.consortium.settings import check_settings
-from p2pcodistill.errors import ConfigError, SignatureError
+from p2pcodistill.consortium.signed_list import SignedList
+from p2pcodistill.errors import ConfigError, RefusedError
 from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.files.encoding import decode
-from p2pcodistill.gossip.messages import MAX_STATEMENT_BYTES, Statement
-from p2pcodistill.gossip.statements import sign_statement, verify_statement
+from p2pcodistill.gossip.messages import Statement
 from p2pcodistill.identity import Identity
 
 SUFFIX = ".run.toml"
@@ -37,14 +37,19 @@ _HEAD = """\
 # Only the lead can change it. After an edit, it has to sign again: p2pcodistill invite {lead}.toml
 
 """
+_HEAD_PATTERN = re.compile(re.sub(r"\\{\w+\\}", r"[\\w.-]{1,63}", re.escape(_HEAD)))
 _RULE = "# --- written and signed by p2pcodistill ---\n"
+_ENTRIES = ("members", "revoked", "retired", "handovers")
 
 
 class _Membership(StrictModel):
-    number: Annotated[int, Field(ge=1, lt=MAX_COUNTER)]
-    signature: Annotated[str, Field(pattern=r"^[A-Za-z0-9+/]{86}==$")]
-    members: Annotated[tuple[Member, ...], Field(min_length=1, max_length=MAX_MEMBERS)]
-    revoked: Annotated[tuple[Member, ...], Field(max_length=MAX_MEMBERS)] = ()
+    number: ListNumber
+    signature: SignatureText
+
+
+def is_run_file(table: Mapping[str, Any]) -> bool:
+    """Whether `table` is that of a run's file, and not of a site's own."""
+    return _TABLE in table
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,65 +65,60 @@ class RunFile:
         """The run's name."""
         return str(self.settings["run"])
 
+    @property
+    def signed(self) -> SignedList:
+        """The list with its statement."""
+        return SignedList(self.listed, self.statement)
+
     @classmethod
     def sign(cls, settings: Mapping[str, Any], listed: MemberList, number: int, lead: Identity) -> RunFile:
-        """The file with these settings, and the members of `listed` as list `number`. Raises ConfigError."""
+        """The file with these settings, and the members of `listed` as list `number`. Raises ConfigError, also if it is
+        not the turn of the key `lead`."""
         table = listed.model_dump(mode="json") | {"settings": short_digest(settings)}
         listed = parse_model(MemberList, table, source="the list of members")
-        if len(body := listed.encode()) > MAX_STATEMENT_BYTES:
-            raise ConfigError(f"the list of members would be over the cap of {MAX_STATEMENT_BYTES} bytes")
-        return cls(
-            settings,
-            listed,
-            sign_statement(lead.sign, settings["run"], TOPIC, listed.lead.name, number, body),
-        )
+        return cls(settings, listed, SignedList.sign(listed, settings["run"], number, lead).statement)
 
     @classmethod
     def read(cls, path: Path, *, may_be_edited: bool = False) -> RunFile:
         """The file at `path`, which anybody may have written. Raises ConfigError unless its settings are harmless and
-        (unless it `may_be_edited`) its first member has signed it. Whether that is the right lead is for the caller to
-        say."""
+        (unless it `may_be_edited`) its lead has signed it. Whether that is the right lead is for the caller to say."""
         settings = load_toml(path)
         if not isinstance(table := settings.pop(_TABLE, None), dict):
             raise ConfigError(
                 f"{path} is not a run's file, or is cut short: it has no [{_TABLE}]. The lead has one that ends in {SUFFIX}"
             )
+        table = unmarked(table, source=str(path))
         check_settings(settings, source=str(path))
-        signed = parse_model(_Membership, table, source=f"{path}, [{_TABLE}]")
-        entries = signed.model_dump(mode="json", include={"members", "revoked"})
+        entries = {key: table.pop(key) for key in _ENTRIES if key in table}
+        head = parse_model(_Membership, table, source=f"{path}, [{_TABLE}]")
         listed = parse_model(MemberList, entries | {"settings": short_digest(settings)}, source=str(path))
-        lead = listed.lead
-        statement = Statement(
-            TOPIC, lead.name, signed.number, listed.encode(), base64.b64decode(signed.signature)
-        )
+        signed, lead = SignedList.of(listed, head.number, base64.b64decode(head.signature)), listed.lead_name
         try:
             if not may_be_edited:
-                verify_statement(statement, settings["run"], lead.identity)
-        except SignatureError:
+                signed.verify(settings["run"])
+        except RefusedError:
             raise ConfigError(
-                f"{path} is forged, or was edited after {lead.name} signed it: ask {lead.name} for the file "
-                f"again. (The lead signs its own edits with `p2pcodistill invite {lead.name}.toml`.)"
+                f"{path} is forged, or was edited after {lead} signed it: ask {lead} for the file "
+                f"again. (The lead signs its own edits with `p2pcodistill invite {lead}.toml`.)"
             ) from None
-        return cls(settings, listed, statement)
+        return cls(settings, listed, signed.statement)
 
     def write(self, path: Path) -> None:
         """Write the file. If one with the same settings is there, its comments are kept. Raises OSError."""
-        head = (
-            _HEAD.format(run=self.run, lead=self.listed.lead.name, suffix=SUFFIX)
-            + tomli_w.dumps(self.settings)
-            + "\n"
-        )
+        comment = _HEAD.format(run=self.run, lead=self.listed.lead_name, suffix=SUFFIX)
+        head = comment + tomli_w.dumps(self.settings) + "\n"
         with contextlib.suppress(FileNotFoundError, ConfigError, tomllib.TOMLDecodeError):
             kept = (
                 decode(path.read_bytes(), path, error=ConfigError).replace("\r\n", "\n").partition(_RULE)[0]
             )
             if short_digest(tomllib.loads(kept)) == self.listed.settings:
-                head = kept
+                head = _HEAD_PATTERN.sub(lambda _: comment, kept)  # the lead may be another one now
         signature = base64.b64encode(self.statement.signature).decode()
+        entries = self.listed.model_dump(include=set(_ENTRIES), exclude_defaults=True)
         text = f"{head}{_RULE}\n" + tomli_w.dumps(
-            {_TABLE: {"number": self.statement.serial, "signature": signature}}
+            {_TABLE: format_mark(entries) | {"number": self.statement.serial, "signature": signature}}
         )
-        for key, members in (("members", self.listed.members), ("revoked", self.listed.revoked)):
-            for member in members:
-                text += f"\n[[{_TABLE}.{key}]]\n" + tomli_w.dumps(member.model_dump(exclude_defaults=True))
+        for key, tables in entries.items():
+            for table in tables:
+                text += f"\n[[{_TABLE}.{key}]]\n" + tomli_w.dumps(table)
         write_durably(path, text.encode())

@@ -21,7 +21,7 @@ TABLES = ("task", "training", "codistillation", "global_model", "frames")
 """Those that the run's file may have."""
 SUPPLIED = "supplied_by_each_site"
 """The key that lists the keys of `[task]` for which each site needs its own copy of a file, such as `pretrained`."""
-_OF_THE_RUN = ("run", "topology", SUPPLIED, *TABLES)
+_OF_THE_RUN = ("run", "topology", "last_day", SUPPLIED, *TABLES)
 _OF_THE_LIST = ("peers", "members", "relays")
 _FILES_OF_THE_MODEL = ("pretrained", "architecture", "vocabulary", "chat_template")
 """Keys of `[task]` that decide the model, and may name a file or folder."""
@@ -138,6 +138,10 @@ def merge_settings(
                 merged[name] = _overlaid(settings.get(name, {}), value)
         elif name in ("run", "topology") and value != settings.get(name):
             raise _not_own(name, source, run_source)
+        elif name == "last_day" and str(value) > str(settings.get(name, value)):
+            raise ConfigError(
+                f"{source}: last_day may only be earlier than in {run_source}, which has {settings[name]}"
+            )
         else:
             merged[name] = value
     own_task = own["task"] if isinstance(own.get("task"), dict) else {}

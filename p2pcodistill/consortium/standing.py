@@ -1,13 +1,14 @@
 """Where one site stands in its run: what it has agreed to, and the newest list of members that it accepts.
 
-Lists reach a site in its copy of the run's file, and from its peers, through the store. The one with the highest number
-counts, so neither an old file nor an old message can bring back a member that was revoked.
+Lists reach a site in its copy of the run's file, and from its peers, through the store. The newest that the lead has signed
+counts, so neither an old file nor an old message can bring back a member that was revoked. That also holds at a site which
+has not agreed to all of it: it keeps its settings, and takes no member that it has not pinned, but whoever is out is out.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +16,12 @@ from p2pcodistill.config.consortium import ConsortiumConfig
 from p2pcodistill.config.global_model import MAX_MEMBERS as MAX_GLOBAL_MEMBERS
 from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import load_toml, parse_model
-from p2pcodistill.consortium.members import TOPIC, MemberList, fingerprint, with_members
+from p2pcodistill.consortium.members import MemberList, fingerprint, with_members
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.settings import merge_settings
-from p2pcodistill.consortium.statement_store import StatementStore
-from p2pcodistill.errors import ConfigError, MalformedError, NotAgreedError, RefusedError, UserError
+from p2pcodistill.consortium.signed_list import LATER_TOPIC, TOPIC, SignedList
+from p2pcodistill.consortium.statement_store import StatementStore, read_statement, write_statement
+from p2pcodistill.errors import ConfigError, RefusedError, UserError
 from p2pcodistill.gossip.messages import Statement
 from p2pcodistill.gossip.statements import Topic, verify_statement
 from p2pcodistill.identity import Identity, PublicIdentity
@@ -40,10 +42,10 @@ def read_run_file(consortium: ConsortiumConfig, base_folder: Path) -> RunFile:
 
 
 def require_lead(run_file: RunFile, consortium: ConsortiumConfig, path: Path) -> None:
-    """Raise ConfigError unless the file at `path` has the site's lead as its first member."""
-    if (lead := run_file.listed.lead).public_identity != consortium.lead:
+    """Raise ConfigError unless the file at `path` is signed by the key that the site trusts, or by a successor."""
+    if PublicIdentity.parse(consortium.lead) not in run_file.signed.vouchers:
         raise ConfigError(
-            f"{path} is forged, or of another run: it is signed by the key {fingerprint(lead.identity)}, but this "
+            f"{path} is forged, or of another run: it is signed by the key {fingerprint(run_file.signed.signer)}, but this "
             f"site's lead has {fingerprint(PublicIdentity.parse(consortium.lead))}. Accept another run in another folder"
         )
 
@@ -66,11 +68,13 @@ def among_members(config: NodeConfig, base_folder: Path) -> NodeConfig:
         return config
     standing = Standing(config, base_folder)
     require_own_part(config, standing.run_file)
-    known = {member.name for member in (*standing.listed.members, *standing.listed.revoked)}
-    if unknown := [name for name in config.revoked if name not in known]:
-        raise ConfigError(
-            f"revoked lists {unknown[0]!r}, which is no member of the run: they are {', '.join(sorted(known))}"
-        )
+    listed = standing.newest.listed
+    known = {member.name for member in (*listed.members, *listed.revoked, *listed.retired)}
+    for key, names in (("revoked", config.revoked), ("retired", config.retired)):
+        if unknown := [name for name in names if name not in known]:
+            raise ConfigError(
+                f"{key} lists {unknown[0]!r}, which is no member of the run: they are {', '.join(sorted(known))}"
+            )
     return standing.among_members(config)
 
 
@@ -91,7 +95,7 @@ def require_own_part(config: NodeConfig, run_file: RunFile) -> None:
 
 def require_place(config: NodeConfig, identity: Identity, listed: MemberList, number: int) -> None:
     """Raise ConfigError if this site is not in the list of this `number`, and cannot be admitted as it is."""
-    lead, own = listed.lead.name, listed.find(config.name)
+    lead, own = listed.lead_name, listed.find(config.name)
     if listed.has_revoked(identity.public):
         raise ConfigError(
             f"{lead} has revoked {config.name} (list {number}), so it is no member of the run {config.run} any "
@@ -101,14 +105,16 @@ def require_place(config: NodeConfig, identity: Identity, listed: MemberList, nu
         other = "key" if own.identity != identity.public else "value of only_relays"
         raise ConfigError(
             f"the run has a member {config.name} with another {other} (list {number}): choose another name, or "
-            f"ask {lead} to revoke that member and to send the run's file again"
+            f"ask {lead} to revoke that member (with --keep, if its key was only lost) and to send the run's file again"
         )
 
 
 def require_fit(settings: Mapping[str, Any], listed: MemberList) -> None:
     """Raise UserError unless a run with these `settings` can have these members."""
-    if "global_model" in settings and len(listed.members) > MAX_GLOBAL_MEMBERS:
-        raise ConfigError(f"a run with a global model can have at most {MAX_GLOBAL_MEMBERS} members")
+    if "global_model" in settings and len(listed.members) + len(listed.absent) > MAX_GLOBAL_MEMBERS:
+        raise ConfigError(
+            f"a run with a global model can have at most {MAX_GLOBAL_MEMBERS} members, with those whose contribution is kept"
+        )
     build_topology(_topology_of(settings), listed.training_names)
 
 
@@ -116,23 +122,66 @@ def _topology_of(settings: Mapping[str, Any]) -> str:
     return str(settings.get("topology", NodeConfig.model_fields["topology"].default))
 
 
-def _stored_lists(config: NodeConfig, base_folder: Path) -> list[Statement]:
-    store = StatementStore(RunPaths(run_folder_of(config, base_folder)).store)
-    return [statement for statement in store.load() if statement.topic == TOPIC]
+def _beside(copy: Path) -> Path:
+    """Where the newest list outlasts the run folder if the site's `copy` of the run's file cannot vouch for it."""
+    return copy.with_suffix(".newest")
 
 
-def newest_number(config: NodeConfig, base_folder: Path, run_file: RunFile) -> int:
-    """The highest number of a list on the site's disk that the lead of `run_file` has signed, whatever its settings."""
+def _lists_on_disk(
+    config: NodeConfig, base_folder: Path, run_file: RunFile
+) -> Iterator[tuple[SignedList, str]]:
+    """The lists that go back to the same key as `run_file`, each with the name of its run. The copy comes last."""
     assert config.consortium is not None, "other sites list their peers themselves"
-    numbers, public = [0], run_file.listed.lead.identity
+    path, first_key, copy = base_folder / config.consortium.run_file, run_file.listed.keys[0], None
     with contextlib.suppress(ConfigError):
-        if (copy := RunFile.read(base_folder / config.consortium.run_file)).listed.lead.identity == public:
-            numbers.append(copy.statement.serial)
-    for statement in _stored_lists(config, base_folder):
+        copy = RunFile.read(path)
+    stored = StatementStore(RunPaths(run_folder_of(config, base_folder)).store).load()
+    for statement in (read_statement(_beside(path)), *stored):
+        if statement is not None and statement.topic in (TOPIC, LATER_TOPIC):
+            for run in {config.run, copy.run if copy else config.run}:
+                with contextlib.suppress(RefusedError):
+                    yield SignedList.read(statement, run, first_key), run
+    if copy is not None and copy.listed.keys[0] == first_key:
+        yield copy.signed, copy.run
+
+
+def _newest_of(lists: list[tuple[SignedList, str]]) -> SignedList:
+    """Of two histories of keys, the one that comes first in `lists` counts."""
+    newest = lists[0][0]
+    for signed, _ in lists:
         with contextlib.suppress(RefusedError):
-            verify_statement(statement, config.run, public)
-            numbers.append(statement.serial)
-    return max(numbers)
+            signed.require_in_line(newest, [one.run for one in signed.listed.handovers])
+            newest = signed if signed.rank > newest.rank else newest
+    return newest
+
+
+def require_newest(
+    config: NodeConfig, base_folder: Path, run_file: RunFile, path: Path, *, may_be_edited: bool = False
+) -> None:
+    """Raise ConfigError if the site of `config` has a list on its disk that supersedes `run_file`, which is at `path`, or
+    (unless that `may_be_edited`) another one with the same number."""
+    if not (lists := list(_lists_on_disk(config, base_folder, run_file))):
+        return
+    known, given = _newest_of(lists), run_file.signed
+    try:
+        given.require_in_line(known, [run_file.run, *(run for _, run in lists)])
+    except RefusedError as error:
+        raise ConfigError(f"{path} is refused: {error}") from None
+    if given.rank < known.rank:
+        raise ConfigError(
+            f"{path} is replayed or out of date: it has list {given.number}, and this site has {known.number}"
+        )
+    if given.rank == known.rank and given.listed != known.listed and not may_be_edited:
+        raise ConfigError(
+            f"{path} has another list {given.number} than this site: the lead has signed from an old copy of the run's "
+            "file. It has to make its change again in the newest one"
+        )
+
+
+def remember(signed: SignedList, copy: Path) -> None:
+    """Keep `signed` beside the site's `copy` of the run's file, where no mailed file replaces it. Raises OSError."""
+    if read_statement(_beside(copy)) != signed.statement:
+        write_statement(_beside(copy), signed.statement)
 
 
 class Standing:
@@ -148,19 +197,24 @@ class Standing:
         """Of the site's copy of the run's file."""
         self.run_file = read_run_file(config.consortium, base_folder)
         self.identity = Identity.load(identity_file_of(config, base_folder))
-        lead = self.run_file.listed.lead
-        self.topic = Topic("member list", signers=[lead.name], check=self.check, precedes_agreement=True)
+        lists = [*_lists_on_disk(config, base_folder, self.run_file), (self.run_file.signed, config.run)]
+        self.newest = _newest_of(lists)
+        """The newest list that the lead has signed, whether or not the site agrees with it."""
+        self._first_key = self.newest.listed.keys[0]
+        self._pinned: set[tuple[str, str, bool]] | None = None
+        if (digest := config.consortium.pinned) is not None:
+            pinned = next((signed.listed for signed, _ in lists if signed.listed.digest == digest), None)
+            if pinned is None:
+                raise ConfigError(
+                    f"{self.path} has other members than this site has pinned: put the former file back and `accept` the "
+                    "new one, or run `p2pcodistill members --unpin`"
+                )
+            self._pinned = {member.seat for member in pinned.members}
+        self.topics = {
+            name: Topic("member list", check=self.check, precedes_agreement=True, verify=self._verify)
+            for name in (TOPIC, LATER_TOPIC)
+        }
         """How lists travel."""
-        refusal, lists = None, [self.run_file.statement, *_stored_lists(config, base_folder)]
-        for statement in sorted(lists, key=lambda one: -one.serial):
-            try:
-                verify_statement(statement, config.run, lead.identity)
-                self.listed, self.statement = self.check(statement), statement
-                """The list that counts, and its signed form."""
-                return
-            except RefusedError as error:
-                refusal = error if statement is self.run_file.statement else refusal
-        raise ConfigError(f"{self.path}: {refusal}")
 
     @classmethod
     def of_file(cls, path: Path) -> tuple[NodeConfig, Standing]:
@@ -175,45 +229,76 @@ class Standing:
         )
         return config, cls(config, path.parent)
 
-    def check(self, statement: Statement) -> MemberList:
-        """The list in a statement that the lead has signed. Raises RefusedError if this site does not accept it."""
-        listed, lead = MemberList.decode(statement.body), self.run_file.listed.lead
-        if (listed.lead.name, listed.lead.public_identity) != (lead.name, lead.public_identity):
-            raise MalformedError(f"it does not begin with the lead, {lead.name}")
-        if listed.settings != self._consortium.agreed:
-            raise NotAgreedError(
-                f"it is for other settings than this site has agreed to: get the run's file from {lead.name}, and accept it"
-            )
-        if self._consortium.pinned not in (None, listed.digest):
-            raise NotAgreedError(
-                f"its members ({', '.join(member.name for member in listed.members)}) are not those that this "
-                "site has pinned: to accept them, run `p2pcodistill members --unpin`"
-            )
-        try:
-            require_fit(self.run_file.settings, listed)
-        except UserError as error:
-            raise MalformedError(str(error)) from None
-        return listed
+    def _verify(self, statement: Statement) -> None:
+        if statement.topic == TOPIC:  # without reading it: a format yet to come is not the messenger's fault
+            verify_statement(statement, self._config.run, self._first_key)
+        else:
+            SignedList.read(statement, self._config.run, self._first_key)
 
-    def adopt(self, statement: Statement) -> None:
-        """This list, which has been verified and checked, counts from now on."""
-        self.listed, self.statement = MemberList.decode(statement.body), statement
-        self.save_list()
+    def check(self, statement: Statement) -> SignedList:
+        """The list in `statement`. Raises RefusedError unless the lead has signed it, with a key whose turn it was."""
+        signed = SignedList.read(statement, self._config.run, self._first_key)
+        signed.require_in_line(self.newest, [self._config.run])
+        return signed
+
+    def adopt(self, statement: Statement) -> bool:
+        """Let the list in `statement` count from now on if it is genuine and newer. Returns whether it is."""
+        try:
+            signed = self.check(statement)
+        except RefusedError:
+            return False
+        if is_newer := signed.rank > self.newest.rank:
+            self.newest = signed
+            self.save_list()
+        return is_newer
 
     def save_list(self) -> None:
-        """Write the list that counts into the site's copy of the run's file, so that it outlasts the run folder.
+        """Write the newest list into the site's copy of the run's file, or beside it, so that it outlasts the run folder.
 
-        A copy that is newer, has other settings, is being edited or cannot be written stays as it is.
+        A copy that is newer, has other settings or the pinned members, is being edited or cannot be written stays as it is.
         """
+        listed = self.newest.listed
+        fits = listed.settings == self._consortium.agreed and self._consortium.pinned in (None, listed.digest)
         with contextlib.suppress(UserError, OSError):
             copy = read_run_file(self._consortium, self._base_folder)
-            if copy.statement.serial < self.statement.serial:
-                RunFile(copy.settings, self.listed, self.statement).write(self.path)
+            if fits and copy.signed.rank < self.newest.rank:
+                RunFile(copy.settings, listed, self.statement).write(self.path)
+            if (listed.handovers or not fits) and copy.signed.rank <= self.newest.rank:
+                remember(self.newest, self.path)
+
+    def remembered(self) -> Statement | None:
+        """The list beside the site's copy of the run's file, not verified yet. Raises OSError."""
+        return read_statement(_beside(self.path))
 
     @property
-    def is_lead(self) -> bool:
-        """Whether this site signs the lists."""
-        return self.identity.public == self.listed.lead.identity
+    def statement(self) -> Statement:
+        """The signed form of the newest list."""
+        return self.newest.statement
+
+    @property
+    def listed(self) -> MemberList:
+        """The list that counts here: the newest, without members that the site has not pinned."""
+        listed = self.newest.listed
+        if self._pinned is None:
+            return listed
+        members = tuple(member for member in listed.members if member.seat in self._pinned)
+        return listed.model_copy(update={"members": members})
+
+    @property
+    def objection(self) -> str | None:
+        """What the site has not agreed to in the newest list, as a sentence; None if it has agreed to all of it."""
+        listed = self.newest.listed
+        if listed.settings != self._consortium.agreed:
+            return (
+                f"list {self.newest.number} is for other settings than this site has agreed to: get the run's file from "
+                f"{listed.lead_name}, and accept it"
+            )
+        if unpinned := [member.name for member in listed.members if member not in self.listed.members]:
+            return (
+                f"list {self.newest.number} has members that this site has not pinned ({', '.join(unpinned)}): to accept "
+                "them, run `p2pcodistill members --unpin`"
+            )
+        return None
 
     @property
     def is_revoked(self) -> bool:
@@ -232,15 +317,27 @@ class Standing:
     @property
     def awaited(self) -> str | None:
         """What has to happen before this site can train, as the end of a sentence; None if nothing has to."""
-        lead = self.listed.lead.name
+        lead = self.newest.listed.lead_name
         if not self.is_admitted:
             return (
                 f"waits to hear from {lead} that it is admitted. If you have not yet sent {lead} the line that "
                 "`p2pcodistill accept` printed, do so"
             )
-        if len(self.listed.training_names) < 2:
+        if len(self.listed.training_names) < 2 and not self._goes_on_alone:
             return f"waits until {lead} has admitted a second site that trains (`p2pcodistill admit`)"
+        try:
+            require_fit(self.run_file.settings, self.listed)
+        except UserError as error:
+            return f"waits for members that fit its settings ({error}): {self.objection or f'tell {lead}'}"
         return None
+
+    @property
+    def _goes_on_alone(self) -> bool:
+        """The last one who trains still has to end with a global model that is right for those who have left."""
+        if "global_model" not in self.run_file.settings or self._config.only_relays:
+            return False
+        has_begun = any((RunPaths(run_folder_of(self._config, self._base_folder)).store / "frames").glob("*"))
+        return has_begun and bool(self.listed.retired or self.listed.revoked)
 
     def among_members(self, config: NodeConfig) -> NodeConfig:
         """`config` with the members of the list as its peers. Raises ConfigError if the site has no place in it."""

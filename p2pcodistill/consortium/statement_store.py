@@ -26,20 +26,26 @@ class StatementStore:
 
     def load(self) -> list[Statement]:
         """All statements. A corrupted file is left out: peers send its statement again. Raises OSError."""
-        statements = []
-        for path in sorted(self._folder.glob(f"*/*{_SUFFIX}")):
-            with path.open("rb") as file:
-                header = file.read(min(MAX_HEADER_BYTES, int.from_bytes(file.read(_LENGTH_BYTES))))
-                body = file.read(MAX_STATEMENT_BYTES + 1)
-            with contextlib.suppress(RefusedError):
-                if isinstance(message := decode_message((header, body)), Statement):
-                    statements.append(message)
-        return statements
+        found = map(read_statement, sorted(self._folder.glob(f"*/*{_SUFFIX}")))
+        return [statement for statement in found if statement is not None]
 
     def keep(self, statement: Statement) -> None:
-        """Replace the signer's statement on this topic durably. Its signer has to be a member. Raises OSError."""
+        """Replace the signer's statement on this topic durably. Its signer has to be a valid name. Raises OSError."""
         folder = self._folder / statement.topic
         folder.mkdir(parents=True, exist_ok=True)
-        header, body = encode_message(statement)
-        content = len(header).to_bytes(_LENGTH_BYTES) + header + body
-        write_durably(folder / f"{statement.signer}{_SUFFIX}", content)
+        write_statement(folder / f"{statement.signer}{_SUFFIX}", statement)
+
+
+def read_statement(path: Path) -> Statement | None:
+    """The statement in the file at `path`; None if there is no such file, or it is corrupted. Raises OSError."""
+    with contextlib.suppress(FileNotFoundError, RefusedError), path.open("rb") as file:
+        header = file.read(min(MAX_HEADER_BYTES, int.from_bytes(file.read(_LENGTH_BYTES))))
+        if isinstance(message := decode_message((header, file.read(MAX_STATEMENT_BYTES + 1))), Statement):
+            return message
+    return None
+
+
+def write_statement(path: Path, statement: Statement) -> None:
+    """Replace the file at `path` durably with one that holds `statement`. Raises OSError."""
+    header, body = encode_message(statement)
+    write_durably(path, len(header).to_bytes(_LENGTH_BYTES) + header + body)

@@ -8,6 +8,7 @@ from typing import Any
 
 from p2pcodistill.config.cards import FIELDS, FIGURES
 from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.consortium.members import fingerprint
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.runfolder import flatten
 
@@ -17,10 +18,19 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
     listed = run_file.listed
     yield "run", run_file.run
     yield "lead", str(listed.lead)
-    for member in listed.members[1:]:
-        yield "member", str(member)
+    if listed.keys[-1] != listed.lead.identity:
+        yield "", f"signs with the key {fingerprint(listed.keys[-1])}, which it keeps apart"
+    for member in listed.members:
+        if member != listed.lead:
+            yield "member", str(member)
+    for member in listed.absent:
+        yield "former", f"{member.name}, whose contribution stays in the model"
     yield from _under(
         "settings", _settings({key: value for key, value in run_file.settings.items() if key != "run"})
+    )
+    yield (
+        "until",
+        "it is stopped" if config.last_day is None else f"the end of {config.last_day} (UTC) at the latest",
     )
     if config.only_relays:
         yield "does", "trains nothing, and passes on what the members send each other, which it can read"
@@ -44,7 +54,10 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
         yield "runs", "its own training code, and none of the lead's"
     yield from _under("sends", _what_leaves(config))
     yield from _under("card", _on_its_card(config))
-    yield "to", f"every member that {listed.lead.name} admits, also later, unless this site pins the members"
+    yield (
+        "to",
+        f"every member that {listed.lead_name} or a successor admits, also later, unless this site pins the members",
+    )
 
 
 def _under(heading: str, texts: Iterable[str]) -> Iterator[tuple[str, str]]:

@@ -1,4 +1,5 @@
-"""How lists of members reach a running node, and leave a lead whose node is not running."""
+"""How lists of members reach a running node, and leave a lead whose node is not running; and how a node tells the others
+whom it has revoked itself."""
 
 from __future__ import annotations
 
@@ -10,13 +11,16 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.consortium.members import TOPIC, MemberList
+from p2pcodistill.consortium.members import MemberList
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.standing import Standing
-from p2pcodistill.errors import HelloMismatchError, ReplayedError, UnknownPeerError, UserError
+from p2pcodistill.errors import HelloMismatchError, NotAgreedError, ReplayedError, UnknownPeerError, UserError
 from p2pcodistill.gossip import events as gossip
+from p2pcodistill.gossip import withholding
+from p2pcodistill.gossip.messages import Statement
 from p2pcodistill.gossip.protocol import Gossip
 from p2pcodistill.gossip.role import Remembered, Role
+from p2pcodistill.gossip.statements import sign_statement
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.site import Site
 from p2pcodistill.telemetry.event import Event
@@ -45,6 +49,8 @@ class MemberWatch:
     def __init__(self, standing: Standing, report: Callable[[Event], None]) -> None:
         self.standing, self._report = standing, report
         self._seen: tuple[int, int] | None = None
+        self._seen_beside: Statement | None = None
+        self._judged: set[Statement] = set()
         self._disagreements: dict[str, tuple[float, Refused]] = {}  # by peer, with when they began
 
     def report(self, event: Event) -> None:
@@ -71,12 +77,15 @@ class MemberWatch:
         standing = self.standing
         standing.save_list()  # the last node may have been stopped just as it came
         await site.feed(gossip.StatementFound(standing.statement))
+        if standing.objection is not None:
+            self._report(Refused(None, NotAgreedError.reason, standing.objection))
+        former = standing.listed
         while True:
             await self._look_at_file(site)
-            newest = site.gossip.statements.newest(TOPIC).get(standing.statement.signer)
-            if newest is not None and newest.serial > standing.statement.serial:
-                former = standing.listed
-                standing.adopt(newest)
+            await self._look_beside_file(site)
+            held = {one for topic in standing.topics for one in site.gossip.statements.newest(topic).values()}
+            news, self._judged = held - self._judged, held
+            if [statement for statement in news if standing.adopt(statement)]:
                 return former
             self._report_disagreements(site)
             await asyncio.sleep(LOOK_INTERVAL_S)
@@ -89,6 +98,13 @@ class MemberWatch:
                 if not is_over:
                     self._report(refused)
 
+    async def _look_beside_file(self, site: Site) -> None:
+        """That is where `accept` leaves a list of which a pinned site only takes the revocations."""
+        with contextlib.suppress(OSError):
+            seen, self._seen_beside = self._seen_beside, self.standing.remembered()
+            if self._seen_beside is not None and self._seen_beside != seen:
+                await site.feed(gossip.StatementFound(self._seen_beside))
+
     async def _look_at_file(self, site: Site) -> None:
         standing = self.standing
         try:
@@ -99,13 +115,32 @@ class MemberWatch:
         if seen == self._seen:
             return
         try:
-            statement = (await asyncio.to_thread(RunFile.read, standing.path)).statement
+            signed = (await asyncio.to_thread(RunFile.read, standing.path)).signed
         except UserError as error:
             self._report(Refused(None, "configuration", f"not reloaded: {error}"))
             return
-        if seen is not None and statement.serial < standing.statement.serial:
-            why = f"{standing.path} now has list {statement.serial}, but this site has number {standing.statement.serial}"
+        if seen is not None and signed.rank < standing.newest.rank and signed != standing.run_file.signed:
+            why = f"{standing.path} now has list {signed.number}, but this site has number {standing.newest.number}"
             self._report(Refused(None, ReplayedError.reason, why))
+        await site.feed(gossip.StatementFound(signed.statement))
+
+
+async def declare_revoked(site: Site, config: NodeConfig, plan: SitePlan) -> None:
+    """Have all members keep this site's frames from the students that its own file revokes.
+
+    In a global model that would not be enough, since each contribution answers the others. There, only sites that have
+    revoked the same members agree in their hellos.
+    """
+    names = [name for name in config.revoked if name in plan.students and config.global_model is None]
+    body = withholding.encode_names(names)
+    held = site.gossip.statements.newest(withholding.TOPIC_NAME).get(config.name)
+    if body != (held.body if held else b""):
+        serial = max(
+            int(time.time()), held.serial + 1 if held else 1
+        )  # also higher than one that was lost with a disk
+        statement = sign_statement(
+            plan.identity.sign, config.run, withholding.TOPIC_NAME, config.name, serial, body
+        )
         await site.feed(gossip.StatementFound(statement))
 
 
@@ -126,7 +161,7 @@ async def deliver(
         topology_digest=bytes(32),  # that of no site
         max_frame_bytes=0,
     )
-    protocol = Gossip(role, Remembered(statements=[statement]), topics={TOPIC: standing.topic})
+    protocol = Gossip(role, Remembered(statements=[statement]), topics=standing.topics)
     endpoints = {peer.name: PeerEndpoint(plan.keys[peer.name], peer.address) for peer in config.peers}
     transport = ZeroMQTransport(
         plan.identity, config.listen, endpoints, denied=config.distrusted, run=CHECK_RUN, proxy=plan.proxy

@@ -87,8 +87,9 @@ class SitePlan:
         members = config.ordered_members
         self.training_members = config.training_members
         """The members of the topology: all but those that only relay."""
-        self._graph = build_topology(config.topology, self.training_members, base_folder=base_folder)
-        self.topology = self._graph if config.global_model is None else FloodedTopology(self._graph)
+        self._graph = build_topology(config.topology, config.placed_members, base_folder=base_folder)
+        flooded = config.global_model and FloodedTopology(self._graph, config.departures.unplaced)
+        self.topology = flooded or self._graph
         listed = {peer.name: peer.identity or PublicIdentity.of_nobody() for peer in config.peers}
         self.check_identities(config)
         if config.job.listen is not None:
@@ -103,7 +104,9 @@ class SitePlan:
         trains = not config.only_relays
         self.teachers = self.topology.teachers_of(config.name) if trains else ()
         self.students = self.students_of.get(config.name, ())
-        self.neighbours = self.topology.neighbours_of(config.name) if trains else self.training_members
+        self.neighbours = self.topology.neighbours_of(config.name) if trains else config.placed_members
+        if trains and flooded:
+            self.neighbours = flooded.neighbours_past(config.name, (*config.revoked, *config.retired))
         self.relays = tuple(dict.fromkeys((*config.relays, *config.relay_members))) if trains else ()
         # Any member may connect to this site to use it as a relay, but it only dials its neighbours and its own relays.
         self.dialled = tuple(dict.fromkeys((*self.neighbours, *self.relays)))
@@ -134,8 +137,11 @@ class SitePlan:
     @property
     def topology_digest(self) -> bytes:
         """What hellos state of the topology. With a lead, it also stands for the run's settings and the members' keys, so
-        that a site which has not agreed to a change exchanges nothing with those that have."""
+        that a site which has not agreed to a change exchanges nothing with those that have. In a global model, it stands for
+        the members that the site has revoked itself, too: whoever still serves them would pass its contribution on."""
         digest = self.topology.digest if self._config.sums is None else with_sums(self.topology.digest)
+        if self._config.global_model is not None and self._config.revoked:
+            digest = hashlib.sha256(digest + " ".join(sorted({*self._config.revoked})).encode()).digest()
         if self._config.consortium is None:
             return digest
         parts = (digest.hex(), self._config.consortium.agreed, *map(str, self.keys.values()))
@@ -165,6 +171,19 @@ class SitePlan:
         return (
             f"{config.name} will learn from nobody: all of its {num_steps} steps are burn-in; raise training.num_steps, or "
             f"lower codistillation.burn_in_steps ({burn_in_steps})"
+        )
+
+    @property
+    def revocation_warning(self) -> str | None:
+        """What follows if the site has revoked members of a global model on its own, and others are left."""
+        config = self._config
+        if config.global_model is None or not config.revoked or len(config.distrusted) == len(config.peers):
+            return None
+        names = ", ".join(config.revoked)
+        lead = "" if config.consortium is None else ", or ask the lead to revoke"
+        return (
+            f"{config.name} has revoked {names}, so it exchanges nothing with a member that has not: that would pass its "
+            f"contribution on. Give all sites the same `revoked`{lead}"
         )
 
     def _task_of(self, peer: PeerConfig) -> TaskConfig:

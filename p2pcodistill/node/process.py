@@ -3,8 +3,8 @@
 It opens them, calls the site whenever something has arrived or is due, runs the workers, and has one TaskGroup and one
 shutdown path: when the workers have finished, it lingers and leaves.
 
-If the lead of the run changes the members, the node ends in the same orderly way, and its `successor` takes over in the same
-process. So whatever follows from the members is worked out in one place, at the start.
+If the members change, the node ends in the same orderly way, and its `successor` takes over in the same process.
+So whatever follows from the members is worked out in one place, at the start.
 
 Nothing that a peer sends can stop the node: it is refused. Any other failure stops the node and its workers.
 """
@@ -22,16 +22,16 @@ from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 from p2pcodistill.checkpoint.store.store import DEFAULT_MAX_STORE_BYTES, FrameStore
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.consortium.members import TOPIC as MEMBERS_TOPIC
+from p2pcodistill.config.site import RETIRED_WHY, NodeConfig
+from p2pcodistill.consortium import last_day
 from p2pcodistill.consortium.standing import Standing
 from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.errors import MachineError, RunFolderError, UnansweredError, UserError
 from p2pcodistill.federation import card
 from p2pcodistill.files import limits as open_files
 from p2pcodistill.gossip import events as gossip
+from p2pcodistill.gossip import withholding
 from p2pcodistill.gossip.role import Role
-from p2pcodistill.gossip.statements import Topic
 from p2pcodistill.group.link_messages import (
     ChainBroken,
     EventHappened,
@@ -42,9 +42,10 @@ from p2pcodistill.group.link_messages import (
     Welcome,
 )
 from p2pcodistill.node.cards import CardKeeper
+from p2pcodistill.node.former_keys import FormerKeys
 from p2pcodistill.node.http_server import MetricsServer, open_metrics
 from p2pcodistill.node.linger import linger, wait_until_told
-from p2pcodistill.node.members import MemberWatch
+from p2pcodistill.node.members import MemberWatch, declare_revoked
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.reload import Reload, compare
 from p2pcodistill.node.site import TICK_S, Site
@@ -103,6 +104,7 @@ class Node:
     ) -> None:
         """Relative paths in `config` start from `base_folder`. `subscriber` receives every event as a record. `reload` reads
         the configuration again on SIGHUP; without it, SIGHUP stops the node. A site that `has_trained` launches nothing."""
+        last_day.require_not_over(config)
         standing = None if config.consortium is None else Standing(config, base_folder)
         config = config if standing is None else standing.among_members(config)
         self._subscriber, self._has_trained = subscriber, has_trained
@@ -125,6 +127,7 @@ class Node:
             site=config.name,
             keys=plan.keys,
             max_bytes=max(DEFAULT_MAX_STORE_BYTES, room_bytes),
+            former_keys=config.departures.former_keys,
         )
         self.state = read_state(self._folder.events)
         """What the events of this site say of it, across restarts of the node; always up to date."""
@@ -163,17 +166,22 @@ class Node:
             neighbours_of=flooded_neighbours(plan.topology) if plan.teachers else None,
         )
         report = self._events.write if self._members is None else self._members.report
-        world = World(time.monotonic, on_thread, self._store, self._transport, self._workers, report)
-        topics: dict[str, Topic] = {card.TOPIC_NAME: card.TOPIC}
-        if standing is not None:
-            topics[MEMBERS_TOPIC] = standing.topic
+        former = config.departures.former_keys
+        keys = FormerKeys(
+            plan.keys, former, [one.signed for name in former for one in self._store.frames(name)]
+        )
+        world = World(
+            time.monotonic, on_thread, self._store, self._transport, self._workers, report, verify=keys.verify
+        )
+        topics = {card.TOPIC_NAME: card.TOPIC, withholding.TOPIC_NAME: withholding.TOPIC}
+        topics |= standing.topics if standing is not None else {}
         kept, party = StatementStore(self._folder.store), plan.party(self._folder)
         self._site = Site(role, world, topics=topics, kept=kept, party=party)
         if config.only_relays:
             self._transport.serve_as_relay(role.caps, self._site.uploads.is_asked)
         self._cards = CardKeeper(config, tuple(plan.keys), self.state, self._site)
         self._metrics: MetricsServer | None = None
-        self._reload = reload
+        self._reload, self._restarts = reload, False
         self._reload_requested = asyncio.Event()
 
     # --- lifecycle -------------------------------------------------------------------------------------------------
@@ -186,7 +194,7 @@ class Node:
     @property
     def warning(self) -> str | None:
         """What the user should know at once, although the site can start."""
-        return self._plan.burn_in_warning
+        return self._plan.burn_in_warning or self._plan.revocation_warning
 
     def successor(self) -> Node:
         """The node that goes on after this one has ended with RESTARTING. Raises UserError."""
@@ -229,8 +237,9 @@ class Node:
                 )
                 if self._awaited is not None:
                     self._events.write(AdmissionAwaited(self._awaited))
+                await declare_revoked(self._site, self._config, self._plan)
                 for name, why in self._config.distrusted.items():
-                    await self._site.feed(gossip.MemberRevoked(name, why))
+                    await self._site.feed(gossip.MemberRevoked(name, why, why == RETIRED_WHY))
                 outcome = await self._run_tasks()
             except (OSError, BaseExceptionGroup) as error:
                 raise self._explain(_first_leaf(error)) from error
@@ -256,6 +265,7 @@ class Node:
                     self._pump_ticks,
                     self._pump_reloads,
                     self._pump_members,
+                    self._stop_after_last_day,
                     self._cards.run,
                     self._site.signer.run,
                     self._pump_uploads,
@@ -302,16 +312,19 @@ class Node:
         self._folder.job_finished.unlink(missing_ok=True)  # the next start is meant for another job
         if self._stop.is_pressed:
             return Outcome("stopped", 128 + self._stop.signal)
-        if self._stop.requested.is_set() and self._members is not None:
-            self._members.standing.among_members(
-                self._config
-            )  # which raises ConfigError if this site was revoked
+        if self._restarts:
+            last_day.require_not_over(self._config)
+            if self._members is not None:
+                self._members.standing.among_members(
+                    self._config
+                )  # it raises ConfigError if this site was revoked
             return RESTARTING
         return Outcome("finished", UserError.exit_status if ending_of(self.state).is_fault else 0)
 
     def _is_needed_as_relay(self) -> bool:
         """Until all sites have finished and left, also before a restart of this node."""
-        return not self.state.finished_peers.union(self._config.revoked).issuperset(self._plan.neighbours)
+        gone = (*self._config.revoked, *self._config.retired)
+        return not self.state.finished_peers.union(gone).issuperset(self._plan.neighbours)
 
     async def _begin_launch(self) -> None:
         await self._site.begin_launch()
@@ -319,7 +332,8 @@ class Node:
             leftover.unlink()
 
     def _welcome(self) -> Welcome:
-        return Welcome(self._site.offers.newest(), self._site.offers.known(), tuple(self._config.distrusted))
+        void = tuple(name for name in self._config.distrusted if name not in self._config.retired)
+        return Welcome(self._site.offers.newest(), self._site.offers.known(), void)
 
     async def _hear(self, message: RankNews) -> None:
         match message:
@@ -382,32 +396,55 @@ class Node:
                 except (UserError, OSError) as error:
                     why = f"the node would not start again with this file: {error}"
                 self._events.write(Refused(None, "configuration", why))
+            if found.restarts:
+                self._restart()
 
     async def _pump_members(self) -> None:
         """Follow the lead's list: addresses and revocations count at once, and other members after a restart."""
         while self._members is not None:
             standing = self._members.standing
             former = await self._members.next_list(self._site)
-            admitted, revoked = standing.listed.without(former), former.without(standing.listed)
-            restarts = standing.listed.digest != former.digest or standing.is_revoked
+            listed = standing.listed
+            restarts = (
+                listed.digest != former.digest or listed.revoked != former.revoked or standing.is_revoked
+            )
             if not restarts:
                 found = compare(self._config, standing.among_members(self._config))
-                restarts = bool(found.needs_restart)
-            self._events.write(MembersChanged(standing.statement.serial, admitted, revoked, restarts))
-            for name in set(revoked).intersection(self._plan.endpoints):
-                await self._distrust(name, f"{former.lead.name} has revoked it")
+                restarts = bool(found.needs_restart) or found.restarts
+            revoked = listed.revocations_since(former)
+            self._events.write(
+                MembersChanged(standing.newest.number, listed.without(former), [*revoked], restarts)
+            )
+            for name in revoked.keys() & self._plan.endpoints.keys():
+                await self._distrust(
+                    name, RETIRED_WHY if revoked[name] else f"{listed.lead_name} has revoked it"
+                )
             if restarts:
-                self._stop.requested.set()
+                self._restart()
                 return
             await self._adopt(found)
 
+    async def _stop_after_last_day(self) -> None:
+        while not last_day.is_over(self._config):  # noqa: ASYNC110 - the clock may be set meanwhile
+            await asyncio.sleep(TICK_S)
+        for name in self._plan.endpoints:  # at once, however long the workers take to stop
+            self._transport.deny(name)
+        self._restart()  # which is refused
+
+    def _restart(self) -> None:
+        self._restarts = True
+        self._stop.requested.set()
+
     async def _distrust(self, name: str, why: str) -> None:
-        await self._site.feed(gossip.MemberRevoked(name, why))
+        is_retired = why == RETIRED_WHY
+        await self._site.feed(gossip.MemberRevoked(name, why, is_retired))
         self._transport.deny(name)  # after the last messages of gossip to it
-        await self._workers.send(TrustChanged(name, is_trusted=False))
+        if not is_retired or self._site.offers.has(name):
+            await self._workers.send(TrustChanged(name, is_trusted=is_retired))
 
     async def _adopt(self, found: Reload) -> None:
         self._config = found.config
+        await declare_revoked(self._site, self._config, self._plan)
         for name, why in found.revoked.items():
             await self._distrust(name, why)
         for name, public in found.identities.items():

@@ -3,6 +3,9 @@
 At once: whom this site trusts (`revoked`, `retired`, peers that are no longer listed, public identities that are added
 or replaced), and the addresses of peers. The run depends on everything else, or it is built into what is already
 running.
+
+In a global model, `revoked` and `retired` also decide whom the site dials and with whom it agrees. So after these have taken
+effect, the node restarts by itself.
 """
 
 from __future__ import annotations
@@ -35,6 +38,11 @@ class Reload:
     """The new addresses of peers that have moved; None for those that now dial this site."""
     changed: tuple[str, ...]
     needs_restart: tuple[str, ...]
+
+    @property
+    def restarts(self) -> bool:
+        """Whether the node has to restart by itself, with `config`."""
+        return self.config.global_model is not None and not {"revoked", "retired"}.isdisjoint(self.changed)
 
 
 def compare(old: NodeConfig, new: NodeConfig) -> Reload:

@@ -41,6 +41,9 @@ class FloodedTopology(Topology):
             if other in direct or (other in reached and other != member and other not in gone)
         )
 
+    def _require_connected(self) -> None:
+        """The graph is, and the unplaced need not be."""
+
     @cached_property
     def digest(self) -> bytes:
         """Differs from that of the graph, so a site without the table `[global_model]` is refused when it connects."""

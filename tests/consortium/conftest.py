@@ -92,3 +92,11 @@ class Desks:
 def desks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Desks:
     monkeypatch.setattr("p2pcodistill.cli.commands._importing_quickly", contextlib.nullcontext)
     return Desks(tmp_path)
+
+
+@pytest.fixture
+def nobody_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def deliver(*_: object) -> list[str]:
+        return []
+
+    monkeypatch.setattr("p2pcodistill.cli.signing.deliver", deliver)

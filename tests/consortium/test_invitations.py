@@ -7,43 +7,22 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from consortium.standings import config_of, edit, gossip, standing_of
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
-from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.consortium.members import MAX_MEMBERS, MemberList, fingerprint
 from p2pcodistill.consortium.request import PREFIX, Request, parse_requests, terms_of
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.standing import Standing
 from p2pcodistill.consortium.statement_store import StatementStore
-from p2pcodistill.errors import ConfigError, MalformedError, NotAgreedError
+from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.members import MemberWatch
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.telemetry.node_events import Refused
 
-
-@pytest.fixture(autouse=True)
-def nobody_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def deliver(*_: object) -> list[str]:
-        return []
-
-    monkeypatch.setattr("p2pcodistill.cli.leading.deliver", deliver)
-
-
-def standing_of(desks: Any, name: str) -> Standing:
-    return Standing.of_file(desks.folder(name) / f"{name}.toml")[1]
-
-
-def config_of(desks: Any, name: str) -> NodeConfig:
-    config, standing = Standing.of_file(desks.folder(name) / f"{name}.toml")
-    return standing.among_members(config)
-
-
-def gossip(desks: Any, name: str) -> None:
-    """The lead's list reaches the store of a site."""
-    store = StatementStore(desks.folder(name) / f"runs/trial-{name}/store")
-    store.keep(RunFile.read(desks.run_file).statement)
+pytestmark = pytest.mark.usefixtures("nobody_answers")
 
 
 def sign(desks: Any, **changes: Any) -> None:
@@ -51,11 +30,6 @@ def sign(desks: Any, **changes: Any) -> None:
     old, identity = RunFile.read(desks.run_file), Identity.load(desks.folder("berlin") / "berlin.key")
     changed = {key: value for key, value in {**old.settings, **changes}.items() if value is not None}
     RunFile.sign(changed, old.listed, old.statement.serial + 1, identity).write(desks.run_file)
-
-
-def edit(path: Path, old: str, new: str) -> None:
-    assert old in path.read_text()
-    path.write_text(path.read_text().replace(old, new))
 
 
 def test_what_must_be_equal_is_typed_once_and_what_is_own_stays_at_the_site(desks: Any) -> None:
@@ -248,9 +222,8 @@ def test_other_settings_only_count_where_they_are_accepted_again(desks: Any) -> 
 
     assert "as agreed by phone" in desks.run_file.read_text()
     assert "other settings" in desks.refuse("berlin", f"admit berlin.toml {lima}")
-    with pytest.raises(NotAgreedError, match="other settings"):
-        standing_of(desks, "tokyo").check(RunFile.read(desks.run_file).statement)
     gossip(desks, "tokyo")
+    assert "other settings" in (standing_of(desks, "tokyo").objection or "")
     assert config_of(desks, "tokyo").training.num_steps == 40
     said = desks.do("tokyo", f"accept {desks.mail('tokyo')} --name tokyo")
     assert "+ training.num_steps = 4000" in said.err and not said.out
@@ -267,11 +240,10 @@ def test_a_site_that_has_pinned_its_members_refuses_others(desks: Any) -> None:
 
     desks.admit(desks.accept("lima"))
 
-    with pytest.raises(NotAgreedError, match="pinned"):
-        standing_of(desks, "tokyo").check(RunFile.read(desks.run_file).statement)
     assert "pinned" in desks.refuse("tokyo", f"accept {desks.mail('tokyo')} --name tokyo")
     gossip(desks, "tokyo")
     assert [peer.name for peer in config_of(desks, "tokyo").peers] == ["berlin"]
+    assert "not pinned (lima)" in (standing_of(desks, "tokyo").objection or "")
     assert "lima" in desks.do("tokyo", "members tokyo.toml --unpin").out
     assert (desks.folder("tokyo") / "tokyo.toml").read_text() == unpinned
 

@@ -85,7 +85,14 @@ def test_members_come_and_go_while_nodes_run_and_the_lead_is_away(desks: Any, no
 
     nodes.until("tokyo", "node-started", neighbours=["berlin", "oslo"])
     assert nodes.processes["lima"].wait(GENEROUS_S) == 2 and "berlin has revoked lima" in nodes.log("lima")
+    nodes.until("oslo", "node-started", neighbours=["berlin", "tokyo"])
+    assert "the lead's list 4 revokes lima" in nodes.log("tokyo")
+
+    (desks.folder("rome") / "sleep.py").touch()
+    desks.do("berlin", "hand-over berlin.toml --new-key lead.key")
+    desks.do("berlin", f"admit berlin.toml --key lead.key {desks.accept('rome', '--script sleep.py')}")
+
+    nodes.until("tokyo", "node-started", neighbours=["berlin", "oslo", "rome"])
     nodes.until("oslo", "refused", reason="not-agreed")
     nodes.until("tokyo", "refused", reason="hello-mismatch", peer="oslo")
-    assert [event["number"] for event in nodes.events("oslo", "members-changed")] == [3]
-    assert "the lead's list 4 revokes lima" in nodes.log("tokyo")
+    assert nodes.events("oslo", "node-started")[-1]["neighbours"] == ["berlin", "tokyo"]

@@ -1,0 +1,244 @@
+"""Members leave, with their contribution or without; sites that have not agreed to everything still follow; runs end."""
+
+from __future__ import annotations
+
+import shutil
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+from consortium.conftest import TEXT_RUN
+from consortium.standings import config_of, edit, gossip, standing_of
+
+from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest, Version, digest_chunks, sign_manifest
+from p2pcodistill.checkpoint.store.store import FrameStore
+from p2pcodistill.config.site import RETIRED_WHY
+from p2pcodistill.consortium.last_day import is_over
+from p2pcodistill.consortium.members import NEWER, fingerprint
+from p2pcodistill.consortium.run_file import RunFile
+from p2pcodistill.errors import ReplayedError, SignatureError
+from p2pcodistill.identity import Identity
+from p2pcodistill.node.former_keys import FormerKeys
+from p2pcodistill.node.plan import SitePlan
+
+pytestmark = pytest.mark.usefixtures("nobody_answers")
+LEAD = f"{TEXT_RUN} --data notes.csv --address 127.0.0.1:1"
+
+
+def begin(desks: Any, *names: str, flags: str = "") -> None:
+    desks.lead(f"{LEAD} {flags}")
+    desks.admit(*(desks.accept(name) for name in names))
+    for name in names:
+        desks.accept(name, "")
+
+
+def plan_of(desks: Any, name: str) -> SitePlan:
+    return SitePlan(config_of(desks, name), base_folder=desks.folder(name))
+
+
+def key_of(desks: Any, name: str) -> Identity:
+    return Identity.load(desks.folder(name) / f"{name}.key")
+
+
+def peers_of(desks: Any, name: str) -> list[str]:
+    return [peer.name for peer in config_of(desks, name).peers]
+
+
+def frame_of(key: Identity, incarnation: int) -> SignedManifest:
+    version, digests = Version(incarnation, 5), digest_chunks(b"weights", 1 << 14)
+    return sign_manifest(
+        Manifest("trial", "lima", version, None, "x", bytes(32), 14, 7, 1 << 14, digests), key
+    )
+
+
+def test_a_kept_member_is_refused_but_teaches_on_until_it_is_revoked_in_full(desks: Any) -> None:
+    begin(desks, "tokyo", "lima", "oslo", "rome", flags="--topology ring")
+
+    said = desks.do("berlin", "revoke berlin.toml tokyo oslo --keep").err
+
+    assert "nobody trains again" in said and "Update such nodes" in said
+    gossip(desks, "lima")
+    config, plan = config_of(desks, "lima"), plan_of(desks, "lima")
+    assert (config.distrusted, config.withdrawn) == (dict.fromkeys(("tokyo", "oslo"), RETIRED_WHY), ())
+    assert set(plan.exchange_spec().teachers[0]) == {"berlin", "rome", "tokyo", "oslo"}
+    assert plan.neighbours == ("berlin", "rome")
+    assert plan.topology_digest == plan_of(desks, "berlin").topology_digest
+    assert "--keep already" in desks.refuse("berlin", "revoke berlin.toml oslo --keep")
+    gossip(desks, "oslo")
+    assert "berlin has revoked oslo" in desks.refuse("oslo", "node oslo.toml")
+
+    assert "train again without oslo" in desks.do("berlin", "revoke berlin.toml oslo").err
+
+    gossip(desks, "lima")
+    config = standing_of(desks, "lima").among_members(config)  # as the successor of a running node does
+    assert (config.retired, config.withdrawn) == (("tokyo",), ("oslo",))
+    assert config.withdrawals == (f"oslo/{fingerprint(key_of(desks, 'oslo').public)}",)
+    assert "cannot be brought back" in desks.refuse("berlin", "revoke berlin.toml oslo --keep")
+
+
+def test_nothing_is_kept_or_trained_again_for_a_relay_or_without_a_global_model(desks: Any) -> None:
+    begin(desks, "tokyo", "lima", flags="--no-global-model")
+    desks.admit(desks.accept("hub", "--only-relays --address hub.example"))
+
+    assert "no global model" in desks.do("berlin", "revoke berlin.toml lima --keep").err
+    assert "model" not in desks.do("berlin", "revoke berlin.toml hub").err
+
+    assert peers_of(desks, "berlin") == ["tokyo"] and config_of(desks, "berlin").withdrawn == ("lima",)
+    assert NEWER not in desks.run_file.read_text()
+
+
+@pytest.mark.parametrize("keeps", [True, False])
+def test_a_site_comes_back_under_its_name_with_a_new_key(desks: Any, keeps: bool) -> None:
+    begin(desks, "tokyo", "lima")
+    old, folder = key_of(desks, "lima"), desks.folder("berlin") / "store"
+    store = FrameStore(folder, site="berlin", keys=plan_of(desks, "berlin").keys)
+    store.begin(frame := frame_of(old, 1))
+    store.put_chunk(frame.frame_id, 0, b"weights")
+    store.complete(frame.frame_id)
+    store.close()
+    shutil.rmtree(desks.folder("lima"))
+
+    desks.do("berlin", f"revoke berlin.toml lima {'--keep' * keeps}")
+    before = config_of(desks, "berlin")
+    assert ("takes over" in desks.admit(desks.accept("lima")).err) == keeps
+
+    config, keys = standing_of(desks, "berlin").among_members(before), plan_of(desks, "berlin").keys
+    assert not config.distrusted and config.withdrawn == (() if keeps else ("lima",))
+    store = FrameStore(folder, site="berlin", keys=keys, former_keys=config.departures.former_keys)
+    assert [stored.signed for stored in store.chain("lima") if not stored.is_local] == [frame] * keeps
+    store.close()
+
+    desks.do("berlin", "revoke berlin.toml lima")
+    config = config_of(desks, "berlin")
+    assert len(config.withdrawals) == 2 and not config.departures.former_keys and not config.retired
+
+
+def test_a_former_key_vouches_for_nothing_newer_than_its_successor() -> None:
+    old, new, other = (
+        Identity.from_secrets(bytes([number]) * 32, bytes([number]) * 32) for number in (1, 2, 3)
+    )
+    keys = FormerKeys({"lima": new.public}, {"lima": [old.public]}, [frame_of(old, 1), frame_of(new, 2)])
+
+    def verify(signed: SignedManifest) -> SignedManifest:
+        return keys.verify(signed.body, signed.signature, new.public)
+
+    assert verify(frame_of(old, 1)) == frame_of(old, 1)
+    with pytest.raises(ReplayedError, match="without --keep"):
+        verify(frame_of(old, 3))
+    with pytest.raises(SignatureError):
+        verify(frame_of(other, 1))
+
+
+def test_the_last_site_trains_again_alone_but_does_not_begin_alone(desks: Any) -> None:
+    begin(desks, "tokyo")
+    desks.do("berlin", "revoke berlin.toml tokyo")
+    assert "second site" in (standing_of(desks, "berlin").awaited or "")
+
+    (frames := desks.folder("berlin") / "runs/trial-berlin/store/frames").mkdir(parents=True)
+    (frames / "own.frame").touch()
+
+    assert standing_of(desks, "berlin").awaited is None
+
+
+@pytest.mark.parametrize("how", ["gossip", "mail"])
+@pytest.mark.parametrize("first", ["", "admit", "invite"])
+def test_a_revocation_counts_at_a_pinned_site_whatever_else_the_list_says(
+    desks: Any, how: str, first: str
+) -> None:
+    begin(desks, "tokyo", "oslo")
+    desks.do("tokyo", "members tokyo.toml --pin")
+    if first == "admit":
+        desks.admit(desks.accept("lima"))
+    elif first == "invite":
+        edit(desks.run_file, "num_steps = 40", "num_steps = 50")
+        desks.do("berlin", "invite berlin.toml")
+    desks.do("berlin", "revoke berlin.toml oslo")
+
+    if how == "gossip":
+        assert standing_of(desks, "tokyo").adopt(RunFile.read(desks.run_file).statement)
+    else:
+        said = desks.type("tokyo", f"accept {desks.mail('tokyo')} --name tokyo")
+        assert said.status == (2 if first == "admit" else 0) and "oslo" in said.err
+
+    assert not (desks.folder("tokyo") / "runs").exists()
+    assert peers_of(desks, "tokyo") == ["berlin"] and config_of(desks, "tokyo").withdrawn == ("oslo",)
+    agrees = plan_of(desks, "tokyo").topology_digest == plan_of(desks, "berlin").topology_digest
+    assert agrees == (first == "" or (first, how) == ("invite", "mail"))
+    desks.admit(desks.accept("rome"))
+    gossip(desks, "tokyo")
+    assert peers_of(desks, "tokyo") == ["berlin"]
+
+
+def test_in_a_global_model_only_sites_that_have_revoked_the_same_agree(desks: Any) -> None:
+    begin(desks, "tokyo", "oslo")
+
+    edit(desks.folder("tokyo") / "tokyo.toml", 'name = "tokyo"', 'name = "tokyo"\nrevoked = ["oslo"]')
+
+    plan = plan_of(desks, "tokyo")
+    assert plan.topology_digest != plan_of(desks, "berlin").topology_digest
+    assert "revoked oslo" in (plan.revocation_warning or "")
+    edit(desks.folder("berlin") / "berlin.toml", 'name = "berlin"', 'name = "berlin"\nrevoked = ["oslo"]')
+    assert plan.topology_digest == plan_of(desks, "berlin").topology_digest
+
+
+def test_a_first_accept_keeps_the_newer_of_two_lists(desks: Any) -> None:
+    begin(desks, "tokyo", "oslo")
+    older = Path(shutil.copy(desks.run_file, desks.folder("lima")))
+    shutil.copy(older, desks.folder("rome") / "older.toml")
+    desks.do("berlin", "revoke berlin.toml oslo")
+    shutil.copy(desks.run_file, desks.folder("rome"))
+
+    desks.accept("lima")
+
+    assert peers_of(desks, "lima") == ["berlin", "tokyo"]
+    assert "out of date" in desks.refuse("rome", "accept older.toml --name rome --data notes.csv")
+
+
+def test_nothing_is_agreed_in_a_dry_run_or_before_it_has_been_shown(
+    desks: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begin(desks, "tokyo")
+    desks.admit(desks.accept("oslo"))
+    edit(desks.run_file, "num_steps = 40", "num_steps = 50")
+    desks.do("berlin", "invite berlin.toml")
+    desks.folder("lima")
+    before = desks.files()
+
+    again = desks.do("tokyo", f"accept {desks.run_file} --name tokyo --dry-run")
+    first = desks.do("lima", f"accept {desks.run_file} --name lima --data notes.csv --dry-run")
+
+    assert "+ training.num_steps = 50" in again.err and "+ member oslo" in again.err
+    assert "lima would agree to" in first.err and not first.out
+
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("p2pcodistill.cli.accept._tell_table", interrupt)
+    assert desks.type("tokyo", f"accept {desks.run_file} --name tokyo").status
+    assert desks.files() == before
+
+
+def test_a_run_ends_with_its_last_day_which_a_site_can_only_bring_forward(
+    desks: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def set_clock(*when: int) -> None:
+        now_s = datetime(*when, tzinfo=UTC).timestamp()
+        monkeypatch.setattr(
+            "p2pcodistill.consortium.last_day.time", type("Clock", (), {"time": lambda: now_s})
+        )
+
+    set_clock(2090, 3, 1)
+    begin(desks, "tokyo", flags="--last-day 2090-03-31")
+    accept = f"accept {desks.run_file} --name lima --data notes.csv"
+    assert "may only be earlier" in desks.refuse("lima", f"{accept} --set last_day=2090-04-01")
+    assert "2090-03-15" in desks.do("lima", f"{accept} --set last_day=2090-03-15").err
+
+    set_clock(2090, 3, 31, 23, 59, 59)
+    assert [is_over(config_of(desks, name)) for name in ("tokyo", "lima")] == [False, True]
+
+    set_clock(2090, 4, 1)
+    for command in ("node tokyo.toml", f"accept {desks.run_file} --name tokyo"):
+        said = desks.type("tokyo", command)
+        assert said.status == 2 and "the last day of the run trial was 2090-03-31" in said.err
+    assert "last_day" in desks.refuse("berlin", f"new second --lead berlin {LEAD} --last-day 31.3.2091")
