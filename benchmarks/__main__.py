@@ -29,7 +29,6 @@ BENCHMARKS = (
     "global_model_cost",
     "skewed_labels",
     "virtual_1000",
-    "virtual_steps",
     "faults",
     "long_log",
     "codec_speed",

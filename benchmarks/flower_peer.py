@@ -47,13 +47,13 @@ def train(site: str, folder: Path, address: str) -> None:
 
     from p2pcodistill.simulation.arms.weights import put, weights_of
     from p2pcodistill.simulation.files import NodeFiles
-    from p2pcodistill.simulation.virtual.specs import spec_of
+    from p2pcodistill.simulation.virtual.specs import spec_of_node
     from p2pcodistill.trainer.loop import Training
 
     torch.set_num_threads(1)
     place = NodeFiles(site, folder / f"{site}.toml", folder / f"flower-{site}")
     place.run_folder.mkdir()
-    spec = spec_of(place)
+    spec = spec_of_node(place)
     training = Training(spec, torch.device("cpu"), None)
     weights = weights_of(training.model)
     num_bytes = 0

@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.specs import spec_of
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.privacy.accounting import noise_multiplier_for
 from p2pcodistill.privacy.ledger import write_ledger
 from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.trainer.loop import Join

@@ -11,8 +11,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
+from benchmarks.origin import current_commit, processor
 from benchmarks.rows import name_of
-from tools.origin import current_commit, processor
 
 FOLDER = Path(__file__).parent / "summaries"
 _NOT_STORED = ("figure", "case", "bound", "holds")  # verdicts follow the bounds of the day

@@ -19,10 +19,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from benchmarks.origin import current_commit, processor
 from p2pcodistill.report.results import RESULT_FILE, SUMMARY_FILE
 from p2pcodistill.simulation.run_record import is_run_of, read_run_record
 from p2pcodistill.simulation.scenario.file import load_scenario_table, scenario_digest
-from tools.origin import current_commit, processor
 
 FOLDER = Path(__file__).parent
 RUNS = Path("runs", "reproduced")

@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
-from benchmarks import specs
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.runfolder import CONFIG_FILE
+from p2pcodistill.simulation.virtual import specs
 from p2pcodistill.trainer.loop import Training
 
 

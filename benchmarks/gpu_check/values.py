@@ -19,21 +19,23 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding, Scale, Student, find_waits
-from benchmarks.virtual_steps import make_models, make_spec
 from p2pcodistill.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.checkpoint.codec.scan import scan_tensor
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
-from p2pcodistill.config.site import FramesConfig, GroupConfig, TrainingConfig
+from p2pcodistill.config.site import FramesConfig, GroupConfig, NodeConfig, TrainingConfig
+from p2pcodistill.config.strict import parse_model
 from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.group.device import choose_device, choose_precision
 from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.scenario.tables import VirtualConfig
+from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.step_time import StepTimes
+from p2pcodistill.tasks.base import load_task
 from p2pcodistill.tasks.images.models import SmallCNN
 from p2pcodistill.tasks.language_model.recurrent import LSTMModel
 from p2pcodistill.teachers.bank import TeacherBank
@@ -256,13 +258,21 @@ def _define_loss(student: Student, logits: Tensor, names: Sequence[str]) -> tupl
 def reference_loop(scale: Scale) -> Iterator[Finding]:
     """The reference loop on text, with a teacher; then the same from its training checkpoint."""
     with tempfile.TemporaryDirectory() as name:
-        spec = make_spec(0, Path(name, "berlin"), batch_size=scale.small.batch_size)
-        task = LanguageModelConfig(data=(Path(__file__).parent.parent,), max_held_out_bytes=1000)
-        spec = spec.model_copy(
-            update={"task": task, "training": spec.training.model_copy(update={"precision": "auto"})}
+        never = dict.fromkeys(
+            ("num_steps", "evaluation_interval_steps", "checkpoint_interval_steps"), 1_000_000
         )
+        table = {
+            "name": "berlin",
+            "task": {"data": [str(Path(__file__).parent.parent)], "max_held_out_bytes": 1000},
+            "training": {"batch_size": scale.small.batch_size, "seed": 0, **never},
+            "codistillation": {"burn_in_steps": 0, "agreement_interval_steps": 1},
+        }
+        spec = spec_of(parse_model(NodeConfig, table, source="the check"), Path(name))
+        spec.training_folder.mkdir()
+        torch.manual_seed(0)
+        teacher = load_task(spec, rank=0, num_ranks=1, device=torch.device("cpu")).make_model()
         board = MemoryBoard()
-        board.exchange("tokyo", ()).publish(take_snapshot(make_models([spec])[0], 1))
+        board.exchange("tokyo", ()).publish(take_snapshot(teacher, 1))
 
         def launch() -> Learner:
             times = StepTimes(VirtualConfig(), seed=0)

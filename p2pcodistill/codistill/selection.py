@@ -8,7 +8,7 @@ from typing import TypeAlias
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.strategies.averaging import Averaging
+from p2pcodistill.strategies.averaging.strategy import Averaging
 from p2pcodistill.strategies.base import Exchanging, Strategy
 from p2pcodistill.strategies.distillation import Distillation
 from p2pcodistill.strategies.global_model.member import Roster

@@ -21,7 +21,6 @@ from scipy import optimize, stats
 from torch import Tensor, nn
 from torch.nn import functional
 
-from benchmarks.specs import spec_of
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.privacy import chance, gradients, training
@@ -30,6 +29,7 @@ from p2pcodistill.privacy.chance import Units
 from p2pcodistill.privacy.gradients import RowGradients
 from p2pcodistill.privacy.guard import GuardedGlobalModel
 from p2pcodistill.privacy.training import PrivateTraining
+from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.transport import VirtualTransport
 from p2pcodistill.tasks.base import load_task
 from p2pcodistill.tasks.table import task as table_task

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from benchmarks import origin
 from p2pcodistill.simulation.report.claims import Settled
 from p2pcodistill.simulation.report.comparison import ArmRow, Comparison
 from p2pcodistill.simulation.report.verdicts import spread_of
@@ -17,7 +18,7 @@ from p2pcodistill.simulation.run_record import write_run_record
 from p2pcodistill.simulation.scenario.file import load_scenario_table, scenario_digest
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from simulations import reproduce
-from tools import claims, origin
+from tools import claims
 
 
 def scenario(name: str) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from p2pcodistill.errors import SchemaMismatchError
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.processes.shaping import LinkShape
-from p2pcodistill.strategies.averaging_moves import WeightAveraging
+from p2pcodistill.strategies.averaging.moves import WeightAveraging
 from p2pcodistill.teachers.criterion import Criterion
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.event import Event

@@ -11,7 +11,6 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks import specs
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import parse_model
@@ -19,6 +18,7 @@ from p2pcodistill.data.examples import split_examples
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.node.model_digest import digest_model
 from p2pcodistill.simulation.board import MemoryBoard
+from p2pcodistill.simulation.virtual import specs
 from p2pcodistill.strategies.shared_examples import Shared, SharedPredictions, predictions_of
 from p2pcodistill.tasks.base import Task, load_task
 from p2pcodistill.tasks.preflight import require_data

@@ -26,7 +26,7 @@ from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.processes.links import connected_pairs, shapes_by_ends
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
-from p2pcodistill.simulation.virtual.specs import spec_of
+from p2pcodistill.simulation.virtual.specs import spec_of_node
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.topology.build import build_topology
@@ -148,7 +148,7 @@ class ArmRun:
         """
         name = name or site
         place = self._places.get(site) or self._places[POOLED_SITE]
-        spec = spec_of(place)
+        spec = spec_of_node(place)
         has_place = is_lead or place.site == site
         folder = place.run_folder if has_place else place.run_folder / "workers" / name
         (folder / "training").mkdir(parents=True, exist_ok=True)

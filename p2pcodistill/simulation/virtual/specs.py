@@ -1,33 +1,45 @@
-"""Makes the specification for training in virtual time from the configuration file of a site's node."""
+"""What a node would tell its rank, for training without a node: in virtual time, in benchmarks and in tests."""
 
 from __future__ import annotations
 
+from pathlib import Path
+
+from p2pcodistill.config.privacy import privacy_spec_of
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import load_toml, parse_model
+from p2pcodistill.runfolder import RunPaths
 from p2pcodistill.simulation.files import NodeFiles
 
 
-def spec_of(place: NodeFiles) -> GroupSpec:
-    """What the node with this file would pass to its ranks, as far as it applies to a single rank without a node."""
-    config = parse_model(NodeConfig, load_toml(place.node_file), source=str(place.node_file))
-    folder = place.run_folder
-    training_folder = folder / "training"
-    training_folder.mkdir(exist_ok=True)
+def spec_of(config: NodeConfig, folder: Path = Path("unused")) -> GroupSpec:
+    """For a site whose run folder, and that of any ledger, is `folder`. The caller sets up the exchange, with any global
+    model. Creates nothing."""
+    paths = RunPaths(folder)
     return GroupSpec(
         site=config.name,
         link_address="",
         link_token="",
         outbox_folder=folder,
-        training_folder=training_folder,
-        model_path=folder / "model.safetensors",
-        error_path=folder / "group-error.txt",
-        teachers=({},),  # the caller sets up the exchange
-        num_students=0,
+        training_folder=paths.training,
+        model_path=paths.model,
+        error_path=paths.group_error,
+        teachers=({},),
+        num_students=1,
         group=config.group,
-        task=config.task.located_in(place.node_file.parent),
+        task=config.task,
         training=config.training.of_site(config.name, starts_alike=config.starts_alike),
         codistillation=config.codistillation,
         frames=config.frames,
-        global_model=config.global_model,
-        sums=config.sums,
+        privacy=privacy_spec_of(config, folder / "site.key"),
+    )
+
+
+def spec_of_node(place: NodeFiles) -> GroupSpec:
+    """The same for a simulated site, from its node's file. Creates its folder for training checkpoints."""
+    config = parse_model(NodeConfig, load_toml(place.node_file), source=str(place.node_file))
+    spec = spec_of(config, place.run_folder)
+    spec.training_folder.mkdir(exist_ok=True)
+    task = config.task.located_in(place.node_file.parent)
+    return spec.model_copy(
+        update={"num_students": 0, "task": task, "global_model": config.global_model, "sums": config.sums}
     )

@@ -16,7 +16,7 @@ from p2pcodistill.simulation.processes.machines import replace_machine
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
-from p2pcodistill.simulation.virtual.specs import spec_of
+from p2pcodistill.simulation.virtual.specs import spec_of_node
 from p2pcodistill.simulation.virtual.stale_gradients import StaleGradients
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
@@ -100,7 +100,7 @@ class TrainingJob:
 
     def _make_student(self, name: str, join: Join) -> ReferenceStudent:
         clock = self._copies.network.clock
-        spec = spec_of(self._places[name])
+        spec = spec_of_node(self._places[name])
         return ReferenceStudent(spec, join, clock=lambda: clock.now_s, staleness_steps=self._staleness_steps)
 
     def _note_event(self, time_s: float, site: str, event: Event) -> None:

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks.specs import spec_of
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.tasks.language_model import pretrained as pretrained_language
 from p2pcodistill.tasks.language_model.pretrained import load_language_model, load_pretrained_vocabulary
 from p2pcodistill.tasks.language_model.site_text import load_site_text, require_text_files

@@ -12,12 +12,12 @@ import tiny_models
 import torch
 from torch import Tensor, nn
 
-from benchmarks.specs import spec_of
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.data.labelled_texts import read_labelled_texts
 from p2pcodistill.errors import ConfigError, DataError, SchemaMismatchError
+from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.tasks.preflight import require_data
 from p2pcodistill.tasks.pretrained import load_network
 from p2pcodistill.tasks.text_classification.data import split_texts

@@ -5,8 +5,8 @@
 The weights are those of the topology or, under a schedule, their means over its tables. Running statistics stay at home
 (FedBN, Li et al. 2021).
 
-Here it has no rounds: each term is added when a newer checkpoint of j arrives (`averaging_moves`), and only if the gate
-admits the result (`averaging_trials`). After the last step, the student may end with the mean of all (`final_average`).
+Here it has no rounds: each term is added when a newer checkpoint of j arrives (`moves`), and only if the gate
+admits the result (`trials`). After the last step, the student may end with the mean of all (`final_mean`).
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from p2pcodistill.strategies.averaging_moves import WeightAveraging
-from p2pcodistill.strategies.averaging_trials import MeanTrials
+from p2pcodistill.strategies.averaging.final_mean import FinalMean
+from p2pcodistill.strategies.averaging.moves import WeightAveraging
+from p2pcodistill.strategies.averaging.trials import MeanTrials
 from p2pcodistill.strategies.base import Context, Strategy
-from p2pcodistill.strategies.final_average import FinalMean
 
 
 class Averaging(Strategy):

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.checkpoint.initial_weights import tells_last
-from p2pcodistill.strategies.averaging_moves import floats_of, running_statistics
-from p2pcodistill.strategies.averaging_trials import MeanTrials
+from p2pcodistill.strategies.averaging.moves import floats_of, running_statistics
+from p2pcodistill.strategies.averaging.trials import MeanTrials
 from p2pcodistill.strategies.base import Context
 from p2pcodistill.teachers.copying import in_training_mode
 from p2pcodistill.telemetry.training_events import Evaluated, FinalMeanAwaited, FinalMeanTried, WeightsKept

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from p2pcodistill.checkpoint.manifest import Version
-from p2pcodistill.strategies.averaging_moves import WeightAveraging, WeightDelta, floats_of
+from p2pcodistill.strategies.averaging.moves import WeightAveraging, WeightDelta, floats_of
 from p2pcodistill.teachers.bank import TeacherBank
 from p2pcodistill.teachers.gate import Gate
 from p2pcodistill.telemetry.event import Event
