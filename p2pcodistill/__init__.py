@@ -17,6 +17,7 @@ from p2pcodistill._moved import MovedModules
 
 if TYPE_CHECKING:
     from p2pcodistill.codistill.codistiller import Codistiller as Codistiller
+    from p2pcodistill.codistill.own_model import OwnModel as OwnModel
     from p2pcodistill.config.site import CodistillationConfig as CodistillationConfig
     from p2pcodistill.group.evaluating import evaluate_teachers as evaluate_teachers
     from p2pcodistill.group.joining import join as join
@@ -32,6 +33,7 @@ sys.meta_path.append(MovedModules())
 _HOMES = {
     "CodistillationConfig": "p2pcodistill.config.site",
     "Codistiller": "p2pcodistill.codistill.codistiller",
+    "OwnModel": "p2pcodistill.codistill.own_model",
     "PrivateTraining": "p2pcodistill.privacy.training",
     "Shared": "p2pcodistill.strategies.shared_examples",
     "Strategy": "p2pcodistill.strategies.base",
@@ -43,6 +45,7 @@ _HOMES = {
 __all__ = [
     "CodistillationConfig",
     "Codistiller",
+    "OwnModel",
     "PrivateTraining",
     "Shared",
     "Strategy",

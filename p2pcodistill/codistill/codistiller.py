@@ -108,6 +108,7 @@ class Codistiller:
         make_teacher: Callable[[], nn.Module] | None = None,
         strategies: Sequence[Strategy] = (),
         sleep: Callable[[float], None] | None = time.sleep,
+        own_model_share: float = 0.0,
         sums: SumSetup | None = None,
     ) -> None:
         has_ranks = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
@@ -176,6 +177,8 @@ class Codistiller:
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
         teachers."""
+        self.own_model_share = own_model_share
+        """That key of `[global_model]`; 0 without the table."""
         self.context = context = Context(
             model=self._model,
             config=config,

@@ -1,108 +1,114 @@
-"""A site's own model, beside the global one: its last weights and running statistics, and its class frequencies."""
+"""A site's own model: the student of the global model, on the site's own data.
+
+    own = p2pcodistill.OwnModel(model)
+    loss = criterion(logits, targets) + own.loss(logits, inputs)
+    own.finish()
+
+Training on at home fits a model to the site, and the global model as its teacher keeps it from forgetting what the others
+have taught. The result lies half-way between the two (Wortsman et al. 2022, arXiv 2109.01903).
+"""
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.strategies.base import Exchanging
-from p2pcodistill.strategies.global_model.strategy import GlobalModel
-from p2pcodistill.telemetry.training_events import OwnModelCompared
+from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.strategies.base import Batch, Context, Strategy
+from p2pcodistill.teachers.bank import Forward, State
+from p2pcodistill.teachers.outputs import OutputKind
+from p2pcodistill.teachers.part import ModelPart
 
-MAX_OWN_LOSS_RATIO = 0.99
-"""The own model counts as better if its validation loss is below this share of the global model's."""
-
-
-def is_better(own_loss: float, global_loss: float) -> bool:
-    """Whether the own model is worth saving. A loss may be negative, as that of a density is."""
-    return own_loss < global_loss - (1 - MAX_OWN_LOSS_RATIO) * abs(global_loss)
-
-
-@dataclass(frozen=True, slots=True)
-class Measured:
-    """A model's figures on `num_rows` validation rows. The own model's lead `is_clear` if these rule out chance."""
-
-    loss: float
-    metrics: dict[str, float] = field(default_factory=dict)
-    is_clear: bool = False
-    num_rows: int | None = None
-
-
-def choose_model(
-    codistiller: Codistiller,
-    in_place: Callable[[], AbstractContextManager[None]],
-    measure: Callable[[bool], Measured],
-    *,
-    save: Callable[[], None],
-    remove: Callable[[], None],
-) -> None:
-    """Evaluate the site's own model and then the global one, `save` the first if it is better, and report that.
-
-    The student has the global model, and the own one within `in_place`. `measure` is told whether it is the own one, and
-    returns the same on all ranks that call this. `remove` deletes what an earlier launch has saved.
-    """
-    with in_place():
-        own = measure(True)
-    global_loss = measure(False).loss
-    remove()
-    if is_saved := is_better(own.loss, global_loss):
-        with in_place():
-            save()
-    is_clear = is_saved and own.is_clear
-    codistiller.report(OwnModelCompared(own.loss, global_loss, is_saved, own.metrics, is_clear, own.num_rows))
+TEACHER_WEIGHT = 0.5
+RATE_SHARE = 0.5
+"""Of the peak learning rate of the run."""
+_WARMUP_SHARE = 0.1
 
 
 class OwnModel:
-    """Keeps the student of `strategy` as it is now, on the host. Each rank keeps its own part."""
+    """Turns a model that holds the global one into the site's own. It needs no node and no peer, and sends nothing.
 
-    def __init__(self, strategy: Exchanging | None) -> None:
-        assert isinstance(strategy, GlobalModel), "the site has a global model"
-        self._part = strategy.part
-        self._kept = self._copy()
+    Args:
+        model: the global model, which is changed in place. Its trained weights are copied for the teacher.
+        forward: as for `join`, like `outputs` and `class_axis`.
 
-    @contextlib.contextmanager
-    def in_place(
-        self, shifted: Callable[[Tensor | None], AbstractContextManager[None]], shift_K: Tensor | None
-    ) -> Iterator[None]:
-        """Give the student what was kept for a while. `shifted` adds the correction for label shift to its logits."""
-        before = self._copy()
-        try:
-            self._put(self._kept)
-            with shifted(shift_K):
-                yield
-        finally:
-            self._put(before)
+    Raises:
+        ConfigError: if nothing of the model is trained, or if it cannot be copied.
+    """
 
-    @contextlib.contextmanager
-    def shifted(self, shift_K: Tensor | None) -> Iterator[None]:
-        """For `in_place`: takes the last trained vector with a number for each class for the bias of the logits. A wrong
-        guess shows in the validation loss."""
-        if shift_K is not None:
-            self._shift(shift_K)
-        yield
+    def __init__(
+        self,
+        model: nn.Module | ModelPart,
+        *,
+        forward: Forward | None = None,
+        outputs: OutputKind | None = "classes",
+        class_axis: int = -1,
+    ) -> None:
+        self._part = ModelPart.of(model, "trained")
+        self._teacher = _Teacher(self._part.copy())
+        self.codistiller = Codistiller(
+            self._part,
+            CodistillationConfig(),
+            exchange=None,
+            teachers=[],
+            forward=forward,
+            outputs=outputs,
+            class_axis=class_axis,
+            strategies=[self._teacher],
+        )
+        """For code that expects one: its `loss` is that of this class, and it corrects no logits."""
+
+    def loss(self, logits: Tensor, inputs: Any, *, mask: Tensor | None = None) -> Tensor:
+        """The term to add to the loss on labels, a float32 scalar. Arguments and errors are those of `Codistiller.loss`."""
+        return self.codistiller.loss(logits, inputs, mask=mask)
+
+    @property
+    def teacher_state(self) -> State:
+        """What a recurrent teacher carries from batch to batch."""
+        return self._teacher.state
+
+    @teacher_state.setter
+    def teacher_state(self, state: State) -> None:
+        self._teacher.state = state
+
+    @staticmethod
+    def rate_factor(step: int, num_steps: int) -> float:
+        """What the run's peak learning rate is multiplied by for the update after `step` of `num_steps`."""
+        return (
+            RATE_SHARE * min(1.0, (step + 1) / max(1.0, _WARMUP_SHARE * num_steps)) * (1 - step / num_steps)
+        )
 
     @torch.no_grad()
-    def _shift(self, shift_K: Tensor) -> None:
-        state = self._part.read()
-        biases = [
-            name
-            for name, tensor in state.tensors.items()
-            if tensor.shape == shift_K.shape and name not in state.buffers
-        ]
-        own = self._part.state()
-        for name, part in self._part.cut(dict.fromkeys(biases[-1:], shift_K)):
-            own[name].add_(part.to(own[name]))
-
-    def _copy(self) -> dict[str, Tensor]:
-        return {name: tensor.to("cpu", copy=True) for name, tensor in self._part.state().items()}
-
-    @torch.no_grad()
-    def _put(self, tensors: Mapping[str, Tensor]) -> None:
+    def finish(self) -> None:
+        """After the last update, once: move the weights half-way back to the global model. Running statistics stay."""
+        snapshot, theirs = self._part.read(), self._teacher.part.state()
         for name, own in self._part.state().items():
-            own.copy_(tensors[name])
+            if name in snapshot.tensors and name not in snapshot.buffers and name not in snapshot.aliases:
+                own.add_(theirs[name].to(own)).div_(2)
+
+
+class _Teacher(Strategy):
+    name = "own_model"
+
+    def __init__(self, part: ModelPart) -> None:
+        self.part = part
+        self.state: State = None
+
+    def setup(self, context: Context) -> None:
+        self._context = context
+
+    def loss(self, batch: Batch, step: int) -> Tensor | None:
+        context, outputs = self._context, self._context.gate.outputs
+        if outputs.kind == "none":
+            return None
+        with torch.no_grad():
+            theirs, self.state = context.forward(self.part.module, batch.inputs, self.state)
+        logits, theirs = batch.logits, whole(theirs)
+        mask = None if batch.mask is None else outputs.spread(batch.mask, logits)
+        if mask is not None:  # nothing there, not even NaN, may reach a gradient
+            logits, theirs = logits.masked_fill(~mask, 0.0), theirs.masked_fill(~mask, 0.0)
+        return TEACHER_WEIGHT * outputs.distillation_loss(logits, [theirs], [1.0], context.config, mask=mask)

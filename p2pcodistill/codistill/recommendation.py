@@ -37,12 +37,22 @@ def recommend(
 
 
 def forget(*paths: Path) -> None:
-    """Remove a recommendation and the own model, in this order, before another global model is saved."""
+    """Remove these files or folders, if they are there."""
     for path in paths:
         if path.is_dir():
             shutil.rmtree(path)
         else:
             path.unlink(missing_ok=True)
+
+
+def forget_unless_for(digest: str, file: Path, *paths: Path) -> None:
+    """`forget` the recommendation in `file` and `paths`, unless it is about the global model with this `digest`."""
+    try:
+        is_current = json.loads(file.read_bytes())["global_model_digest"] == digest
+    except (OSError, ValueError, KeyError, TypeError, RecursionError):
+        is_current = False
+    if not is_current:
+        forget(file, *paths)
 
 
 def find_recommended(run_folder: Path) -> Path:

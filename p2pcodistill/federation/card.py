@@ -18,6 +18,7 @@ from p2pcodistill.gossip.statements import Topic
 from p2pcodistill.metrics.scores import paired_difference
 from p2pcodistill.telemetry.state.scores import LOSS, MAX_CURVE_POINTS, ScoreState, figures_of
 from p2pcodistill.telemetry.state.site import SiteState
+from p2pcodistill.telemetry.training_events import ModelsCompared
 
 TOPIC_NAME = "card"
 MAX_CARD_BYTES = 16 << 10
@@ -69,11 +70,13 @@ class Curve(_Part):
 
 
 class Gain(_Part):
-    """The `metric` of the model that a site has trained `alone`, and the final model's `difference` from that, with its
-    95 % confidence `interval` if the task allows one."""
+    """The `metric` of the model that a site has trained `alone`, and the `difference` from that of the better one of its own
+    and the global model, with its 95 % confidence `interval` if the rows allow one. The metric is the loss, which the field
+    calls `loss_name`; earlier releases told the task's main metric."""
 
     num_rows: Rows | None = None
     metric: Word
+    loss_name: Word | None = None
     alone: Number
     difference: Number
     interval: tuple[Number, Number] | None = None
@@ -122,7 +125,7 @@ def full_card(state: SiteState, now_unix_s: float) -> Card:
     """All that a card could say of a site. Only `allowed_card` may leave the site."""
     model = state.global_model
     finished, awaited = (model.finished, model.awaited) if model else (None, None)
-    scores, own = state.scores, model.own_model if model else None
+    scores = state.scores
     left = state.finished_peers & state.known_peers  # or a finished run would seem to have had no links
     is_over = state.has_finished and state.state in ("serving", "stopping", "stopped")
     waiting = None
@@ -146,10 +149,12 @@ def full_card(state: SiteState, now_unix_s: float) -> Card:
             "metric": metric,
             "value": _rounded(scores.figures[metric]),
             "loss": _rounded(scores.figures.get(LOSS)),
-            "own": own and _rounded(figures_of(own.loss, own.metrics).get(metric)),
+            "own": _rounded(_own_figures(state).get(metric)),
         }
         parts["curve"] = {"metric": metric, "points": tuple((at, _rounded(y)) for at, y in scores.curve)}
-        parts["gain"] = _gain_of(scores, metric)
+        parts["gain"] = _earlier_gain_of(scores, metric)
+    if scores.compared is not None:
+        parts["gain"] = _gain_of(scores.compared)
     valid = {}
     for name, part in parts.items():
         with contextlib.suppress(ValidationError):  # a script may log any numbers
@@ -157,7 +162,30 @@ def full_card(state: SiteState, now_unix_s: float) -> Card:
     return Card(made_unix_s=int(now_unix_s), **valid)
 
 
-def _gain_of(scores: ScoreState, metric: str) -> dict[str, Any] | None:
+def _own_figures(state: SiteState) -> dict[str, float]:
+    """On the same rows as the site's scores."""
+    if (compared := state.scores.compared) is not None and not compared.num_folds:
+        return figures_of(compared.losses.get("own"), compared.metrics.get("own", {}))
+    earlier = state.global_model and state.global_model.own_model
+    return figures_of(earlier.loss, earlier.metrics) if earlier else {}
+
+
+def _gain_of(compared: ModelsCompared) -> dict[str, Any] | None:
+    if not (difference := compared.differences.get(f"{compared.joint}-lone")):
+        return None
+    value, *interval = map(_rounded, difference)
+    return {
+        "num_rows": None if compared.num_folds else compared.num_rows,  # no card tells the number of all rows
+        "metric": LOSS,
+        "loss_name": compared.loss_name,
+        "alone": _rounded(compared.losses.get("lone")),
+        "difference": value,
+        "interval": tuple(interval) or None,
+    }
+
+
+def _earlier_gain_of(scores: ScoreState, metric: str) -> dict[str, Any] | None:
+    """From the log of an earlier release."""
     baseline = scores.baseline
     alone = baseline and figures_of(baseline.loss, baseline.metrics).get(metric)
     if baseline is None or not isinstance(alone, int | float):

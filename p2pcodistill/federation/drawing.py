@@ -1,15 +1,16 @@
-"""Where the marks of the page's two pictures go. The node draws them itself, because matplotlib would import NumPy."""
+"""Where the marks of the page's pictures go. The node draws them itself, because matplotlib would import NumPy."""
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from p2pcodistill.federation.overview import Overview, metric_in_words
 
 WIDTH, HEIGHT = 460, 300
 _COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#7f3c8d", "#8c6d31")
 """The first six are Okabe and Ito's, which colour-blind readers can tell apart."""
+MODEL_COLOURS = {"own": _COLOURS[6], "global": _COLOURS[0], "lone": "#777777"}
 _LEFT, _RIGHT, _TOP, _BOTTOM = 62, WIDTH - 20, 14, HEIGHT - 42
 
 
@@ -39,6 +40,8 @@ class Chart:
     x_ticks: list[tuple[float, str]]
     y_ticks: list[tuple[float, str]]
     frame: tuple[int, int, int, int] = (_LEFT, _RIGHT, _TOP, _BOTTOM)
+    bars: list[tuple[float, float, float]] = field(default_factory=list)
+    """Intervals: where each is, and its two ends."""
 
 
 def chart_of(overview: Overview) -> Chart | None:
@@ -63,6 +66,32 @@ def chart_of(overview: Overview) -> Chart | None:
         {name: [(x(step), y(value)) for step, value in points] for name, points in curves.items()},
         [(x(tick), f"{tick:g}") for tick in xs],
         [(y(tick), f"{tick:.5g}") for tick in ys],
+    )
+
+
+def calibration_of(overview: Overview) -> Chart | None:
+    """The calibration plot of this site's models, with the same range on both axes; None without one."""
+    if (advice := overview.advice) is None:
+        return None
+    curves = {model: points for model in advice.models if (points := advice.compared.calibration.get(model))}
+    if not curves:
+        return None
+    barred = curves.get(advice.compared.recommended, [])
+    highest = max(max(point[:2]) for points in curves.values() for point in points)
+    ticks = _ticks(0, max(highest, 0.001, *(point[3] for point in barred)))
+
+    def x(share: float) -> float:
+        return round(_LEFT + (_RIGHT - _LEFT) * share / ticks[-1], 1)
+
+    def y(share: float) -> float:
+        return round(_BOTTOM - (_BOTTOM - _TOP) * share / ticks[-1], 1)
+
+    return Chart(
+        "predicted risk" if advice.rate else "probability of the predicted class",
+        {model: [(x(point[0]), y(point[1])) for point in points] for model, points in curves.items()},
+        [(x(tick), f"{tick:.5g}") for tick in ticks],
+        [(y(tick), f"{tick:.5g}") for tick in ticks],
+        bars=[(x(predicted), y(low), y(high)) for predicted, _, low, high in barred],
     )
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
+from p2pcodistill.federation.advice import Advice, difference_in_words
 from p2pcodistill.federation.card import Card, Gain, Scores, full_card
 from p2pcodistill.metrics.scores import Estimate, few_rows_caveat, proportion, show
 from p2pcodistill.telemetry.state.ending import ending_of
@@ -15,7 +16,7 @@ from p2pcodistill.telemetry.state.site import SiteState, printable
 
 OLD_CARD_S = 180.0
 """A site that runs renews its card more often than this, so that its age is only shown from then on."""
-GAINED, LOST, UNCLEAR = "gained", "lost", "no clear difference"
+GAINED, LOST, UNCLEAR, UNTESTED = "gained", "lost", "no clear difference", "cannot tell"
 _AT_REST = ("finished", "stopped", "failed", "killed")
 
 
@@ -36,6 +37,8 @@ def estimate_in_words(metric: str, value: float, num_rows: int | None) -> str:
 def verdict_of(gain: Gain) -> str:
     """Whether the site has gained. Without an interval, chance cannot be ruled out, and the words say less."""
     sign = 1 if MAIN_METRICS.get(gain.metric, True) else -1
+    if gain.interval is None and gain.loss_name is not None:
+        return UNTESTED
     if gain.interval is None:
         return (
             UNCLEAR
@@ -100,6 +103,16 @@ class Member:
         return f"{metric_in_words(scores.metric)} {estimate_in_words(scores.metric, scores.value, scores.num_rows)}"
 
     @property
+    def own_score(self) -> str:
+        """The same metric of its own model; empty if it is not told."""
+        scores = self.scores
+        return (
+            ""
+            if scores is None or scores.own is None
+            else f"{metric_in_words(scores.metric)} {show(scores.own)}"
+        )
+
+    @property
     def verdict(self) -> str:
         """See `verdict_of`; empty if it is not told."""
         return verdict_of(self.card.gain) if self.card and self.card.gain else ""
@@ -109,14 +122,11 @@ class Member:
         """What the verdict rests on."""
         if not (gain := self.card and self.card.gain):
             return ""
-        notes = [" to ".join(map(_signed, gain.interval)) if gain.interval else "no interval"]
-        notes += filter(None, [few_rows_caveat(gain.num_rows) if gain.num_rows else None])
-        against = f"against {show(gain.alone)} alone"
-        return f"{metric_in_words(gain.metric)} {_signed(gain.difference)} ({'; '.join(notes)}) {against}"
-
-
-def _signed(number: float) -> str:
-    return show(number) if number < 0 else f"+{show(abs(number))}"
+        caveat = few_rows_caveat(gain.num_rows) if gain.num_rows else None
+        difference = difference_in_words([gain.difference, *(gain.interval or ())], caveat=caveat)
+        return (
+            f"{metric_in_words(gain.loss_name or gain.metric)} {difference} against {show(gain.alone)} alone"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +148,8 @@ class Overview:
     contributions: tuple[Contribution, ...]
     """Empty until the site has ended with a global model."""
     problems: tuple[str, ...]
+    advice: Advice | None = None
+    """On this site's models, once it has compared them."""
 
     @classmethod
     def of(
@@ -156,7 +168,9 @@ class Overview:
         steps, weights = (end.steps, end.weights) if end else ({}, {})
         total = sum(weights.values()) or 1.0
         contributions = [Contribution(name, steps[name], weights.get(name, 0.0) / total) for name in steps]
-        return cls(run, state.site, members, tuple(contributions), tuple(_problems(state, members)))
+        return cls(
+            run, state.site, members, tuple(contributions), tuple(_problems(state, members)), Advice.of(state)
+        )
 
     @property
     def links(self) -> list[tuple[str, str]]:
@@ -167,11 +181,15 @@ class Overview:
 
     @property
     def gains(self) -> str:
-        """Which sites have gained against training alone, in a sentence."""
+        """Which sites have gained against training alone, in a sentence; empty while it is too early to tell."""
         by_verdict: dict[str, list[str]] = {}
         for member in self.members:
-            by_verdict.setdefault(member.verdict or "not known", []).append(member.name)
+            unknown = "still training alone" if member.state.startswith("baseline") else "not known"
+            by_verdict.setdefault(member.verdict or unknown, []).append(member.name)
         if by_verdict.keys() == {"not known"}:
+            is_over = any(member.is_here and member.state == "finished" for member in self.members)
+            if not is_over or (self.advice is not None and "lone" in self.advice.models):
+                return ""
             return (
                 "No site has told how the model compares with training alone. With `trains_baseline = true`, a site "
                 "measures that after the run."
@@ -189,10 +207,15 @@ class Overview:
         return f"Ended with the same global model, {digest}: {', '.join(names)}." if len(names) > 1 else ""
 
     @property
-    def own_gain(self) -> str:
-        """Whether this site has gained, as a sentence that follows another; empty without a baseline."""
+    def outcome(self) -> str:
+        """Whether this site has gained, and which model it should use; empty if it has compared none."""
         here = [member for member in self.members if member.is_here and member.verdict]
-        return "".join(f" Against training alone: {of.verdict}, with {of.evidence}." for of in here)
+        sentences = [f"Against training alone: {of.verdict}, with {of.evidence}." for of in here]
+        if self.advice is not None:
+            sentences.append(
+                f"Use the {self.advice.name_of(self.advice.compared.recommended)} at {self.site}."
+            )
+        return " ".join(sentences)
 
     def as_json(self) -> dict[str, Any]:
         """For programs. What is not told is null."""
@@ -212,6 +235,7 @@ class Overview:
                 of.name: {"num_steps": of.num_steps, "share": of.share} for of in self.contributions
             },
             "problems": list(self.problems),
+            "models": self.advice and asdict(self.advice.compared),
         }
 
 

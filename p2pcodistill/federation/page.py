@@ -35,6 +35,8 @@ def render_sections(overview: Overview) -> Markup:
             colours=drawing.colours_of(overview),
             places=drawing.places_of(overview),
             chart=drawing.chart_of(overview),
+            calibration=drawing.calibration_of(overview),
+            model_colours=drawing.MODEL_COLOURS,
             width=drawing.WIDTH,
             height=drawing.HEIGHT,
             show=show,

@@ -173,6 +173,7 @@ def join(
         teacher_models=others,
         sums=spec.sums and SumSetup(spec.sums, exchange.sums, privacy is not None, weight),
         **options,
+        own_model_share=spec.global_model.own_model_share if spec.global_model else 0.0,
     )
     return codistiller if private is None else private.begin(codistiller)
 
@@ -202,7 +203,8 @@ def make_codistiller(
     part = ModelPart.of(model, options.get("published", "all")).meaning(
         classes=classes, vocabulary=vocabulary
     )
-    codistiller = Codistiller(part, config, **options)
+    own_model_share = global_model.own_model_share if global_model else 0.0
+    codistiller = Codistiller(part, config, own_model_share=own_model_share, **options)
     return codistiller if private is None else private.begin(codistiller)
 
 

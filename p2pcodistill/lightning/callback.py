@@ -17,7 +17,6 @@ from p2pcodistill.config.site import GROUP_SPEC_VARIABLE
 from p2pcodistill.group.joining import check_options, join
 from p2pcodistill.lightning.ending import (
     idle_codistiller,
-    keep_last_weights,
     last_checkpoint,
     save_results,
     validate,
@@ -35,7 +34,7 @@ class Codistillation(Callback):  # type: ignore[misc]
 
     If the site's file has the table `[global_model]`, the module is the global model when `fit` returns, and so is
     `last.ckpt`. To correct for label shift, pass `class_counts`, and compute the loss from `codistiller.correct(logits)`.
-    If the site's own model has a lower `val_loss`, it is saved beside it as `own-model.ckpt`.
+    The site's own model is then codistilled from it, and saved as `own-model.ckpt`, beside a `recommendation.json`.
 
     Asked to stop, the trainer writes `last.ckpt` and ends, from which `fit(ckpt_path="last")` resumes. The trial steps of
     Lightning's `Tuner` have no teachers.
@@ -48,7 +47,6 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._updates: Updates | None = None
         self._saved: Mapping[str, Any] = {}
         self._step = 0
-        self._has_contributed_all = False
         self._hidden = _hide_single_rank()
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
@@ -82,7 +80,6 @@ class Codistillation(Callback):  # type: ignore[misc]
             # A checkpoint that was made without codistillation only tells the step.
             codistiller.load_state_dict({**self.state_dict(), "num_steps": self._step, **self._saved})
         self._updates = Updates(codistiller, min(self._step, codistiller.num_steps), num_steps)
-        self._has_contributed_all = num_steps is not None and codistiller.num_steps >= num_steps
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:
         if trainer.global_step == self._step or self._updates is None:
@@ -130,12 +127,11 @@ class Codistillation(Callback):  # type: ignore[misc]
     def _finish(self, trainer: Trainer, pl_module: LightningModule, *, can_validate: bool) -> None:
         codistiller = pl_module.codistiller
         assert self._updates is not None, "training has begun"
-        own = keep_last_weights(trainer, codistiller, can_validate and not self._has_contributed_all)
         # With a correction, the validation loss is for the classes of all sites, and would blame members for theirs.
         is_fair = can_validate and codistiller.logit_shift is None
         self._updates.finish((lambda: validate(trainer)) if is_fair else None)
         self._saved = codistiller.state_dict()  # for checkpoints that are written after the end
-        save_results(trainer, pl_module, own)
+        save_results(trainer, pl_module)
         self._end(pl_module)
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:

@@ -1,56 +1,158 @@
-"""What a Lightning trainer does after its last update: it saves the global model, and the site's own beside it."""
+"""What a Lightning trainer does after its last update: it saves the global model, and codistils the site's own from it."""
 
 from __future__ import annotations
 
+import contextlib
+import inspect
+import itertools
 import math
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
-from torch import nn
+from lightning.pytorch.utilities import CombinedLoader
+from torch import Tensor, nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.own_model import Measured, OwnModel, choose_model
+from p2pcodistill.codistill.own_model import OwnModel
+from p2pcodistill.codistill.own_training import (
+    Measured,
+    is_told_to_stop,
+    make_own_model,
+    recommend_one,
+    shift_last_bias,
+    student_of,
+)
+from p2pcodistill.codistill.recommendation import forget_unless_for
 from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.metrics.choice import GLOBAL, OWN
+from p2pcodistill.runfolder import RECOMMENDATION_FILE
 from p2pcodistill.strategies.global_model.description import describe_global_model
 
 OWN_MODEL_NAME = "own-model"
 
 
-def keep_last_weights(trainer: Trainer, codistiller: Codistiller, has_choice: bool) -> OwnModel | None:
-    """The site's own model, before the global one replaces it; None if it will not be saved."""
-    return OwnModel(codistiller.exchanging) if has_choice and _is_saving(trainer, codistiller) else None
-
-
-def save_results(trainer: Trainer, pl_module: LightningModule, own: OwnModel | None) -> None:
-    """On every rank: save a global model as the last checkpoint, and the `own` one beside it if that is better."""
+def save_results(trainer: Trainer, pl_module: LightningModule) -> None:
+    """On every rank: save a global model as the last checkpoint, and the site's own beside it."""
     codistiller, path = pl_module.codistiller, last_checkpoint(trainer)
-    if not _is_saving(trainer, codistiller):
+    if not codistiller.has_global_model or codistiller.stop_requested or trainer.checkpoint_callback is None:
         return
+    own_path, file = path.with_stem(OWN_MODEL_NAME), path.with_name(RECOMMENDATION_FILE)
+    if (finished := codistiller.global_model) is not None:
+        forget_unless_for(finished.digest, file, own_path)
     if trainer.is_global_zero and path.is_symlink():  # to a checkpoint of the site's own weights
         path.unlink()
     trainer.save_checkpoint(path)
-    if codistiller.global_model is not None:
-        describe_global_model(path.parent, codistiller.global_model)
-    if own is None:
+    if finished is not None:
+        describe_global_model(path.parent, finished)
+    if not codistiller.own_model_share:
         return
-    own_path = path.with_stem(OWN_MODEL_NAME)
-    pl_module.codistiller = idle_codistiller()  # both are judged as they would be used
-    try:
-        choose_model(
-            codistiller,
-            lambda: own.in_place(own.shifted, codistiller.logit_shift),
-            lambda _: Measured(trainer.strategy.broadcast(validate(trainer))),
-            save=lambda: trainer.save_checkpoint(own_path, weights_only=True),
-            remove=lambda: trainer.strategy.remove_checkpoint(own_path),
+    loop = _OwnLoop(trainer, pl_module, own_path)
+    own = make_own_model(
+        codistiller,
+        loop,
+        run_steps=codistiller.num_steps,
+        digest=finished.digest if finished else "",
+        folder=path.with_name(f"{OWN_MODEL_NAME}-progress"),
+    )
+    if not is_told_to_stop(codistiller):
+        recommend_one(codistiller, own, loop.measure().loss, file, {OWN: own_path, GLOBAL: path})
+
+
+class _OwnLoop:
+    """Implements `own_training.Loop` with the module's own `training_step`, data and optimizers. Callbacks and loggers see
+    none of it."""
+
+    def __init__(self, trainer: Trainer, pl_module: LightningModule, path: Path) -> None:
+        self._trainer, self._module, self._path = trainer, pl_module, path
+        self._batches: Iterator[Any] | None = None
+        if (
+            pl_module.device != trainer.strategy.root_device
+        ):  # it has resumed from the last step, and was torn down
+            trainer.strategy.model_to_device()
+            trainer.strategy.load_optimizer_state_dict(
+                {"optimizer_states": [optimizer.state_dict() for optimizer in trainer.optimizers]}
+            )
+        self.groups = [group for optimizer in trainer.optimizers for group in optimizer.param_groups]
+        self.peak_rates = [
+            float(group.get("max_lr", group.get("initial_lr", group["lr"]))) for group in self.groups
+        ]
+
+    @contextlib.contextmanager
+    def student_of(self, codistiller: Codistiller) -> Iterator[OwnModel]:
+        shift_last_bias(codistiller)
+        own = student_of(codistiller)
+        callbacks, self._trainer.callbacks = self._trainer.callbacks, []
+        self._module.codistiller = own.codistiller
+        try:
+            yield own
+        finally:
+            self._module.codistiller, self._trainer.callbacks = codistiller, callbacks
+            self._module.zero_grad()
+
+    def update(self, step: int) -> None:
+        trainer, module = self._trainer, self._module
+        self._batches = self._batches or self._endless(first_epoch=trainer.current_epoch + 1 + step)
+        batches = [*itertools.islice(self._batches, trainer.accumulate_grad_batches)]
+        module.log = lambda *_, **__: None
+        try:
+            if not module.automatic_optimization:
+                self._training_step(batches[0], step)
+                return
+            (optimizer,) = trainer.optimizers
+
+            def compute_gradient() -> Tensor | None:
+                optimizer.zero_grad()
+                loss = None
+                for batch in batches:
+                    if (loss := self._training_step(batch, step)) is not None:
+                        trainer.strategy.backward(loss / len(batches), optimizer)
+                return loss
+
+            trainer.strategy.optimizer_step(optimizer, compute_gradient)
+        finally:
+            del module.log
+
+    def _training_step(self, batch: Any, index: int) -> Tensor | None:
+        trainer, module = self._trainer, self._module
+        batch = module._on_before_batch_transfer(trainer.precision_plugin.convert_input(batch))
+        takes_index = len(inspect.signature(module.training_step).parameters) > 1
+        result = trainer.strategy.training_step(
+            trainer.strategy.batch_to_device(batch), *[index][:takes_index]
         )
-    finally:
-        pl_module.codistiller = codistiller
+        loss: Tensor | None = result.get("loss") if isinstance(result, Mapping) else result
+        return loss
 
+    def _endless(self, first_epoch: int) -> Iterator[Any]:
+        loader, has_batches = CombinedLoader(self._trainer.train_dataloader, "max_size_cycle"), True
+        for epoch in itertools.count(first_epoch):
+            if not has_batches:
+                raise ValueError("the training data cannot be read once more")
+            for part in loader.flattened:
+                if hasattr(sampler := getattr(part, "sampler", None), "set_epoch"):
+                    sampler.set_epoch(epoch)  # type: ignore[union-attr]
+            has_batches = False
+            for batch, *_ in loader:
+                has_batches = True
+                yield batch
 
-def _is_saving(trainer: Trainer, codistiller: Codistiller) -> bool:
-    has_ended = codistiller.has_global_model and not codistiller.stop_requested
-    return has_ended and trainer.checkpoint_callback is not None
+    def state_dict(self) -> dict[str, Any]:
+        return {}  # the optimizers go on from the last checkpoint, and the data with a new epoch
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        pass
+
+    def save(self) -> None:
+        self._trainer.save_checkpoint(self._path, weights_only=True)
+
+    def measure(self) -> Measured:
+        codistiller, self._module.codistiller = self._module.codistiller, idle_codistiller()
+        try:  # it is judged as it would be used
+            return Measured(validate(self._trainer) if self._trainer.enable_validation else math.nan, {})
+        finally:
+            self._module.codistiller = codistiller
 
 
 def idle_codistiller() -> Codistiller:

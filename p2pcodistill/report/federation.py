@@ -49,7 +49,10 @@ def overview_lines(overview: Overview) -> Iterator[str]:
         yield from (f"  {heading:<9}{fact}" for heading, fact in facts.items() if fact)
     if overview.common_model:
         yield overview.common_model
-    yield overview.gains
+    if overview.gains:
+        yield overview.gains
+    if overview.advice is not None:
+        yield f"{overview.site}: {overview.advice.in_words}"
     if overview.contributions:
         shares = (f"{of.name} {of.share:.0%} ({of.num_steps} steps)" for of in overview.contributions)
         yield f"Shares of the weight in the global model: {', '.join(shares)}."

@@ -8,6 +8,13 @@ from p2pcodistill.metrics.scores import show
 from p2pcodistill.telemetry.state.scores import LOSS, MAIN_METRICS
 
 _LOSSES = (LOSS, "bits_per_byte")
+LOG_LOSS, SQUARED_ERROR = NAMED_LOSSES = "log loss", "squared error"
+"""These stand in place of a unit."""
+
+
+def loss_in_words(unit: str, form: str = "loss, {}") -> str:
+    """What the loss with this `unit` is called: its name, or else the unit in `form`."""
+    return unit if unit in NAMED_LOSSES else form.format(unit)
 
 
 def main_metric_of(names: Iterable[str]) -> str | None:

@@ -10,7 +10,9 @@ from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
 from p2pcodistill.config.tasks import CustomTaskConfig, LanguageModelConfig, TaskConfig
+from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.main_metric import LOG_LOSS, SQUARED_ERROR
 from p2pcodistill.runfolder import flatten
 
 Clock: TypeAlias = Literal["wall clock", "virtual"]
@@ -101,9 +103,12 @@ def name_of_task(task: TaskConfig) -> str:
 
 
 def loss_unit_of_task(task: TaskConfig, *, has_pieces: bool = False) -> str:
-    """The unit of held-out losses. `has_pieces`: text is in word pieces, whatever `task` says."""
+    """The unit of held-out losses, or their name. `has_pieces`: text is in word pieces, whatever `task` says."""
     if not isinstance(task, LanguageModelConfig):
-        return "nats/example"
+        is_squared = isinstance(task, TableConfig) and task.chosen_family == "gaussian"
+        return (
+            "as logged" if isinstance(task, CustomTaskConfig) else SQUARED_ERROR if is_squared else LOG_LOSS
+        )
     return "nats/token" if has_pieces or task.vocabulary is not None else "nats/byte"
 
 

@@ -111,6 +111,6 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     endings = [
         told for site, history in run.results[0].sites.items() for told in tell_endings(site, history.state)
     ]
-    if len(overview.members) > 1 or overview.own_gain:
+    if len(overview.members) > 1 or overview.outcome:
         print(*overview_lines(overview), sep="\n", end="\n\n", file=stream)
     tell([table(summary)], [*run.unfinished, *endings], out, stream)

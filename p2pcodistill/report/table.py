@@ -7,7 +7,7 @@ from rich.filesize import decimal
 from p2pcodistill.federation.overview import metric_in_words
 from p2pcodistill.metrics.scores import few_rows_caveat
 from p2pcodistill.report.arms import KINDS, Kind
-from p2pcodistill.report.main_metric import figure_in_words
+from p2pcodistill.report.main_metric import NAMED_LOSSES, figure_in_words, loss_in_words
 from p2pcodistill.report.notes import of_seed, seeds_without_gap, step_in_words
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.terminal.columns import Column, FittedTable
@@ -30,7 +30,7 @@ def headline(summary: Summary) -> str:
         if value is not None
     ]
     sentences = [f"The final held-out {metric_in_words(metric)} is {', '.join(scored)}."] if scored else []
-    sentences.append(f"The final held-out loss, in {unit}, is {', '.join(told)}.")
+    sentences.append(f"The final held-out {loss_in_words(unit, 'loss, in {},')} is {', '.join(told)}.")
     if summary["gap_closed_ratio"] is not None:
         sentences.append(_gap_sentence(summary))
     elif not summary["has_gap"]:
@@ -85,14 +85,15 @@ def _site_headline(summary: Summary) -> str:
         return (
             f"{site} {'has finished, after' if values['finished'] else 'has not finished, at'} step {step}."
         )
-    shown = "is not finite" if loss is None else f"is {loss:.3f} {summary['loss_unit']}"
+    name, unit = (unit, "") if (unit := summary["loss_unit"]) in NAMED_LOSSES else ("loss", f" {unit}")
+    shown = "is not finite" if loss is None else f"is {loss:.3f}{unit}"
     metric = summary["main_metric"]
     value = values["metrics"].get(metric)
     if value is not None and (metric != "accuracy" or 0 <= value <= 1):  # a script may log it in another unit
         few = values.get("num_held_out") and few_rows_caveat(values["num_held_out"])
         where += f", on {few}" if few else ""
-        return f"The held-out {metric_in_words(metric)} of {site} is {score(metric, value)} {where}; its loss {shown}."
-    return f"The held-out loss of {site} {shown} {where}."
+        return f"The held-out {metric_in_words(metric)} of {site} is {score(metric, value)} {where}; its {name} {shown}."
+    return f"The held-out {name} of {site} {shown} {where}."
 
 
 def _gap_sentence(summary: Summary) -> str:

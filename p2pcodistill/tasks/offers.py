@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import numbers
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from torch import nn
+
+from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import FineTuning, Task
 from p2pcodistill.teachers.part import Published
@@ -29,6 +32,8 @@ class Offers:
     """The site's training examples, which are its weight in the global model."""
     class_counts: Sequence[float] | None = None
     """How many of these each class has."""
+    row_losses: Callable[[nn.Module], RowLosses] | None = None
+    """The loss of a model in eval mode on each validation example, if that does not follow from `predict`."""
 
     @classmethod
     def of(cls, task: Task) -> Offers:
@@ -49,12 +54,8 @@ class Offers:
             num_held_out=None if num_held_out is None else int(num_held_out),
             num_examples=None if num_examples is None else float(num_examples),
             class_counts=getattr(task, "class_counts", None),
+            row_losses=row_losses if callable(row_losses := getattr(task, "row_losses", None)) else None,
         )
-
-    @property
-    def predicts_classes(self) -> bool:
-        """Whether each example has one class."""
-        return self.outputs in (None, "classes")
 
     def meaning(self, task: Task, *, is_custom: bool) -> dict[str, Any]:
         """The keywords of `join` that say what the outputs of `task` mean, and how the gate judges them."""

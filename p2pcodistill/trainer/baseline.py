@@ -1,61 +1,122 @@
-"""The baseline: after its run, a site trains the same task alone, and compares the two models on its validation data."""
+"""The baseline: after its run, a site trains the same task alone, for as long as that helps on its validation data."""
 
 from __future__ import annotations
 
+import contextlib
+import math
+from pathlib import Path
 from typing import Any
 
+import numpy as np
+from safetensors import SafetensorError, safe_open
+from safetensors.numpy import save
 from torch import nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.codistill.own_training import Measured, is_told_to_stop
 from p2pcodistill.config.site import CodistillationConfig, GroupSpec
 from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.group.joining import make_codistiller
+from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.runfolder import BASELINE_FOLDER, CONFIG_FILE
 from p2pcodistill.tasks.base import pinned
-from p2pcodistill.telemetry.training_events import BaselineAdvanced, BaselineCompared
+from p2pcodistill.telemetry.training_events import BaselineAdvanced
 from p2pcodistill.trainer.loop import Training
+from p2pcodistill.trainer.model_file import save_model
+from p2pcodistill.trainer.verdict import measure
+
+_NUM_LENGTHS = 10
+_ROW_FIELDS = ("losses_N", "probabilities_NK", "labels_N", "groups_N", "counts_N")
 
 
-def train_baseline(finished: Training, spec: GroupSpec) -> None:
-    """On every rank: train what `finished` has trained with `spec`, without peers, and report the comparison.
+def train_baseline(finished: Training) -> Measured | None:
+    """On every rank: train what `finished` has trained, without peers, and save it as it was at its best.
 
-    The baseline has the same seeds, steps and batches, and a folder of its own, from which it resumes after a stop.
+    The baseline has the same seeds, steps and batches, and resumes after a stop. A small site overfits alone, so the model
+    is evaluated after each tenth of the steps, and at shorter lengths before the first. That these are the rows on which it
+    is then compared favours the baseline a little. Returns its figures on rank 0; None if it was stopped or has diverged.
     """
-    config, is_lead = spec.training, finished.is_lead
-    folder = spec.model_path.parent / BASELINE_FOLDER
-    own = {"training_folder": folder / "training", "model_path": folder / spec.model_path.name}
-    own["training_folder"].mkdir(parents=True, exist_ok=True)
+    spec = finished.learner.spec
+    num_steps, folder = spec.training.num_steps, spec.model_path.parent / BASELINE_FOLDER
+    finished.report(BaselineAdvanced(0, num_steps))
+    alone = finished.another(_lone_spec(spec, folder, is_lead=finished.is_lead), _join_nobody)
+    alone.saves_model = False
+    best = _Best(alone, folder / spec.model_path.name)
+    tenth = num_steps / _NUM_LENGTHS
+    lengths = {math.ceil(tenth * times) for times in (0.25, 0.5, *range(1, _NUM_LENGTHS))}
+    alone.begin()
+    while alone.is_under_way and not is_told_to_stop(finished.codistiller):
+        alone.advance()
+        if alone.num_steps in lengths and alone.is_under_way:
+            best.try_model()
+            finished.report(BaselineAdvanced(alone.num_steps, num_steps))
+    alone.end()
+    if alone.is_under_way:
+        return None
+    best.try_model()
+    return best.measured
+
+
+def _lone_spec(spec: GroupSpec, folder: Path, *, is_lead: bool) -> GroupSpec:
+    """Its checkpoints are among those of the run, and go with them. Earlier releases kept them in `folder`."""
+    training_folder = spec.training_folder / BASELINE_FOLDER
+    if not training_folder.exists():
+        with contextlib.suppress(OSError):
+            (folder / "training").rename(training_folder)
+    for path in (folder, training_folder):
+        path.mkdir(parents=True, exist_ok=True)
     if is_lead and (described := spec.model_path.with_name(CONFIG_FILE)).exists():
         write_durably(folder / CONFIG_FILE, described.read_bytes())  # so that `evaluate` takes the folder
+    rarely = {"evaluation_interval_steps": max(1, spec.training.num_steps)}
     lone: dict[str, Any] = {
+        "training_folder": training_folder,
+        "model_path": folder / spec.model_path.name,
+        "training": spec.training.model_copy(update=rarely),
         "codistillation": CodistillationConfig(),
         "global_model": None,
         "teacher_tasks": {},
     }
-    alone = finished.another(pinned(spec).model_copy(update=own | lone), _join_nobody)
-    finished.report(BaselineAdvanced(alone.num_steps, config.num_steps))
-    alone.begin()
-    while alone.is_under_way and not finished.is_told_to_stop():
-        alone.advance()
-        if alone.num_steps % config.evaluation_interval_steps == 0:
-            finished.report(BaselineAdvanced(alone.num_steps, config.num_steps))
-    alone.end()
-    if is_lead and not alone.is_under_way:
-        finished.report(_compare(finished, alone))
+    return pinned(spec).model_copy(update=lone)
 
 
 def _join_nobody(model: nn.Module, **options: Any) -> Codistiller:
     return make_codistiller(model, CodistillationConfig(), exchange=None, teachers=[], **options)
 
 
-def _compare(finished: Training, alone: Training) -> BaselineCompared:
-    evaluation = alone.evaluate(alone.kept_model)
-    metrics = {name: float(value) for name, value in evaluation.metrics.items()}
-    if "accuracy" not in metrics or not finished.learner.offers.predicts_classes:
-        return BaselineCompared(float(evaluation.loss), metrics)
-    together_N, alone_N = (
-        predicted.probabilities_NC.argmax(1) == predicted.labels_N
-        for predicted in (training.predict(training.kept_model) for training in (finished, alone))
-    )
-    num_won, num_lost = int((together_N & ~alone_N).sum()), int((alone_N & ~together_N).sum())
-    return BaselineCompared(float(evaluation.loss), metrics, len(alone_N), num_won, num_lost)
+class _Best:
+    """Keeps the best model so far at `path`, and its figures beside the checkpoints. Only rank 0 does anything."""
+
+    def __init__(self, alone: Training, path: Path) -> None:
+        self._alone, self._path = alone, path
+        self._file = alone.learner.spec.training_folder / "best.safetensors"
+        self.measured = self._read() if path.exists() or path.with_suffix("").exists() else None
+
+    def try_model(self) -> None:
+        if not self._alone.is_lead:
+            return
+        learner, model = self._alone.learner, self._alone.kept_model
+        measured = measure(learner, model)
+        if measured.loss < (math.inf if self.measured is None else self.measured.loss):
+            self._file.unlink(missing_ok=True)  # a kill must not leave it with another model
+            save_model(model, self._path, learner.offers.fine_tuning)
+            self._write(measured)
+            self.measured = measured
+
+    def _write(self, measured: Measured) -> None:
+        arrays = {f"metric.{name}": np.array([value]) for name, value in measured.metrics.items()}
+        arrays["loss"] = np.array([measured.loss])
+        for name in _ROW_FIELDS:
+            if (array := getattr(measured.losses, name, None)) is not None:
+                arrays[name] = np.ascontiguousarray(array)
+        write_durably(self._file, save(arrays))
+
+    def _read(self) -> Measured | None:
+        try:
+            with safe_open(self._file, framework="numpy") as file:
+                arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+        except (SafetensorError, OSError):
+            return None
+        rows = {name: arrays.pop(name) for name in _ROW_FIELDS if name in arrays}
+        loss = float(arrays.pop("loss")[0])
+        metrics = {name.removeprefix("metric."): float(value[0]) for name, value in arrays.items()}
+        return Measured(RowLosses(**rows) if rows else loss, metrics)

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.ema import MovingAverage
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks import CustomTaskConfig
@@ -137,10 +138,12 @@ class Training:
         self.seeks_members = self._codistiller.has_global_model
         """Whether training still waits for the other members of the global model, and for their contributions."""
         self._ending = Ending(learner, self._codistiller, is_lead=self.is_lead)
-        self._student: nn.Module = self._model
+        self.saves_model = True
+        """Whether the final model is written; if not, the caller chooses what to keep."""
+        self.student: nn.Module = self._model
         if control_group is not None:
             device_ids = [device.index] if device.type == "cuda" else None
-            self._student = DistributedDataParallel(self._model, device_ids=device_ids)
+            self.student = DistributedDataParallel(self._model, device_ids=device_ids)
         self._started_s = self._saved_s = clock()
         self._saving_took_s = [0.0]
         self._meter = Meter(clock, self._codistiller.exchange_s)
@@ -169,9 +172,10 @@ class Training:
         """On every rank: a second training on the same devices."""
         return Training(spec, self._device, self._control_group, join=join)
 
-    def is_told_to_stop(self) -> bool:
-        """After `end`, on every rank: whether the node wants the ranks to stop; they agree on this."""
-        return not self._checkpoints.all_agree(not self._codistiller.hears_stop())
+    @property
+    def codistiller(self) -> Codistiller:
+        """That of the model."""
+        return self._codistiller
 
     @property
     def is_lead(self) -> bool:
@@ -210,15 +214,13 @@ class Training:
     def begin(self) -> None:
         """Do what comes before the first update. `run` is this, then `advance` while training `is_under_way`, then `end`."""
         if self.seeks_members:
-            if self._step >= self._config.num_steps:
-                self._ending.keep_last_weights()
             self._report_start()
             return
         if self._step >= self._config.num_steps:
             self._codistiller.publish()
             self._evaluate()
             # They may be missing, for example if only the checkpoints were restored from a backup.
-            self._ending.save_results(self.kept_model)
+            self._save_results()
             self.seeks_mean = self._may_take_mean
             return
         if self.seeks_start:
@@ -286,7 +288,7 @@ class Training:
             if not self._codistiller.has_global_model:  # which its members' frames hold
                 self._saved_step = 0  # the checkpoint has other weights
             self._evaluate()
-            self._ending.save_results(self.kept_model)
+            self._save_results()
 
     def note_replacement(self) -> None:
         """An arm has given the model other weights, which are no step of this training: its average begins anew."""
@@ -307,9 +309,7 @@ class Training:
         if is_last or self._step % config.evaluation_interval_steps == 0:
             self._evaluate()
         if is_last and not self._codistiller.has_global_model:
-            self._ending.save_results(self.kept_model)
-        elif is_last:
-            self._ending.keep_last_weights()
+            self._save_results()
         if is_last or (self._step % config.checkpoint_interval_steps == 0 and self._may_save()):
             self._save_checkpoint()
         self.seeks_mean = is_last and (self._may_take_mean or self._codistiller.has_global_model)
@@ -325,6 +325,10 @@ class Training:
         has_trained_s = self._clock() - self._saved_s
         # The shorter of the last two: a disk may have hung once.
         return self._checkpoints.all_agree(has_trained_s * MAX_SAVING_RATIO >= min(self._saving_took_s))
+
+    def _save_results(self) -> None:
+        if self.saves_model:
+            self._ending.save_results(self.kept_model)
 
     def end(self) -> None:
         """Do what comes after the last update of this process."""
@@ -362,7 +366,7 @@ class Training:
             return loss
         inputs, targets = self._task.next_batch()
         with self.learner.autocast():
-            logits, state = self._task.forward(self._student, inputs, self._state)
+            logits, state = self._task.forward(self.student, inputs, self._state)
             corrected = self._codistiller.correct(logits)
             loss = self._task.loss(corrected, targets)
             distillation = self._codistiller.loss(logits, inputs, targets)

@@ -23,7 +23,7 @@ from p2pcodistill.group.joining import read_group_spec, tell_node
 from p2pcodistill.group.orphans import die_with_parent
 from p2pcodistill.runfolder import blame_machine_if_trained
 from p2pcodistill.telemetry.training_events import WorkerWarned
-from p2pcodistill.trainer.baseline import train_baseline
+from p2pcodistill.trainer.at_home import finish_at_home
 from p2pcodistill.trainer.loop import Training
 
 _FULL_COLLECTION_THRESHOLD = 200
@@ -74,7 +74,7 @@ def train(spec: GroupSpec) -> None:
             training = _prepare(spec)
         for warning in warnings:
             training.report(WorkerWarned(warning))
-        training.run((lambda: train_baseline(training, spec)) if spec.trains_baseline else None)
+        training.run(lambda: finish_at_home(training))
     if dist.is_initialized():
         # Not after an error: with NCCL, this would wait for the other ranks, which wait for this one in an all-reduce.
         dist.destroy_process_group()

@@ -51,12 +51,6 @@ def folder_of(path: Path) -> Path:
     return path.with_suffix("") if path.with_suffix("").is_dir() else path.parent
 
 
-def remove_model(path: Path) -> None:
-    """Remove what `save_model` has written to `path`, if anything."""
-    path.unlink(missing_ok=True)
-    shutil.rmtree(path.with_suffix(""), ignore_errors=True)
-
-
 def save_model_file(model: nn.Module, path: Path) -> None:
     """Write the model as safetensors, all or nothing. Read it with `safetensors.torch.load_model`, into a model on the CPU.
 

@@ -1,83 +1,140 @@
-"""What a `Trainer` does after its last update: it takes the global model, and saves the site's own beside it."""
+"""What a `Trainer` does after its last update: it takes the global model, and codistils the site's own from it."""
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import math
-import shutil
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.codistill.own_model import Measured, OwnModel, choose_model
+from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.codistill.own_model import OwnModel
+from p2pcodistill.codistill.own_training import (
+    Measured,
+    is_told_to_stop,
+    make_own_model,
+    recommend_one,
+    shift_last_bias,
+    student_of,
+)
+from p2pcodistill.codistill.recommendation import forget, forget_unless_for
+from p2pcodistill.metrics.choice import OWN
+from p2pcodistill.runfolder import RECOMMENDATION_FILE
+from p2pcodistill.transformers.logits import fit_to_copy
 
 OWN_MODEL_FOLDER = "own-model"
 
 
-class Ending:
-    """Of a `trainer` that `codistil` has prepared. All ranks call its methods."""
+def end_training(trainer: Any) -> None:
+    """On every rank of a `trainer` that `codistil` has prepared: end with the global model or, if sites average, with the
+    mean of their last weights if that is better."""
+    codistiller, can_evaluate = trainer.codistiller, trainer.eval_dataset is not None
 
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
-        self._own_model: OwnModel | None = None
-        self._has_contributed_all = False
+    def evaluate() -> float:
+        return float(trainer.evaluate().get(f"{trainer.evaluation_prefix}loss", math.inf))
 
-    def note_checkpoint(self) -> None:
-        """Call this once the trainer has resumed, before the global model replaces its weights."""
-        trainer = self._trainer
-        is_last = trainer.state.global_step >= trainer.state.max_steps
-        if trainer.codistiller.has_global_model and is_last and trainer.eval_dataset is not None:
-            self._own_model = OwnModel(trainer.codistiller.exchanging)
+    if trainer.args.load_best_model_at_end and not codistiller.has_global_model:
+        codistiller.publish(has_changed=True)
+    # Outside of training, some evaluations leave the model in half precision.
+    trainer.is_in_train = trainer.is_trying_weights = True
+    try:
+        trainer.codistilled_updates.finish(evaluate if can_evaluate else None)
+        trainer.is_trying_weights = False
+        if codistiller.has_global_model and not codistiller.stop_requested:
+            _end_at_home(trainer, evaluate() if can_evaluate else math.nan)
+    finally:
+        trainer.is_in_train = trainer.is_trying_weights = False
 
-    def note_start(self) -> None:
-        """Call this once the site has met the other members."""
-        exchanging, num_steps = self._trainer.codistiller.exchanging, self._trainer.state.max_steps
-        self._has_contributed_all = exchanging is not None and exchanging.published_steps >= num_steps
 
-    def run(self) -> None:
-        """End with the global model or, if sites average, with the mean of their last weights if that is better."""
-        trainer = self._trainer
-        codistiller, can_evaluate = trainer.codistiller, trainer.eval_dataset is not None
-        if trainer.args.load_best_model_at_end and not codistiller.has_global_model:
-            codistiller.publish(has_changed=True)
-        has_choice = can_evaluate and codistiller.has_global_model
-        if has_choice and not self._has_contributed_all and not codistiller.stop_requested:
-            self._own_model = OwnModel(codistiller.exchanging)
-        # Outside of training, some evaluations leave the model in half precision.
-        trainer.is_in_train = trainer.is_trying_weights = True
+def _end_at_home(trainer: Any, global_loss: float) -> None:
+    codistiller, output = trainer.codistiller, Path(trainer.args.output_dir)
+    hidden = "_" * trainer.args.push_to_hub  # the trainer uploads all that is in its folder, but such names
+    folder, file = output / f"{hidden}{OWN_MODEL_FOLDER}", output / f"{hidden}{RECOMMENDATION_FILE}"
+    digest = codistiller.global_model.digest if codistiller.global_model else ""
+    if digest:
+        forget_unless_for(digest, file, folder)
+    if not codistiller.own_model_share:
+        return
+    own = make_own_model(
+        codistiller,
+        _OwnLoop(trainer, folder),
+        run_steps=trainer.state.max_steps,
+        digest=digest,
+        folder=output / f"_{OWN_MODEL_FOLDER}-progress",
+    )
+    if not is_told_to_stop(codistiller):
+        recommend_one(codistiller, own, global_loss, file, {OWN: folder})
+
+
+class _OwnLoop:
+    """Implements `own_training.Loop` with the trainer's own `training_step`, data and optimizer, without callbacks."""
+
+    def __init__(self, trainer: Any, folder: Path) -> None:
+        self._trainer, self._folder = trainer, folder
+        self.groups = trainer.optimizer.param_groups
+        self.peak_rates = [group.get("initial_lr", trainer.args.learning_rate) for group in self.groups]
+        self._batches: Iterator[Any] | None = None
+
+    @contextlib.contextmanager
+    def student_of(self, codistiller: Codistiller) -> Iterator[OwnModel]:
+        trainer, handler = self._trainer, self._trainer.callback_handler
+        if trainer.corrects_labels:
+            shift_last_bias(codistiller)
+        with fit_to_copy(trainer.model):
+            own = student_of(codistiller)
+        callbacks, handler.callbacks = handler.callbacks, []
+        is_training, trainer.own_model = trainer.model.training, own
         try:
-            trainer.codistilled_updates.finish(
-                (lambda: self._measure(is_own=False).loss) if can_evaluate else None
-            )
-            trainer.is_trying_weights = False
-            if has_choice and not codistiller.stop_requested:
-                if self._own_model is None:
-                    trainer.evaluate()
-                else:
-                    self._choose_model(self._own_model)
+            yield own
         finally:
-            trainer.is_in_train = trainer.is_trying_weights = False
-            self._own_model = None
+            handler.callbacks, trainer.own_model = callbacks, None
+            trainer.model.train(is_training)
+            trainer.model.zero_grad()
 
-    def _choose_model(self, own: OwnModel) -> None:
-        trainer = self._trainer
-        shift_K = trainer.codistiller.logit_shift if trainer.corrects_labels else None
-        # The trainer uploads all that is in its folder, unless the name begins like this.
-        folder = Path(trainer.args.output_dir, "_" * trainer.args.push_to_hub + OWN_MODEL_FOLDER)
-        choose_model(
-            trainer.codistiller,
-            lambda: own.in_place(own.shifted, shift_K),
-            self._measure,
-            save=lambda: trainer.save_weights(str(folder)),
-            remove=lambda: shutil.rmtree(folder, ignore_errors=True) if trainer.args.should_save else None,
+    def update(self, step: int) -> None:
+        trainer, args = self._trainer, self._trainer.args
+        self._batches = self._batches or self._endless(first_epoch=math.ceil(trainer.state.epoch or 0) + step)
+        batches, num_items = trainer.get_batch_samples(
+            self._batches, args.gradient_accumulation_steps, args.device
         )
+        trainer.current_gradient_accumulation_steps = len(batches)
+        trainer.accelerator.sync_gradients = True
+        for inputs in batches:
+            trainer.training_step(trainer.model_wrapped, inputs, num_items)
+        if args.max_grad_norm:
+            trainer.accelerator.clip_grad_norm_(trainer.model_wrapped.parameters(), args.max_grad_norm)
+        trainer.optimizer.step()
+        trainer.model_wrapped.zero_grad()
 
-    def _measure(self, is_own: bool) -> Measured:
-        trainer, prefix = self._trainer, self._trainer.evaluation_prefix
-        if not is_own:
-            return Measured(float(trainer.evaluate().get(f"{prefix}loss", math.inf)))
-        # Callbacks, such as that for early stopping, expect the usual metrics of the model that is trained.
-        callbacks, trainer.callback_handler.callbacks = trainer.callback_handler.callbacks, []
-        try:
-            metrics = trainer.evaluate(metric_key_prefix="eval_own")
-        finally:
-            trainer.callback_handler.callbacks = callbacks
-        return Measured(float(metrics.get(f"eval_own{prefix.removeprefix('eval')}loss", math.inf)))
+    def _endless(self, first_epoch: int) -> Iterator[Any]:
+        loader, has_batches = self._trainer.get_train_dataloader(), True
+        for epoch in itertools.count(first_epoch):
+            if not has_batches:
+                raise ValueError("the training data cannot be read once more")
+            if hasattr(loader, "set_epoch"):
+                loader.set_epoch(epoch)
+            has_batches = False
+            for batch in loader:
+                has_batches = True
+                yield batch
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}  # the optimizer goes on from the trainer's checkpoint, and the data with a new epoch
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        pass
+
+    def save(self) -> None:
+        partial = self._folder.with_name(f"_{OWN_MODEL_FOLDER}.part")
+        self._trainer.save_weights(str(partial))
+        if self._trainer.args.should_save:
+            forget(self._folder)
+            partial.replace(self._folder)
+
+    def measure(self) -> Measured:
+        trainer = self._trainer
+        metrics = {} if trainer.eval_dataset is None else trainer.evaluate(metric_key_prefix="eval_own")
+        name = f"eval_own{trainer.evaluation_prefix.removeprefix('eval')}loss"
+        return Measured(float(metrics.get(name, math.nan)), {})

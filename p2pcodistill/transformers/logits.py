@@ -245,3 +245,19 @@ def _answering(model: nn.Module, part: nn.Module, output: Any) -> Iterator[None]
         yield
     finally:
         model._modules[name] = part
+
+
+@contextlib.contextmanager
+def fit_to_copy(model: nn.Module) -> Iterator[None]:
+    """Teachers are copied without a `forward` that a trainer has put on the model: TRL's computes no logits, and like that
+    of accelerate, it is bound to this very model. The global model makes its teacher at any step."""
+    replaced = {
+        part: vars(part).pop("forward")
+        for part in {unwrap(model), own_model(model)}
+        if "forward" in vars(part)
+    }
+    try:
+        yield
+    finally:
+        for part, forward in replaced.items():
+            part.forward = forward

@@ -9,12 +9,11 @@ force, and nothing of the library is copied.
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import logging
 import os
 import weakref
-from collections.abc import Iterator, Mapping, Sized
+from collections.abc import Mapping, Sized
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +23,7 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
 
 from p2pcodistill.checkpoint.snapshot import unwrap
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.codistill.own_model import OwnModel
 from p2pcodistill.codistill.updates import Updates, describe_site
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.group.joining import check_options, find_site, join
@@ -32,9 +32,9 @@ from p2pcodistill.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.teachers.part import Published
 from p2pcodistill.transformers.checkpoints import STATE_FILE, choose_checkpoint, load_state, lock
 from p2pcodistill.transformers.comparison import Comparison, Step, answer
-from p2pcodistill.transformers.ending import Ending
+from p2pcodistill.transformers.ending import end_training
 from p2pcodistill.transformers.label_shift import correction, count_classes, has_plain_loss, is_classifier
-from p2pcodistill.transformers.logits import depends_on, observed, own_model
+from p2pcodistill.transformers.logits import depends_on, fit_to_copy, observed, own_model
 
 _logger = logging.getLogger("p2pcodistill")
 
@@ -51,8 +51,8 @@ def codistil(trainer: Trainer, *, published: Published = "trained", **options: A
     model's keywords.
 
     If the site's file has the table `[global_model]`, the model is the global one when `trainer.train()` returns. The
-    trainer counts its examples and their classes, and corrects a classifier's loss for label shift. If the site's own model
-    is better on the evaluation set, it is saved as `own-model` in the `output_dir`.
+    trainer counts its examples and their classes, and corrects a classifier's loss for label shift. It then codistils the
+    site's own model, which it saves as `own-model` in the `output_dir`, beside a `recommendation.json`.
 
     Under a node, `trainer.train()` resumes by itself from the newest complete checkpoint that this site has written in this
     run. Without a node, it trains alone, as before. The trainer takes care of `trainer.codistiller`, which with
@@ -98,24 +98,8 @@ def _join(trainer: Trainer, options: Mapping[str, Any]) -> Codistiller:
     classes = [labels[index] for index in sorted(labels)] if is_named else None
     # The real weight follows when training begins.
     known: dict[str, Any] = {"forward": answer, "classes": classes, "vocabulary": vocabulary, "weight": 1.0}
-    with _fit_to_copy(model):
+    with fit_to_copy(model):
         return join(model, **known | {name: value for name, value in options.items() if value is not None})
-
-
-@contextlib.contextmanager
-def _fit_to_copy(model: nn.Module) -> Iterator[None]:
-    """Teachers are copied without a `forward` that a trainer has put on the model: TRL's computes no logits, and like that
-    of accelerate, it is bound to this very model. The global model makes its teacher at any step."""
-    replaced = {
-        part: vars(part).pop("forward")
-        for part in {unwrap(model), own_model(model)}
-        if "forward" in vars(part)
-    }
-    try:
-        yield
-    finally:
-        for part, forward in replaced.items():
-            part.forward = forward
 
 
 class _CodistillingTrainer(Trainer):  # type: ignore[misc]
@@ -136,7 +120,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self._comparison, self._has_plain_loss = comparison, has_plain_loss
         self._checkpoint: Path | None = None
         self._has_trained = self.is_trying_weights = False
-        self._ending = Ending(self)
+        self.own_model: OwnModel | None = None
+        """While the site's own model is made, after the global one."""
         self._divides: bool | None = None  # the label loss by the number of labels in the update
         self._distillation_losses: list[Tensor] = []
         self.add_callback(_Steps(self))
@@ -144,6 +129,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
     @property
     def codistiller(self) -> Codistiller:
         """This trainer's side of codistillation."""
+        if self.own_model is not None:
+            return self.own_model.codistiller
         if self._codistiller is None:
             raise GroupError("with FSDP2, trainer.codistiller is only there once training has begun")
         return self._codistiller
@@ -165,7 +152,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self._checkpoint = Path(checkpoint) if isinstance(checkpoint, str) else None
         try:
             output = super().train(checkpoint, *args, **kwargs)
-            self._ending.run()
+            end_training(self)
         finally:
             if self._codistiller is not None:
                 self._codistiller.close()
@@ -269,10 +256,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         if self.codistiller.has_global_model and not hasattr(self, "codistilled_updates"):
             self._describe_site()
         self._restore_codistiller()
-        self._ending.note_checkpoint()
-        with _fit_to_copy(self.model):
+        with fit_to_copy(self.model):
             self.codistilled_updates = Updates(self.codistiller, self.state.global_step, self.state.max_steps)
-        self._ending.note_start()
 
     def _describe_site(self) -> None:
         """Tell the global model what the trainer only knows by now, unless the script has said it."""
@@ -303,6 +288,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
 
         The script's own strategies may add to the loss of any batch."""
         codistiller = self.codistiller
+        if self.own_model is not None:
+            return not (self._comparison.is_idle or self._comparison.uses_own_loss)
         if self._comparison.is_idle or self._join_options.get("strategies"):
             return not self._comparison.is_idle
         return (codistiller.has_teachers or codistiller.distils) and (
@@ -398,7 +385,7 @@ class _Steps(TrainerCallback):  # type: ignore[misc]
 
     def on_step_end(self, args: Any, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         is_last = state.global_step >= state.max_steps and not args.load_best_model_at_end
-        with _fit_to_copy(self._trainer.model):
+        with fit_to_copy(self._trainer.model):
             self._trainer.codistilled_updates.step(is_last=is_last)
         if self._codistiller.stop_requested:
             control.should_save = control.should_training_stop = True

@@ -1,8 +1,7 @@
-"""Real training: the baseline, and all that a member of a global model sends with cards off."""
+"""Real training: the loss by which harm is measured, and all that a member of a global model sends with cards off."""
 
 from __future__ import annotations
 
-import functools
 import json
 import math
 import random
@@ -31,13 +30,8 @@ from p2pcodistill.gossip.codec import decode_message
 from p2pcodistill.gossip.messages import Statement
 from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.strategies.global_model.contribution import NOTE, Note
-from p2pcodistill.tasks.base import Predictions
 from p2pcodistill.telemetry.log import EventTail
-from p2pcodistill.telemetry.state.global_model import event_in_words
-from p2pcodistill.telemetry.training_events import BaselineAdvanced, BaselineCompared
-from p2pcodistill.trainer.baseline import train_baseline
 from p2pcodistill.trainer.loop import Training
-from p2pcodistill.trainer.predictions import is_clearly_better
 
 TAPPED_NODE = """
 import sys
@@ -85,27 +79,6 @@ def join_as_only_member(model: nn.Module, **options: Any) -> Codistiller:
     )
 
 
-def test_a_baseline_is_the_same_training_and_resumes_after_a_stop(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    spec = spec_of(task_of(tmp_path, "berlin", 60), tmp_path, num_steps=20, evaluation_interval_steps=10)
-    spec.training_folder.mkdir()
-    events: list[Any] = []
-    stops = iter([False] * 13 + [True] + [False] * 7)
-    monkeypatch.setattr(Codistiller, "report", lambda _, event: events.append(event))
-    monkeypatch.setattr(Codistiller, "hears_stop", lambda _: next(stops))
-    for _ in range(2):
-        assert not any(isinstance(event, BaselineCompared) for event in events)
-        training = Training(spec, torch.device("cpu"), None)
-        training.run(functools.partial(train_baseline, training, spec))
-    assert [event.step for event in events if isinstance(event, BaselineAdvanced)] == [0, 10, 13, 20]
-    assert (events[-1].num_paired, events[-1].num_won, events[-1].num_lost) == (60, 0, 0)
-    together, alone = (
-        (tmp_path / part / "model/model.safetensors").read_bytes() for part in ("", "baseline")
-    )
-    assert together == alone, "without peers, the run itself is a training alone"
-
-
 @pytest.mark.parametrize(("num_rows", "is_measured"), [(49, False), (50, True)])
 def test_harm_is_not_measured_on_few_rows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_rows: int, is_measured: bool
@@ -123,33 +96,6 @@ def test_harm_is_measured_only_among_the_classes_that_the_site_has(tmp_path: Pat
         parameter.detach().zero_()
     assert training._ending.measure_held_out_loss() == pytest.approx(math.log(2), abs=0.01)
     assert training.evaluate(training.model).loss == pytest.approx(math.log(3), abs=0.01)
-
-
-@pytest.mark.parametrize(
-    ("num_rows", "told"), [(5, "on 5 validation rows. That may be chance"), (60, "Use own-model")]
-)
-def test_the_own_model_is_only_recommended_on_enough_rows(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_rows: int, told: str
-) -> None:
-    spec = spec_of(task_of(tmp_path, "berlin", num_rows), tmp_path, num_steps=20)
-    spec.training_folder.mkdir()
-    events: list[Any] = []
-    monkeypatch.setattr(Codistiller, "report", lambda _, event: events.append(event))
-    (training := Training(spec, torch.device("cpu"), None, join=join_as_only_member)).run()
-    for parameter in training.kept_model.parameters():  # a global model that knows nothing
-        parameter.detach().zero_()
-    training._ending._choose_model(training.kept_model)
-    assert told in (event_in_words(events[-1], "berlin") or "")
-
-
-def test_a_lower_loss_that_rests_on_one_row_is_no_evidence() -> None:
-    def giving(*right: float) -> Predictions:
-        return Predictions(
-            torch.tensor([[p, 1 - p] for p in right]), torch.zeros(len(right), dtype=torch.int64)
-        )
-
-    assert not is_clearly_better(giving(*60 * [0.8]), giving(1e-6, *59 * [0.82]))
-    assert is_clearly_better(giving(*60 * [0.8]), giving(*30 * [0.6, 0.82]))
 
 
 @pytest.mark.timeout(3 * GENEROUS_S)
@@ -187,7 +133,14 @@ def test_one_site_tells_that_it_gained_and_the_other_tells_nothing(
     assert main(["report", str(folder)]) == 0
     assert "Against training alone, gained: berlin; not known: tokyo." in capsys.readouterr().out
     page = (folder / "report.html").read_text()
-    headings = ("How good the model is", "Who contributed", "What went wrong", "What travelled")
+    assert "Did tokyo gain" not in page and "nats/" not in page
+    headings = (
+        "Which model should tokyo use?",
+        "How good the model is",
+        "Who contributed",
+        "What went wrong",
+        "What travelled",
+    )
     assert sorted(headings, key=page.index) == [*headings] and "codistilled" not in page
     card = json.loads((folder / "summary.json").read_text())["federation"]["members"]["berlin"]["card"]
     assert (card["progress"]["state"], card["scores"]["num_rows"], card["curve"]) == ("finished", 90, None)

@@ -48,7 +48,7 @@ async def test_unequal_sites_on_a_star_end_alike_although_one_is_killed(sites):
         site.name: 100 for site in made
     }
     assert f"ends with the global model {described['digest']}" in (sites.folder / "berlin.log").read_text()
-    assert tokyo.all("own-model-compared")[-1]["is_saved"] and (tokyo.run_folder / "own-model").is_dir()
+    assert tokyo.all("models-compared")[-1]["losses"]["own"] and (tokyo.run_folder / "own-model").is_dir()
 
 
 @pytest.mark.parametrize(

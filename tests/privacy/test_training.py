@@ -23,10 +23,11 @@ from p2pcodistill.telemetry.training_events import (
     Evaluated,
     GlobalModelFinished,
     GlobalModelJoined,
-    OwnModelCompared,
     PrivacySpent,
     WorkerWarned,
 )
+from p2pcodistill.trainer.at_home import finish_at_home
+from p2pcodistill.trainer.loop import Training
 
 FAST = {"num_steps": 20, "learning_rate": 0.3}
 
@@ -297,7 +298,23 @@ def test_after_a_crash_a_site_spends_what_is_left_and_all_end_with_one_model(
     )  # and one at each launch
     assert len({run.of(GlobalModelFinished, name)[-1].digest for name in run.specs}) == 1
     assert run.of(Evaluated, "north")[-1].metrics["auc"] > 0.8
-    assert run.of(OwnModelCompared, "west") and not run.of(OwnModelCompared, "north")
+
+
+def test_the_own_model_of_a_private_site_says_that_it_must_stay_and_spends_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    end = Training.end
+    monkeypatch.setattr(Training, "end", lambda training: (end(training), finish_at_home(training)))
+    tables = [
+        site_table(tmp_path, "north", seed=1, training=FAST),
+        site_table(tmp_path, "west", seed=3, training=FAST, privacy=None),
+    ]
+    run = Run(tmp_path, tables)
+    north, west = (spec.model_path.with_name("own-model") for spec in run.specs.values())
+    assert "must not leave the site" in (north / "DO-NOT-SHARE.txt").read_text()
+    assert (west / "model.safetensors").exists() and not (west / "DO-NOT-SHARE.txt").exists()
+    assert run.of(PrivacySpent, "north")[-1].num_charged == 20
+    assert len({(folder.parent / "model/model.safetensors").read_bytes() for folder in (north, west)}) == 1
 
 
 def test_a_number_can_be_learnt_privately(tmp_path: Path) -> None:

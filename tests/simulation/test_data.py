@@ -348,7 +348,7 @@ def test_vocabularies_that_make_no_sense_are_refused(
         ({}, "nats/byte"),
         ({"data": {"vocabulary_size": 300}}, "nats/token"),
         ({"task": {"vocabulary": "own.json"}}, "nats/token"),
-        ({"task": {"name": "clicks"}, "data": {}}, "nats/example"),
+        ({"task": {"name": "clicks"}, "data": {}}, "log loss"),
     ],
 )
 def test_losses_are_counted_in_what_is_predicted(corpus: Path, changes: dict[str, Any], unit: str) -> None:

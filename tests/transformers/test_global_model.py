@@ -32,6 +32,7 @@ from tests.test_lightning import pytestmark as pytestmark
 from tests.transformers.test_trainer import DEFAULTS, arguments, bert, llama, second_half, texts, varied
 from tests.transformers.test_trainer import quick_collection as quick_collection
 
+FILES = ("recommendation.json", GLOBAL_MODEL_FILE)
 INPUTS = torch.eye(3).repeat(8, 1)
 
 
@@ -186,30 +187,64 @@ def test_a_crash_right_after_the_last_checkpoint_loses_no_step(members: Members,
     assert torch.allclose(found.classifier.bias, trainer.model.classifier.bias, atol=3e-3)
 
 
-def test_the_sites_own_model_is_saved_only_while_it_is_better(members: Members, tmp_path: Path) -> None:
+def test_a_trainer_codistils_its_own_model_from_the_global_one(members: Members, tmp_path: Path) -> None:
     members.start("tokyo")
-    trained(tmp_path, TOKYO, learning_rate=0.0)
-    assert not (tmp_path / "own-model").exists(), "alone, it is the global one"
-    members.start("berlin")
-    losses = []
+    trained(tmp_path / "tokyo", TOKYO)
+    members.start("berlin", own_model_share=2.0)
+    steps = []
 
     class Watch(TrainerCallback):
-        def on_evaluate(self, *_: Any, metrics: dict[str, float], **__: Any) -> None:
-            losses.append(metrics["eval_loss"])
+        def on_evaluate(self, _: Any, state: Any, *__: Any, metrics: dict[str, float], **___: Any) -> None:
+            steps.append((state.global_step, metrics["eval_loss"]))
 
-    trainer = make_trainer(tmp_path, BERLIN, learning_rate=0.0)
+    trainer = make_trainer(tmp_path, BERLIN, gradient_accumulation_steps=2)
     trainer.add_callback(Watch())
     trainer.train()
-    assert losses, "callbacks see the global model, and only that"
+    told = json.loads((tmp_path / "recommendation.json").read_text())
+    assert steps[-1] == (4, told["losses"]["global"]), "callbacks see the global model, and only that"
+    assert (told["recommended"], told["place"]) == ("own", "own-model")
+    assert trainer.evaluate()["eval_loss"] == pytest.approx(told["losses"]["global"]), (
+        "it is left in the trainer"
+    )
     own = BertForSequenceClassification.from_pretrained(tmp_path / "own-model")
-    expected = trainer.model.classifier.bias + trainer.codistiller.logit_shift
-    assert torch.allclose(own.classifier.bias, expected), "it has the site's class frequencies"
+    assert not torch.equal(own.classifier.weight, trainer.model.classifier.weight)
+    judge = Trainer(own, arguments(tmp_path / "judge"), eval_dataset=trainer.eval_dataset)
+    assert judge.evaluate()["eval_loss"] == pytest.approx(told["losses"]["own"], abs=1e-5)
+
+    members.board.newest.pop("tokyo")
+    members.start("berlin", own_model_share=0.0)
+    trained(tmp_path, BERLIN)
+    assert not [*tmp_path.glob("own-model"), *tmp_path.glob("recomm*")], "they were for another global model"
+
+
+def test_a_trainers_own_model_begins_with_the_sites_class_frequencies(
+    members: Members, tmp_path: Path
+) -> None:
+    for site, labels in (("tokyo", TOKYO), ("berlin", BERLIN)):
+        members.start(site)
+        trainer = trained(tmp_path / site, labels, learning_rate=0.0)
+    own = BertForSequenceClassification.from_pretrained(tmp_path / "berlin" / "own-model")
+    assert torch.allclose(
+        own.classifier.bias, trainer.model.classifier.bias + trainer.codistiller.logit_shift
+    )
     assert are_equal(trainer.model.state_dict(), classifier().state_dict())
-    trained(tmp_path, BERLIN, learning_rate=0.0)
-    assert (tmp_path / "own-model").exists(), "a launch that has no weights of its own leaves it"
-    members.board.newest.clear()
-    trained(tmp_path, BERLIN, learning_rate=0.0)
-    assert not (tmp_path / "own-model").exists()
+
+
+def test_a_failure_of_the_own_model_does_not_cost_the_global_one(
+    members: Members, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Short(Trainer):
+        def training_step(self, *given: Any) -> Tensor:
+            if self.state.global_step == 4:
+                self.model.classifier.bias.data.fill_(9.0)
+                raise torch.OutOfMemoryError("no room")
+            return super().training_step(*given)
+
+    members.start("berlin")
+    trainer = trained(tmp_path, BERLIN, Short)
+    assert "there is no own model (OutOfMemoryError: no room)" in caplog.text
+    assert trainer.model.classifier.bias.max() < 1 and not (tmp_path / "own-model").exists()
+    assert json.loads((tmp_path / "recommendation.json").read_text())["recommended"] == "global"
 
 
 @pytest.mark.parametrize("options", [{}, {"label_smoothing_factor": 0.1}])
@@ -311,6 +346,8 @@ def test_lightning_ends_with_the_global_model_in_the_module_and_its_last_checkpo
     assert are_equal(late, again) and not are_equal(early, again)
     for site in ("berlin", "tokyo"):
         assert are_equal(torch.load(tmp_path / site / "last.ckpt", weights_only=True)["state_dict"], again)
+        told, described = (json.loads((tmp_path / site / name).read_text()) for name in FILES)
+        assert told["global_model_digest"] == described["digest"] and told["losses"]["own"] is not None
     notes = [members.note_of(site) for site in ("berlin", "tokyo")]
     assert [(note.weight, note.step, note.num_steps, note.has_importance) for note in notes] == [
         (20, 10, 10, True),
@@ -329,15 +366,18 @@ def fit_skewed(folder: Path, label: int, module: lightning.LightningModule, **op
     trainer.fit(module, rows, rows)
 
 
-def test_lightning_saves_the_sites_own_model_where_it_is_better(members: Members, tmp_path: Path) -> None:
+def test_lightning_codistils_the_sites_own_model(members: Members, tmp_path: Path) -> None:
     for label, site in enumerate(("berlin", "tokyo")):
         members.start(site)
         torch.manual_seed(0)
         fit_skewed(tmp_path / site, label, module := Adaptive())
-    assert not (tmp_path / "berlin" / "own-model.ckpt").exists(), "alone, it is the global one"
+    told = json.loads((tmp_path / "tokyo" / "recommendation.json").read_text())
+    assert told["place"] == "own-model.ckpt" and told["losses"]["own"] < told["losses"]["global"]
     own, last = (
         Adaptive.load_from_checkpoint(tmp_path / "tokyo" / name, weights_only=True)
         for name in ("own-model.ckpt", "last.ckpt")
     )
     assert are_equal(last.state_dict(), module.state_dict())
     assert own(INPUTS[1]).softmax(0)[1] > last(INPUTS[1]).softmax(0)[1] + 0.1
+    changed = [name for name, tensor in own.state_dict().items() if not tensor.equal(last.state_dict()[name])]
+    assert len(changed) > 1, "not only the bias"

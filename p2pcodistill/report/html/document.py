@@ -26,6 +26,7 @@ from p2pcodistill.report.html.states import state_rows, states_picture
 from p2pcodistill.report.html.steps_behind_figures import steps_behind_picture
 from p2pcodistill.report.html.traffic import traffic
 from p2pcodistill.report.link_words import link_rows
+from p2pcodistill.report.main_metric import loss_in_words
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.table import (
     ABSENT,
@@ -71,7 +72,7 @@ def write_report(
     page = render(
         Path(__file__).with_name("template.html"),
         title=title,
-        headline=headline(summary) + ("" if overview is None else overview.own_gain),
+        headline=(overview and overview.outcome) or headline(summary),
         tiles=_tiles(summary) if overview is None else [],
         transport_tiles=_transport_tiles(summary) if overview is None else [],
         quality=quality_table(summary) if summary["is_compared"] else None,
@@ -189,7 +190,7 @@ def _training_figures(values: Mapping[str, Any], summary: Summary) -> dict[str, 
         metric_in_words(metric): score(metric, values["metrics"].get(metric)),
         "balanced accuracy": percent(values["metrics"].get("balanced_accuracy"), 1),
         "validation rows, and the interval of the accuracy": _rows_and_interval(values),
-        f"final held-out loss, {loss_unit}": number(values["final_val_loss"], 3),
+        f"final held-out {loss_in_words(loss_unit)}": number(values["final_val_loss"], 3),
         "calibration error": percent(values["metrics"].get("calibration_error"), 1),
         "steps": str(values["num_steps"]) + ("" if values["finished"] else " (not finished)"),
         "data passes": number(values["data_passes"], 2),

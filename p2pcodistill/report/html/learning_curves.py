@@ -25,6 +25,7 @@ from p2pcodistill.report.html.figures import (
     style,
 )
 from p2pcodistill.report.html.labels import LineEnd, label_ends
+from p2pcodistill.report.main_metric import loss_in_words
 from p2pcodistill.report.summary import Summary
 
 LINE_STYLES: dict[Kind, Any] = {"codistilled": "-", "alone": (0, (4, 2)), "pooled": (0, (1, 1.2))}
@@ -62,7 +63,7 @@ def learning_curves(arms: Sequence[ArmResult], summary: Summary) -> Figure:
         axes.set_xlim(0, last_step)
         axes.set_ylim(*_loss_range(shown, min(last_step, summary["num_steps"])))
         axes.set_xlabel("step")
-        axes.set_ylabel(f"held-out loss ({summary['loss_unit']})")
+        axes.set_ylabel("held-out " + loss_in_words(summary["loss_unit"], "loss ({})"))
         axes.set_title("Held-out loss of every site" if summary["is_compared"] else "Held-out loss")
         axes.xaxis.set_major_locator(MaxNLocator(nbins=8, steps=[1, 2, 5, 10], integer=True))
         _mark_start(axes, arms, last_step)

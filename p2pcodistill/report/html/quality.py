@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pcodistill.federation.overview import metric_in_words
 from p2pcodistill.metrics.scores import few_rows_caveat
-from p2pcodistill.report.main_metric import figure_in_words
+from p2pcodistill.report.main_metric import figure_in_words, loss_in_words
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.table import ABSENT
 from p2pcodistill.telemetry.state.scores import LOSS, MAIN_METRICS
@@ -17,7 +17,7 @@ from p2pcodistill.telemetry.state.scores import LOSS, MAIN_METRICS
 def quality_table(summary: Summary) -> dict[str, Any]:
     """Headings, and a row for each arm. Seeds under which one of its sites has no final figure are left out."""
     metric = summary["main_metric"] or LOSS
-    name = f"loss, {summary['loss_unit']}" if metric == LOSS else metric_in_words(metric)
+    name = loss_in_words(summary["loss_unit"]) if metric == LOSS else metric_in_words(metric)
     by_arm: dict[str, list[Mapping[str, Any]]] = {}
     for arm in summary["arms"]:
         by_arm.setdefault(arm["name"], []).append(arm["sites"])

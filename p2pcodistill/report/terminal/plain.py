@@ -13,6 +13,7 @@ from typing import Self, TextIO
 
 from p2pcodistill.report.terminal.averaging import final_mean_in_words, wait_in_words
 from p2pcodistill.report.terminal.progress import (
+    advice_in_words,
     describe,
     duration,
     gain_in_words,
@@ -54,6 +55,8 @@ from p2pcodistill.telemetry.training_events import (
     EvaluatingStarted,
     FinalMeanAwaited,
     FinalMeanTried,
+    ModelsCompared,
+    OwnModelAdvanced,
     PrivacySpent,
     StepMeasured,
     TaskDescribed,
@@ -123,11 +126,13 @@ class PlainView:
             self._print(f"{group} {site}: {printable(news, max_characters=MAX_NEWS_CHARACTERS)}")
             if isinstance(event, Refused):
                 shown.num_told_refusals += event.num_times
+        if isinstance(event, ModelsCompared):
+            self._print(f"{group} {site}: {advice_in_words(shown.progress)}")
         silent_s = now_s - shown.line_s
         if (
             shown.progress.state != state_before
             or (
-                isinstance(event, Evaluated | BaselineAdvanced | SyntheticMeasured)
+                isinstance(event, Evaluated | OwnModelAdvanced | BaselineAdvanced | SyntheticMeasured)
                 and silent_s >= self._interval_s
             )
             or (isinstance(event, StepMeasured) and silent_s >= 4 * self._interval_s)
@@ -220,7 +225,7 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"its workers {event.how} and start again in {delay_s:.3g} s{event.last_words}"
         case PrivacySpent() if event.num_charged in (0, event.num_steps):
             return f"privacy: {event.in_words}"
-        case BaselineCompared():
+        case BaselineCompared() | ModelsCompared():
             return gain_in_words(progress)
         case EvaluatingStarted():
             return f"publishes what its teachers predict, until they have finished: {', '.join(progress.teachers)}"

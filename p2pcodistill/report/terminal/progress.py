@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from p2pcodistill.federation.advice import Advice
 from p2pcodistill.federation.card import full_card
 from p2pcodistill.federation.overview import Member, metric_in_words
 from p2pcodistill.metrics.scores import few_rows_caveat, show
@@ -30,12 +31,19 @@ def main_metric_in_words(progress: SiteState) -> str | None:
 
 def gain_in_words(progress: SiteState) -> str | None:
     """How the model compares with one that the site has trained alone; None if there is no such one."""
-    if progress.scores.baseline is None:
+    compared = progress.scores.compared
+    if progress.scores.baseline is None and (compared is None or "lone" not in compared.losses):
         return None
     here = Member(progress.site, True, full_card(progress, 0), "", 0)
     if not here.verdict:
-        return "its baseline has diverged"
+        return "one of its models has diverged, so the gain cannot be measured"
     return f"against training alone: {here.verdict}: {here.evidence}"
+
+
+def advice_in_words(progress: SiteState) -> str | None:
+    """Which model the site should use; None if it has compared none."""
+    advice = Advice.of(progress)
+    return None if advice is None else advice.in_words
 
 
 def published_in_words(progress: SiteState) -> str:

@@ -14,6 +14,7 @@ from p2pcodistill.report.link_words import link_sentence, rate_mbit
 from p2pcodistill.report.table import ABSENT, byte_count, number, times
 from p2pcodistill.report.terminal.averaging import wait_in_words
 from p2pcodistill.report.terminal.progress import (
+    advice_in_words,
     connected_in_words,
     describe_synthetic,
     duration,
@@ -309,9 +310,9 @@ def _result_lines(groups: Groups) -> list[Text]:
         for site, progress in sites.items():
             if (model := progress.global_model) is not None and model.finished is not None:
                 lines += [f"{site} ({group}) {told}" for told in state_in_words(model, site)]
-            if gain := gain_in_words(progress):
-                lines.append(f"{site} ({group}): {gain}")
-    return [Text(printable(line), style="bold") for line in lines[-MAX_WARNING_LINES:]]
+            outcome = gain_in_words(progress), advice_in_words(progress)
+            lines += [f"{site} ({group}): {line}" for line in outcome if line]
+    return [Text(printable(line, max_characters=600), style="bold") for line in lines[-MAX_WARNING_LINES:]]
 
 
 def _fault_lines(groups: Groups) -> list[Text]:

@@ -18,6 +18,7 @@ from p2pcodistill.report.link_words import link_sentence
 from p2pcodistill.report.table import byte_count, number
 from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words, wait_in_words
 from p2pcodistill.report.terminal.progress import (
+    advice_in_words,
     describe,
     duration,
     gain_in_words,
@@ -173,6 +174,8 @@ class SiteStatus:
             yield "metric", metric
         if gain := gain_in_words(state):
             yield "gain", gain
+        if advice := advice_in_words(state):
+            yield "use", advice.removeprefix("use ")
         for name, teacher in self.teachers.items():
             yield (
                 "member" if state.has_global_model else "teacher",

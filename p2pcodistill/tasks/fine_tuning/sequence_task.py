@@ -15,8 +15,9 @@ from torch import Tensor, nn
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.fine_tuning import SequenceTaskConfig
 from p2pcodistill.data.examples import ExampleOrder, spread_evenly
+from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, FineTuning, Predictions
-from p2pcodistill.tasks.fine_tuning.sequences import Inputs, Sequences
+from p2pcodistill.tasks.fine_tuning.sequences import Inputs, Sequences, judge
 from p2pcodistill.tasks.pretrained import describe_base, save_network
 from p2pcodistill.teachers.criterion import IGNORED_CLASS, cross_entropy
 
@@ -90,6 +91,11 @@ class SequenceTask:
             if len(labels[-1]) == room:
                 break
         return Predictions(torch.cat(probabilities), torch.cat(labels))
+
+    def row_losses(self, model: nn.Module) -> RowLosses:
+        """The log loss of each held-out sequence, summed over its labels."""
+        totals_N3 = judge(model, self._held_out, self._device).totals_N3
+        return RowLosses(totals_N3[:, 0], counts_N=totals_N3[:, 2])
 
     def state_dict(self) -> dict[str, Any]:
         """This rank's position in its data."""

@@ -1,0 +1,43 @@
+"""What a site does by itself after its run: it codistils its own model, trains one alone, and says which to use."""
+
+from __future__ import annotations
+
+from p2pcodistill.codistill.own_training import Measured, is_told_to_stop, make_own_model
+from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN
+from p2pcodistill.trainer.baseline import train_baseline
+from p2pcodistill.trainer.loop import Training
+from p2pcodistill.trainer.own_loop import OwnLoop
+from p2pcodistill.trainer.verdict import announce, choose, measure
+
+
+def finish_at_home(training: Training) -> None:
+    """On every rank, once `training` has ended with its final model: do as much of that as the site's file asks for.
+
+    If the node asks to stop meanwhile, the next start goes on from there.
+    """
+    learner, codistiller = training.learner, training.codistiller
+    spec, wants_own = learner.spec, codistiller.own_model_share > 0
+    measured = {OWN: codistil_own_model(training)} if wants_own else {}
+    if spec.trains_baseline and not is_told_to_stop(codistiller):
+        measured[LONE] = train_baseline(training)
+    if (wants_own or spec.trains_baseline) and not is_told_to_stop(codistiller) and training.is_lead:
+        measured[GLOBAL] = measure(learner, training.kept_model)
+        choice = choose(learner, {name: of for name, of in measured.items() if of is not None})
+        announce(choice, spec.model_path.parent, _digest_of(training), codistiller.report)
+
+
+def codistil_own_model(training: Training) -> Measured | None:
+    """On every rank: make and save the own model of a `training` that has ended with a global one; see `make_own_model`."""
+    spec, (rank, num_ranks) = training.learner.spec, training.codistiller.context.ranks.place
+    return make_own_model(
+        training.codistiller,
+        OwnLoop(training.learner, training.student, rank=rank, num_ranks=num_ranks),
+        run_steps=spec.training.num_steps,
+        digest=_digest_of(training),
+        folder=spec.training_folder / "own-model",
+    )
+
+
+def _digest_of(training: Training) -> str:
+    finished = training.codistiller.global_model
+    return "" if finished is None else finished.digest

@@ -1,0 +1,112 @@
+"""The steps by which the reference loop codistils a site's own model; see `codistill/own_training.py`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+
+from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.codistill.own_model import OwnModel
+from p2pcodistill.codistill.own_training import Measured, student_of
+from p2pcodistill.runfolder import OWN_MODEL_FILE
+from p2pcodistill.teachers.bank import State, map_tensors
+from p2pcodistill.trainer.label_smoothing import LabelSmoothing
+from p2pcodistill.trainer.learner import Learner
+from p2pcodistill.trainer.model_file import save_model
+from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_step
+from p2pcodistill.trainer.rng import random_states, restore_random_states, seed_random_states
+from p2pcodistill.trainer.verdict import PRIVATE_NOTICE, PRIVATE_NOTICE_FILE, measure
+
+
+class OwnLoop:
+    """Implements `own_training.Loop`. `student` is the learner's model, wrapped for this `rank` of `num_ranks`."""
+
+    def __init__(self, learner: Learner, student: nn.Module, *, rank: int = 0, num_ranks: int = 1) -> None:
+        self._learner, self._student, self._rank = learner, student, rank
+        self._config = config = learner.spec.training
+        self._optimizer = make_optimizer(config, learner.model)
+        set_step(self._optimizer, config, max(0, config.num_steps - 1))  # for the weight decay of the end
+        steady = config.model_copy(update={"learning_rate_schedule": "constant", "learning_rate_drops": ()})
+        self.peak_rates = [learning_rate(steady, config.warmup_steps, num_workers=num_ranks)] * len(
+            self.groups
+        )
+        self._smoothing = LabelSmoothing(config)
+        self._state: State = None
+
+    @property
+    def groups(self) -> list[dict[str, Any]]:
+        """Those of the optimizer, which replaces them when it loads a state."""
+        return self._optimizer.param_groups
+
+    @contextlib.contextmanager
+    def student_of(self, codistiller: Codistiller) -> Iterator[OwnModel]:
+        """Teacher and student begin with the site's class frequencies."""
+        with self._learner.bias.shifted(codistiller.logit_shift):
+            self._own = student_of(codistiller)
+            seed_random_states(self._config.seed + 1, self._rank)
+            try:
+                yield self._own
+            finally:
+                del self._own
+                self._optimizer.zero_grad()
+                self._optimizer.state.clear()
+
+    def update(self, step: int) -> None:
+        """See `Loop`."""
+        task = self._learner.task
+        inputs, targets = task.next_batch()
+        with self._learner.autocast():
+            logits, state = task.forward(self._student, inputs, self._state)
+            loss, distillation = task.loss(logits, targets), self._own.loss(logits, inputs)
+        self._optimizer.zero_grad()
+        (self._smoothing.smooth(loss, logits, targets) + distillation).backward()  # type: ignore[no-untyped-call]
+        self._state = map_tensors(Tensor.detach, state)
+        if self._config.max_gradient_norm:
+            nn.utils.clip_grad_norm_(self._learner.model.parameters(), self._config.max_gradient_norm)
+        self._optimizer.step()
+
+    def state_dict(self) -> dict[str, Any]:
+        """See `Loop`."""
+        return {
+            "optimizer": self._optimizer.state_dict(),
+            "task": self._learner.task.state_dict(),
+            "states": (self._state, self._own.teacher_state),
+            "smoothing": self._smoothing.state_dict(),
+            "random": random_states(self._learner.device),
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """See `Loop`."""
+        device = self._learner.device
+        self._optimizer.load_state_dict(state["optimizer"])
+        self._learner.task.load_state_dict(state["task"])
+        self._state, self._own.teacher_state = map_tensors(lambda tensor: tensor.to(device), state["states"])
+        self._smoothing.load_state_dict(state["smoothing"], device)
+        restore_random_states(state["random"], device)
+
+    def save(self) -> None:
+        """At a site with `[privacy]`, the model is never there without a notice."""
+        if self._rank != 0:
+            return
+        spec, fine_tuning = self._learner.spec, self._learner.offers.fine_tuning
+        path = spec.model_path.with_name(OWN_MODEL_FILE)
+        if spec.privacy is not None and fine_tuning is None:
+            path.with_suffix(f".{PRIVATE_NOTICE_FILE}").write_text(PRIVATE_NOTICE, encoding="utf-8")
+        elif spec.privacy is not None and fine_tuning is not None:
+            save_folder = fine_tuning.save
+
+            def save_with_notice(model: nn.Module, folder: Path) -> None:
+                save_folder(model, folder)
+                (folder / PRIVATE_NOTICE_FILE).write_text(PRIVATE_NOTICE, encoding="utf-8")
+
+            fine_tuning = replace(fine_tuning, save=save_with_notice)
+        save_model(self._learner.model, path, fine_tuning)
+
+    def measure(self) -> Measured:
+        """See `Loop`."""
+        return measure(self._learner, self._learner.model) if self._rank == 0 else Measured(0.0, {})
