@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from p2pcodistill.config.site import NO_KEY_WHY
 from p2pcodistill.errors import MalformedError
@@ -29,11 +29,14 @@ class SumKeeper:
     ) -> None:
         self.party, self._world, self._uploads, self._report = party, world, uploads, report
         self._joiner: Joiner[SumAsked] = Joiner()
+        self.withdrawals: Sequence[str] | None = None
+        """Those of the next launch, if they are no longer the ones with which the node has started."""
         uploads.read_other = self._read
 
     def begin_launch(self) -> None:
         """The last ranks may have ended in the middle of a question."""
         self._joiner = Joiner()
+        self.party.begin_launch(self.withdrawals)
 
     async def ask(self, message: SumAsked) -> None:
         """Take a message of rank 0."""

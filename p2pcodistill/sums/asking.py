@@ -18,7 +18,7 @@ class SumAsked:
     """rank -> node: add `data` to the `number`th sum of this `name`, or only get its total if `data` is empty.
 
     `form` is the tensor's type and shape in words. `among` has the names of those who may add, with spaces between them;
-    empty: all. A sum that `is_lasting` stays the same when members are revoked.
+    empty: all. A sum that `is_lasting` stays the same in later stages. A site that `is_private` says so.
     """
 
     name: str
@@ -26,6 +26,7 @@ class SumAsked:
     form: str
     among: str
     is_lasting: bool
+    is_private: bool
     data: bytes
     num_more_bytes: int = 0
 
@@ -34,12 +35,14 @@ class SumAsked:
 class SumAnswered:
     """node -> rank: `data` is the total of the parts of `members` (with spaces between them), unless there is an `error`.
 
-    `has_changed`: the site's part is in it as it was asked for at first, with other numbers than this time.
+    The `private` members have added nothing because of differential privacy. `has_changed`: the site's part is in it as
+    it was asked for at first, with other numbers than this time.
     """
 
     name: str
     number: int
     members: str = ""
+    private: str = ""
     has_changed: bool = False
     error: str = ""
     data: bytes = b""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, TypeAlias
 
@@ -21,6 +21,7 @@ from p2pcodistill.errors import OversizedError, RefusedError, SignatureError
 from p2pcodistill.identity import KEY_BYTES, Identity, PublicIdentity
 from p2pcodistill.sums import masks
 from p2pcodistill.sums.asking import SumAnswered, SumAsked
+from p2pcodistill.sums.own_parts import OwnParts, changed_form, other_form
 from p2pcodistill.sums.records import (
     MAX_NUMBER,
     MAX_PART_BYTES,
@@ -38,7 +39,7 @@ from p2pcodistill.sums.records import (
     pieces_of,
     sign_record,
 )
-from p2pcodistill.sums.rules import MAX_OPEN_SUMS, Rules
+from p2pcodistill.sums.rules import MAX_OPEN_SUMS, Rules, scope_of
 from p2pcodistill.sums.shelf import Kept, Own, Shelf
 from p2pcodistill.sums.spreading import STALL_S, Bodies
 from p2pcodistill.sums.tally import Tally
@@ -46,8 +47,6 @@ from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import Refused
 from p2pcodistill.telemetry.sum_events import SumAwaited, SumTaken
 
-QUIET_S = 3.0
-"""Shorter waits are not reported."""
 _MAX_CLOSED = 256
 _MAX_HELD_BYTES = 3 * MAX_PART_BYTES
 """In memory: of all closed sums, and of each member's parts and totals of open ones."""
@@ -110,6 +109,8 @@ class Party:
         self._bodies = Bodies()
         self._actions: list[Action] = []
         self._reminded_s = -STALL_S
+        self._withdrawals = rules.withdrawals
+        self._own = OwnParts(name, run, self._sign, rules, shelf, self._bodies, self._members, self._given_up)
 
     def piece(self, body_id: bytes, index: int) -> bytes:
         """What is served; empty if it is not held. May be called from another thread."""
@@ -186,23 +187,31 @@ class Party:
                 for member in tally.entries:
                     tally.holders[Entry, member].clear()
 
+    def begin_launch(self, withdrawals: Sequence[str] | None) -> None:
+        """New ranks will ask for what they need, after these `withdrawals`; None: after the same as before."""
+        self._withdrawals = self._withdrawals if withdrawals is None else withdrawals
+        for tally in self._open.values():
+            tally.asked = None
+
     def ask(self, asked: SumAsked, now_s: float) -> None:
         """The site's ranks ask for a sum, perhaps not for the first time."""
-        sum_id = SumId(self._rules.scope(asked.is_lasting), asked.name, asked.number)
+        sum_id = SumId(scope_of(1 if asked.is_lasting else self._rules.stage, self._withdrawals), asked.name, asked.number)
         if (closed := self._find_closed(sum_id)) is not None:
             self._answer(asked, closed)
         elif self._members == {self._name}:  # nobody may see this total, which is the site's own part
-            self._actions.append(
-                SumAnswered(asked.name, asked.number, self._name if asked.data else "", data=asked.data)
-            )
-        elif sum_id not in self._open and len(self._asked()) >= MAX_OPEN_SUMS:
+            members, private = self._name * bool(asked.data), self._name * asked.is_private
+            self._actions.append(SumAnswered(asked.name, asked.number, members, private, data=asked.data))
+        elif sum_id not in self._open and sum(bool(each.asked) for each in self._open.values()) >= MAX_OPEN_SUMS:
             self._fail(asked, f"at most {MAX_OPEN_SUMS} sums can be under way at a time: wait for some first")
         else:
             tally = self._open.setdefault(sum_id, Tally(now_s))
             stored = tally.own or self._shelf.get(sum_id)
             tally.own = stored if isinstance(stored, Own) else None
+            if why := changed_form(sum_id, tally.own, asked.form):
+                self._fail(asked, why)
+                return
             tally.asked, tally.since_s, tally.told = asked, now_s, None
-            self._enter(sum_id, tally, asked)
+            self._own.enter(sum_id, tally, asked)
 
     def drain(self, now_s: float) -> list[Action]:
         """Decide what follows from all that has happened since the last call."""
@@ -300,7 +309,7 @@ class Party:
 
     def _wanted(self, tally: Tally, now_s: float) -> list[Body]:
         """The parts, and a total only if it cannot be added up from them."""
-        signer = tally.total_to_take(is_overdue=self._is_overdue(tally, now_s))
+        signer = tally.total_to_take(is_overdue=self._own.is_overdue(tally, now_s))
         if signer is None:
             return [part.body for part in tally.parts.values()]
         total = tally.totals[signer]
@@ -309,157 +318,45 @@ class Party:
         lacking = [body for body in parts if body.id not in self._bodies.held]
         return lacking if is_near and lacking else [total.body]
 
-    # --- the site's own part -----------------------------------------------------------------------------------------
-
-    def _asked(self) -> list[Tally]:
-        return [tally for tally in self._open.values() if tally.asked is not None]
-
-    def _enter(self, sum_id: SumId, tally: Tally, asked: SumAsked) -> None:
-        """Publish the site's entry. Its numbers may change until it has published a part, and then never."""
-        own, held = tally.own, tally.entries.get(self._name)
-        adds = bool(asked.data) and self._name in self._among(asked)
-        terms = asked.form, self._rules.min_members if adds else 0
-        entered = own.entry.says if own is not None and isinstance(own.entry.says, Entry) else None
-        seats = [entry.seat for entry in (entered, held) if entry is not None]
-        is_published = own is not None and own.published is not None
-        if is_published and entered is not None and entered.form != asked.form:
-            tally.asked = None
-            self._fail(asked, _other_form(sum_id, asked.form, f"before, it added {entered.form}"))
-            return
-        if own is None or entered is None or entered.seat < max(seats):
-            is_new = True  # what others hold is from a disk that was lost
-        else:
-            is_new = not is_published and (entered.form, entered.min_members) != terms
-        if own is None or is_new:
-            secret, serial = os.urandom(KEY_BYTES), max((seat.serial for seat in seats), default=0) + 1
-            seat = Seat(self._name, min(serial, MAX_NUMBER), masks.public_key(secret))
-            numbers = own.numbers if own is not None and is_published else asked.data
-            own = Own(self._sign(sum_id, Entry(seat, *terms)), secret, numbers)
-        elif not is_published and own.numbers != asked.data:
-            own = replace(own, numbers=asked.data)
-        if own is not tally.own:
-            self._shelf[sum_id] = tally.own = own
-        if tally.is_news(own.entry):
-            tally.add(own.entry)
-
-    def _among(self, asked: SumAsked) -> set[str]:
-        return self._members.intersection(asked.among.split()) if asked.among else set(self._members)
+    # --- totals ------------------------------------------------------------------------------------------------------
 
     def _take_part(self, sum_id: SumId, tally: Tally, asked: SumAsked, now_s: float) -> None:
-        assert tally.own is not None, "it has entered"
-        if tally.records[Entry, self._name] != tally.own.entry:
-            self._enter(sum_id, tally, asked)
-        if tally.total_to_take(is_overdue=False) is not None and all(
-            self._bodies.is_coming(total.body) for total in tally.totals.values()
-        ):
-            return
-        among = self._among(asked)
-        forms = Counter(entry.form for name, entry in tally.entries.items() if name in among)
-        most_alike = forms[asked.form] + len(among - tally.entries.keys())
-        if rivals := [form for form in forms if form != asked.form and forms[form] >= most_alike]:
-            names = ", ".join(sorted(name for name, each in tally.entries.items() if each.form == rivals[0]))
-            tally.asked = None
-            self._fail(asked, _other_form(sum_id, asked.form, f"at {names}, it is {rivals[0]}"))
-            return
-        entered = {name for name, entry in tally.entries.items() if entry.form == asked.form} & among
-        best = tally.best
-        if best is not None and not tally.is_void(best, among):
-            self._publish(sum_id, tally, best, asked.form)
-            parts = tally.parts_for(best.rank)
-            size = next(iter(parts.values())).num_bytes if parts else 0
-            size = parts[self._name].num_bytes if self._name in parts else size
-            whole = {name for name, body in parts.items() if self._has(body) and body.num_bytes == size}
-            missing = set(best.members) - whole
-            if not missing:
-                body = self._bodies.put(masks.add([self._bodies.held[body.id] for body in parts.values()]))
-                absent = tuple(sorted(among - entered | self._given_up & among))
-                self._finish(sum_id, tally, Total(best.rank, best.members, asked.form, absent, body))
-                return
-        else:
-            best, missing = None, among - entered
-        proposal = tally.propose(entered - missing - self._given_up | {self._name} & entered)
-        is_enough = proposal is not None
-        if best is None and not is_enough:
-            is_futile = len(entered) > 1 and not any(tally.entries[name].min_members for name in entered)
-            is_enough = is_futile or not missing
-        if not is_enough:
-            if best is None:  # those who come together are not parted
-                tally.since_s = now_s if tally.told is not None else tally.since_s
-            self._tell_wait(sum_id, tally, missing, None, now_s)
-            return
-        awaited = missing - self._given_up if best is None else missing
-        if awaited and not self._is_overdue(tally, now_s):
-            self._tell_wait(sum_id, tally, awaited, self._rules.wait_s, now_s)
-            return
-        self._given_up |= missing - {self._name}
-        if proposal is None:
-            nothing = Total(
-                Proposal(0, ()).rank, (), asked.form, tuple(sorted(missing)), self._bodies.put([])
-            )
-            self._finish(sum_id, tally, nothing)
-        elif self._name in proposal.members and self._publish(sum_id, tally, proposal, asked.form):
-            tally.since_s = now_s
-
-    def _publish(self, sum_id: SumId, tally: Tally, proposal: Proposal, form: str) -> bool:
-        """Publish the site's part for `proposal`, if it is in it and has not done so. Returns whether it did."""
-        own, last = tally.own, tally.parts.get(self._name)
-        assert own is not None, "it has entered"
-        if last is not None and last.proposal == proposal and self._has(last.body):
-            return False
-        is_in = tally.entries[self._name].seat in proposal.seats and bool(own.numbers)
-        if not (is_in and tally.is_signed(proposal, form) and len(proposal.seats) >= self._rules.min_members):
-            return False
-        if own.published != proposal:
-            self._shelf[sum_id] = tally.own = replace(own, published=proposal)
-        pieces = masks.mask(pieces_of(own.numbers), own.secret, self._name, self._run, sum_id, proposal)
-        tally.add(self._sign(sum_id, Part(proposal, self._bodies.put(pieces))))
-        self._prune()
-        return True
-
-    def _has(self, body: Body) -> bool:
-        return body.id in self._bodies.held
-
-    def _is_overdue(self, tally: Tally, now_s: float) -> bool:
-        """Whether the wait is over. It lasts as long as pieces keep coming."""
-        moved_s = [time_s for body in tally.bodies() if (time_s := self._bodies.moved_s(body)) is not None]
-        return now_s - max([tally.since_s, *moved_s]) >= self._rules.wait_s
-
-    def _tell_wait(
-        self, sum_id: SumId, tally: Tally, members: Collection[str], wait_s: float | None, now_s: float
-    ) -> None:
-        if tally.told is None and now_s - tally.since_s < QUIET_S:
-            return
-        elsewhere = {
-            name
-            for other, its in self._open.items()
-            if other.name == sum_id.name and other.scope != sum_id.scope
-            for name in its.entries
-        }
-        event = SumAwaited(sum_id.name, sorted(members), wait_s, sorted(elsewhere.intersection(members)))
-        if event != tally.told and (tally.told is None or not tally.parts):
-            tally.told = event
-            self._actions.append(event)
-
-    # --- totals ------------------------------------------------------------------------------------------------------
+        last_part = tally.parts.get(self._name)
+        match self._own.advance(sum_id, tally, asked, now_s):
+            case Total() as total:
+                self._finish(sum_id, tally, total)
+            case str(why):
+                tally.asked = None
+                self._fail(asked, why)
+            case SumAwaited() as wait:
+                elsewhere = [
+                    its.entries for key, its in self._open.items() if key.name == sum_id.name and key.scope != sum_id.scope
+                ]
+                wait = replace(wait, elsewhere=[name for name in wait.members if any(name in each for each in elsewhere)])
+                if wait != tally.told and (tally.told is None or not tally.parts):
+                    tally.told = wait
+                    self._actions.append(wait)
+        if last_part not in (None, tally.parts.get(self._name)):
+            self._prune()
 
     def _take_total(self, sum_id: SumId, tally: Tally, now_s: float) -> None:
         """Close the sum if another member has, and its numbers are here."""
-        signer = tally.total_to_take(is_overdue=self._is_overdue(tally, now_s))
+        signer = tally.total_to_take(is_overdue=self._own.is_overdue(tally, now_s))
         if signer is None:
             return
         total = tally.totals[signer]
         parts = list(tally.parts_for(total.rank).values())
-        sizes = [body.num_bytes for body in parts if self._has(body)]
-        if not self._has(total.body) and sizes == [total.body.num_bytes] * len(total.members):
+        sizes = [body.num_bytes for body in parts if self._bodies.has(body)]
+        if not self._bodies.has(total.body) and sizes == [total.body.num_bytes] * len(total.members):
             added = self._bodies.put(
-                masks.add([self._bodies.held[body.id] for body in parts if self._has(body)])
+                masks.add([self._bodies.held[body.id] for body in parts if self._bodies.has(body)])
             )
             if added != total.body:
                 why = f"the total that {signer} has signed for the sum {sum_id} is not that of its parts"
                 self._actions.append(Refused(signer, SignatureError.reason, why))
                 tally.drop(signer)
                 return
-        if self._has(total.body):
+        if self._bodies.has(total.body):
             self._given_up.update(name for name in total.absent if name not in tally.entries)
             self._finish(sum_id, tally, total, tally.records[Total, signer])
 
@@ -495,17 +392,17 @@ class Party:
     def _answer(self, asked: SumAsked, closed: _Closed) -> None:
         total, sum_id = closed.total, closed.record.sum
         if total.form != asked.form:
-            self._fail(asked, _other_form(sum_id, asked.form, f"the total is {total.form}"))
+            self._fail(asked, other_form(sum_id, asked.form, f"the total is {total.form}"))
             return
         if closed.own_digest is None:
             self._keep(closed, asked.data)
             if self._name in total.absent:  # so that all wait for it again
-                entry = Entry(Seat(self._name, 0, self._identity.public.curve_key), asked.form, 0)
+                entry = Entry(Seat(self._name, 0, self._identity.public.curve_key), asked.form, 0, asked.is_private)
                 self._tell(self._peers, [self._sign(sum_id, entry)])
         has_changed = self._name in total.members and closed.own_digest != blake3(asked.data).digest()
         numbers = b"".join(self._bodies.held[total.body.id])
         self._actions.append(
-            SumAnswered(asked.name, asked.number, " ".join(total.members), has_changed, data=numbers)
+            SumAnswered(asked.name, asked.number, " ".join(total.members), " ".join(total.private), has_changed, data=numbers)
         )
 
     def _fail(self, asked: SumAsked, why: str) -> None:
@@ -537,10 +434,3 @@ class Party:
             *(body for parts in self._last_parts for body in parts),
         ]
         self._bodies.keep_only({body.id for body in bodies})
-
-
-def _other_form(sum_id: SumId, form: str, others: str) -> str:
-    return (
-        f"this site adds {form} to the sum {sum_id}, but {others}: give all members the same script and settings, or "
-        "the sum another name"
-    )

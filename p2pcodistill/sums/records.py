@@ -3,9 +3,9 @@
 A record travels as a pair of its header and its signer's signature. The header is a msgpack array:
 
     kind, scope, name, number, signer, and then
-    0  Entry   serial, key, form, min_members (0: it adds nothing)
+    0  Entry   serial, key, form, min_members (0: it adds nothing), is it private?
     1  Part    round, [[member, serial, key], ...], body
-    2  Total   round, [member, ...], digest of the proposal, form, [member that was given up, ...], body
+    2  Total   round, [member, ...], digest of the proposal, form, [absent member, ...], [private member, ...], body
 
 `body` is the number of bytes, and the BLAKE3 hashes of their pieces, which are fetched on their own. A message is the array
 `[0, [[header, signature], ...]]`, or `[1, body id, [piece, ...]]`, which asks for pieces.
@@ -122,6 +122,8 @@ class Entry:
     seat: Seat
     form: str
     min_members: int
+    is_private: bool = False
+    """Whether the reason is that it trains with differential privacy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,12 +136,14 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Total:
-    """The sum of the parts of `members`, for the proposal of this `rank`. The `absent` members were given up."""
+    """The sum of the parts of `members`, for the proposal of this `rank`. The `absent` members were given up,
+    and the `private` ones have added nothing because of differential privacy."""
 
     rank: Rank
     members: tuple[str, ...]
     form: str
     absent: tuple[str, ...]
+    private: tuple[str, ...]
     body: Body
 
 
@@ -171,12 +175,12 @@ def sign_record(
     """The record that `signer` makes in `run`, where `sign` signs with its identity."""
     fields: tuple[object, ...]
     match says:
-        case Entry(seat, form, min_members):
-            kind, fields = 0, (seat.serial, seat.key, form, min_members)
+        case Entry(seat, form, min_members, is_private):
+            kind, fields = 0, (seat.serial, seat.key, form, min_members, is_private)
         case Part(proposal, body):
             kind, fields = 1, (proposal.round, proposal.seats, body.num_bytes, body.hashes)
-        case Total(rank, members, form, absent, body):
-            kind, fields = 2, (rank[0], members, rank[2], form, absent, body.num_bytes, body.hashes)
+        case Total(rank, members, form, absent, private, body):
+            kind, fields = 2, (rank[0], members, rank[2], form, absent, private, body.num_bytes, body.hashes)
     header: bytes = msgpack.packb((kind, *sum_id, signer, *fields))
     return Record(sum_id, signer, says, header, sign(_signed_text(run, header)))
 
@@ -215,17 +219,17 @@ def read_record(header: object, signature: object) -> Record:
     header = _exactly(header, bytes)
     says: Entry | Part | Total
     match _unpack(header):
-        case [0, scope, name, number, signer, serial, key, form, min_members]:
-            says = Entry(_seat([signer, serial, key]), _text(form), _number(min_members, MAX_MEMBERS))
+        case [0, scope, name, number, signer, serial, key, form, least, is_private]:
+            says = Entry(_seat([signer, serial, key]), _text(form), _number(least, MAX_MEMBERS), _exactly(is_private, bool))
         case [1, scope, name, number, signer, round_, list(seats), num_bytes, hashes]:
             proposal = Proposal(_number(round_), tuple(map(_seat, seats)))
             if signer not in _names(list(proposal.members)):
                 raise MalformedError("a part is for a set of members without its signer")
             says = Part(proposal, _body(num_bytes, hashes))
-        case [2, scope, name, number, signer, round_, members, digest, form, absent, num_bytes, hashes]:
+        case [2, scope, name, number, signer, round_, members, digest, form, absent, private, size, hashes]:
             names = _names(members)
             rank = _number(round_), -len(names), _raw(digest, _HASH_BYTES)
-            says = Total(rank, names, _text(form), _names(absent), _body(num_bytes, hashes))
+            says = Total(rank, names, _text(form), _names(absent), _names(private), _body(size, hashes))
         case _:
             raise MalformedError("a record of a sum has none of the known forms")
     sum_id = SumId(_text(scope), _text(name), _number(number))

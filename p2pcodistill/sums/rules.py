@@ -16,7 +16,7 @@ MIN_WAIT_S = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """The `members` that train are those of a sum. `withdrawals` stand for those that were revoked when the node started."""
+    """The `members` that train are those of a sum. `withdrawals` stand for those that are revoked at first."""
 
     members: Sequence[str]
     min_members: int
@@ -36,11 +36,11 @@ class Rules:
         run = global_model or GlobalModelConfig()
         return cls(members, sums.min_members, max(MIN_WAIT_S, run.wait_s), run.stage, withdrawals)
 
-    def scope(self, is_lasting: bool) -> str:
-        """Sums begin anew with each stage and, unless they are lasting, with each revocation."""
-        if is_lasting or not self.withdrawals:
-            return str(self.stage)
-        return f"{self.stage}/{hashlib.sha256(' '.join(sorted(self.withdrawals)).encode()).hexdigest()[:16]}"
+
+def scope_of(stage: int, withdrawals: Sequence[str]) -> str:
+    """Sums begin anew with each stage and with each revocation."""
+    digest = hashlib.sha256(" ".join(sorted(withdrawals)).encode()).hexdigest()
+    return f"{stage}/{digest[:16]}" if withdrawals else str(stage)
 
 
 def with_sums(topology_digest: bytes) -> bytes:

@@ -16,7 +16,7 @@ import msgpack
 from blake3 import blake3
 
 from p2pcodistill.files.atomic import write_durably
-from p2pcodistill.sums.records import Proposal, Record, Seat, SumId, read_record
+from p2pcodistill.sums.records import Entry, Proposal, Record, Seat, SumId, read_record
 
 _VERSION = 1
 _HASH_BYTES = 32
@@ -30,6 +30,12 @@ class Own:
     secret: bytes = field(repr=False)
     numbers: bytes = field(repr=False)
     published: Proposal | None = None
+
+    @property
+    def says(self) -> Entry:
+        """What its `entry` says."""
+        assert isinstance(self.entry.says, Entry)
+        return self.entry.says
 
 
 @dataclass(frozen=True, slots=True)

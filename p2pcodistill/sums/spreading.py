@@ -50,6 +50,10 @@ class Bodies:
             if peer not in sources:
                 sources.append(peer)
 
+    def has(self, body: Body) -> bool:
+        """Whether it is held."""
+        return body.id in self.held
+
     def is_coming(self, body: Body) -> bool:
         """Whether it is held, or can be asked for."""
         return body.id in self.held or (body.id in self._downloads and bool(self._downloads[body.id].sources))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import numbers
 from collections.abc import Callable, Collection, Generator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol, TypeAlias, TypeVar
 
 import msgpack
@@ -33,6 +33,8 @@ class Total:
 
     tensor: Tensor
     members: tuple[str, ...]
+    private: tuple[str, ...] = ()
+    """The members that have added nothing because of `[privacy]`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +112,7 @@ class Sums:
             number: Which sum of that name this is. By default, calls are counted, and `state_dict` has the counts. A sum
                 that is asked for again, as after a restart, has the total that it had before.
             adds_ranks: Whether the site's part is the sum of all ranks' tensors instead.
-            is_lasting: Whether the total stays the same after a member was revoked, instead of being summed anew.
+            is_lasting: Whether the total stays that of the first `global_model.stage`, instead of being summed anew.
 
         Returns:
             A generator that yields while it waits, and returns the `Total`: float64, float32 or int64, on the tensor's
@@ -146,7 +148,8 @@ class Sums:
             return _at_once(Total(part.to(tensor.device), ("",)))
         if among is not None and not among:
             return _at_once(Total(torch.zeros_like(part, device=tensor.device), ()))
-        asked = SumAsked(name, int(number), fixed_point.form_of(part), " ".join(among or ()), is_lasting, b"")
+        form, is_private = fixed_point.form_of(part), self._setup is not None and self._setup.is_private
+        asked = SumAsked(name, int(number), form, " ".join(among or ()), is_lasting, is_private, b"")
         return self._receive(asked, self._ask(asked, part, num_rows), part, tensor.device)
 
     def wait(self, steps: Steps[_T]) -> _T:
@@ -179,7 +182,7 @@ class Sums:
             data = fixed_point.encode(asked.name, part) if adds else b""
         except ConfigError as error:
             return SumAnswered(asked.name, asked.number, error=str(error))
-        setup.link.ask(SumAsked(asked.name, asked.number, asked.form, asked.among, asked.is_lasting, data))
+        setup.link.ask(replace(asked, data=data))
         return None
 
     def _receive(
@@ -191,19 +194,19 @@ class Sums:
             news: list[object] = []
             if link is not None:
                 answer = answer or link.answer(asked.name, asked.number)
-                news = [self._hears_stop(), *(self._read(answer, part) if answer else (None, ""))]
-            stop, members, error = self._repeat(news)
+                news = [self._hears_stop(), *(self._read(asked, answer, part) if answer else (None, "", ""))]
+            stop, members, private, error = self._repeat(news)
             if error:
                 raise ConfigError(str(error))
             if members is not None:
                 self.ranks.repeat(part)
-                return Total(part.to(device), tuple(str(members).split()))
+                return Total(part.to(device), tuple(str(members).split()), tuple(str(private).split()))
             self.stop_requested |= bool(stop)
             yield
 
-    def _read(self, answer: SumAnswered, part: Tensor) -> tuple[str, str]:
-        """Replace `part` by the total. Returns its members, and what has gone wrong."""
-        if answer.has_changed and not self._has_warned:
+    def _read(self, asked: SumAsked, answer: SumAnswered, part: Tensor) -> tuple[str, str, str]:
+        """Replace `part` by the total. Returns its members, the private ones, and what has gone wrong."""
+        if answer.has_changed and not (asked.is_lasting or self._has_warned):
             self._has_warned = True
             _logger.warning(
                 "the sum %r has this site's part as it was when that was first published, though it differs now. To sum "
@@ -216,8 +219,8 @@ class Sums:
                 fixed_point.decode(answer.data, num_parts, part) if num_parts else torch.zeros_like(part)
             )
         except ConfigError as error:
-            return "", str(error)
-        return answer.members, answer.error
+            return "", "", str(error)
+        return answer.members, answer.private, answer.error
 
     def _repeat(self, news: list[object]) -> list[object]:
         """The plain data of rank 0."""

@@ -182,10 +182,11 @@ def test_a_damaged_total_is_fetched_again(tmp_path):
 def test_members_that_may_not_add_only_receive_the_total(min_members, adding, expected):
     net = asked(asking="", min_members=min_members)
     for name in "abc":
-        net.ask(name, PARTS[name], adds=name in adding)
+        net.ask(name, PARTS[name], adds=name in adding, is_private=name == "b" and name not in adding)
     net.run()
     assert totals(net, "abc") == [expected] * 3
     assert {each.signer for each in records_of(net, Part)} == set(expected[1])
+    assert net.answers["a"]["x", 0].private == ("" if "b" in adding else "b")
 
 
 def test_a_sum_among_some_members_waits_for_no_others():
@@ -198,7 +199,7 @@ def test_a_sum_among_some_members_waits_for_no_others():
 
 @pytest.mark.parametrize(
     ("change", "is_lasting", "expected"),
-    [({"withdrawals": ["c"]}, False, 11), ({"withdrawals": ["c"]}, True, 111), ({"stage": 2}, True, 11)],
+    [({"withdrawals": ["c"]}, True, 11), ({"stage": 2}, False, 11), ({"stage": 2}, True, 111)],
 )
 def test_all_is_summed_anew_after_a_revocation_or_in_a_new_stage(change, is_lasting, expected):
     net = asked()
@@ -252,7 +253,7 @@ def test_no_part_is_masked_with_a_key_that_its_member_has_not_signed():
 def test_forged_records_wrong_pieces_and_useless_keys_are_refused():
     net = asked(asking="")
     body, sum_id = records.Body.of([bytes(8)]), SumId("1", "x", 0)
-    total = Total(Proposal(1, ()).rank, ("b", "c"), "int64 [1]", (), body)
+    total = Total(Proposal(1, ()).rank, ("b", "c"), "int64 [1]", (), (), body)
 
     def tell(signer, key, says):
         record = records.sign_record(net.identities[key].sign, "run", sum_id, signer, says)

@@ -23,7 +23,7 @@ OF_VERSION_3 = [
     "EventHappened record",
     "Stepping",
     "Left",
-    "SumAsked name number form among is_lasting data num_more_bytes",
+    "SumAsked name number form among is_lasting is_private data num_more_bytes",
     "Welcome offers known revoked",
     "FrameOffered offer",
     "VersionKnown origin incarnation step age_s",
@@ -33,7 +33,7 @@ OF_VERSION_3 = [
     "LinksMeasured rate_bytes_per_s",
     "StopRequested",
     "TeachersFinished teachers",
-    "SumAnswered name number members has_changed error data num_more_bytes",
+    "SumAnswered name number members private has_changed error data num_more_bytes",
 ]
 
 

@@ -1,0 +1,176 @@
+"""A site's own side of the sums that its ranks ask for: when it enters, whom it waits for, and what it publishes."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
+
+from p2pcodistill.identity import KEY_BYTES
+from p2pcodistill.sums import masks
+from p2pcodistill.sums.asking import SumAsked
+from p2pcodistill.sums.records import MAX_NUMBER, Entry, Part, Proposal, Record, Seat, SumId, Total, pieces_of
+from p2pcodistill.sums.rules import Rules
+from p2pcodistill.sums.shelf import Own, Shelf
+from p2pcodistill.sums.spreading import Bodies
+from p2pcodistill.sums.tally import Tally
+from p2pcodistill.telemetry.sum_events import SumAwaited
+
+QUIET_S = 3.0
+"""Shorter waits are not reported."""
+
+
+def other_form(sum_id: SumId, form: str, others: str) -> str:
+    """What to do about a tensor of this `form`, which does not fit the `others`."""
+    return (
+        f"this site adds {form} to the sum {sum_id}, but {others}: give all members the same script and settings, or "
+        "the sum another name"
+    )
+
+
+def changed_form(sum_id: SumId, own: Own | None, form: str) -> str | None:
+    """Why the site cannot add a tensor of this `form` after what it has published; None if it can."""
+    if own is None or own.published is None or own.says.form == form:
+        return None
+    return other_form(sum_id, form, f"before, it added {own.says.form}")
+
+
+@dataclass(frozen=True, slots=True)
+class OwnParts:
+    """The site `name`. The trusted `members`, and those of them that are `given_up`, also change outside."""
+
+    name: str
+    run: str
+    sign: Callable[[SumId, Entry | Part], Record]
+    rules: Rules
+    shelf: Shelf
+    bodies: Bodies
+    members: set[str]
+    given_up: set[str]
+
+    def enter(self, sum_id: SumId, tally: Tally, asked: SumAsked) -> None:
+        """Publish the site's entry. Its numbers may change until it has published a part, and then never."""
+        own, held = tally.own, tally.entries.get(self.name)
+        adds = bool(asked.data) and self.name in self._among(asked)
+        terms = asked.form, self.rules.min_members if adds else 0, asked.is_private
+        seats = [entry.seat for entry in (own and own.says, held) if entry is not None]
+        is_published = own is not None and own.published is not None
+        if (
+            own is None
+            or own.says.seat < max(seats)  # the others hold an entry from a disk that was lost
+            or not (is_published or own.says == Entry(own.says.seat, *terms))
+        ):
+            secret, serial = os.urandom(KEY_BYTES), max((seat.serial for seat in seats), default=0) + 1
+            seat = Seat(self.name, min(serial, MAX_NUMBER), masks.public_key(secret))
+            numbers = own.numbers if own is not None and is_published else asked.data
+            own = Own(self.sign(sum_id, Entry(seat, *terms)), secret, numbers)
+        elif not is_published and own.numbers != asked.data:
+            own = replace(own, numbers=asked.data)
+        if own is not tally.own:
+            self.shelf[sum_id] = tally.own = own
+        if tally.is_news(own.entry):
+            tally.add(own.entry)
+
+    def advance(
+        self, sum_id: SumId, tally: Tally, asked: SumAsked, now_s: float
+    ) -> Total | SumAwaited | str | None:
+        """Publish what is due. Returns the total if all parts are here, a wait that is worth telling, or why the site
+        cannot take part."""
+        assert tally.own is not None, "it has entered"
+        if tally.entries[self.name] != tally.own.says:
+            self.enter(sum_id, tally, asked)
+        signer = tally.total_to_take(is_overdue=False)
+        if signer is not None and self.bodies.is_coming(tally.totals[signer].body):
+            return None
+        among = self._among(asked)
+        if why := _outvoted(sum_id, tally, asked.form, among):
+            return why
+        entered = {name for name, entry in tally.entries.items() if entry.form == asked.form} & among
+        best = tally.best
+        if best is None or tally.is_void(best, among):
+            return self._begin(sum_id, tally, asked.form, entered, among - entered, now_s)
+        self._publish(sum_id, tally, best, asked.form)
+        parts = tally.parts_for(best.rank)
+        sizes = Counter(body.num_bytes for body in parts.values())
+        size = parts[self.name].num_bytes if self.name in parts else max(sizes, key=sizes.__getitem__, default=0)
+        missing = {
+            name for name in best.members if name not in parts or not self.bodies.has(parts[name]) or parts[name].num_bytes != size
+        }
+        if not missing:
+            pieces = masks.add([self.bodies.held[body.id] for body in parts.values()])
+            return self._total(tally, best, asked.form, among - entered | self.given_up & among, pieces)
+        smaller = tally.propose(entered - missing - self.given_up)
+        if smaller is None or not self.is_overdue(tally, now_s):
+            return self._wait(sum_id, tally, missing, now_s, is_endless=smaller is None)
+        self.given_up.update(missing - {self.name})
+        if self._publish(sum_id, tally, smaller, asked.form):
+            tally.since_s = now_s
+        return None
+
+    def is_overdue(self, tally: Tally, now_s: float) -> bool:
+        """Whether the wait is over. It lasts as long as pieces keep coming."""
+        moved_s = [time_s for body in tally.bodies() if (time_s := self.bodies.moved_s(body)) is not None]
+        return now_s - max([tally.since_s, *moved_s]) >= self.rules.wait_s
+
+    def _begin(
+        self, sum_id: SumId, tally: Tally, form: str, entered: set[str], missing: set[str], now_s: float
+    ) -> Total | SumAwaited | None:
+        """Propose the members that have entered, once nobody is worth waiting for any more."""
+        proposal = tally.propose(entered - self.given_up)
+        is_futile = len(entered) > 1 and not any(tally.entries[name].min_members for name in entered)
+        if proposal is None and missing and not is_futile:
+            if tally.told is not None:  # the wait begins when there are enough, so that those who come together stay so
+                tally.since_s = now_s
+            return self._wait(sum_id, tally, missing, now_s, is_endless=True)
+        if (awaited := missing - self.given_up) and not self.is_overdue(tally, now_s):
+            return self._wait(sum_id, tally, awaited, now_s, is_endless=False)
+        self.given_up.update(missing)
+        if proposal is None:
+            return self._total(tally, Proposal(0, ()), form, missing, [])
+        if self._publish(sum_id, tally, proposal, form):
+            tally.since_s = now_s
+        return None
+
+    def _publish(self, sum_id: SumId, tally: Tally, proposal: Proposal, form: str) -> bool:
+        """Publish the site's part for `proposal`, if it is in it and has not done so. Returns whether it did."""
+        own, last = tally.own, tally.parts.get(self.name)
+        assert own is not None, "it has entered"
+        if last is not None and last.proposal == proposal and self.bodies.has(last.body):
+            return False
+        is_in = own.says.seat in proposal.seats and bool(own.numbers)
+        if not (is_in and tally.is_signed(proposal, form) and len(proposal.seats) >= self.rules.min_members):
+            return False
+        if own.published != proposal:
+            self.shelf[sum_id] = tally.own = replace(own, published=proposal)
+        pieces = masks.mask(pieces_of(own.numbers), own.secret, self.name, self.run, sum_id, proposal)
+        tally.add(self.sign(sum_id, Part(proposal, self.bodies.put(pieces))))
+        return True
+
+    def _total(
+        self, tally: Tally, proposal: Proposal, form: str, absent: Collection[str], pieces: list[bytes]
+    ) -> Total:
+        private = tuple(sorted(name for name, entry in tally.entries.items() if entry.is_private))
+        absent = tuple(sorted(set(absent).difference(proposal.members)))
+        return Total(proposal.rank, proposal.members, form, absent, private, self.bodies.put(pieces))
+
+    def _among(self, asked: SumAsked) -> set[str]:
+        return self.members.intersection(asked.among.split()) if asked.among else set(self.members)
+
+    def _wait(
+        self, sum_id: SumId, tally: Tally, members: Collection[str], now_s: float, *, is_endless: bool
+    ) -> SumAwaited | None:
+        if tally.told is None and now_s - tally.since_s < QUIET_S:
+            return None
+        return SumAwaited(sum_id.name, sorted(members), None if is_endless else self.rules.wait_s, [])
+
+
+def _outvoted(sum_id: SumId, tally: Tally, form: str, among: set[str]) -> str | None:
+    """Why this `form` is wrong, if at least as many have another one, whatever those bring who have yet to enter."""
+    forms = Counter(entry.form for name, entry in tally.entries.items() if name in among)
+    most_alike = forms[form] + len(among - tally.entries.keys())
+    for rival in forms:
+        if rival != form and forms[rival] >= most_alike:
+            names = ", ".join(sorted(name for name, entry in tally.entries.items() if entry.form == rival))
+            return other_form(sum_id, form, f"at {names}, it is {rival}")
+    return None
