@@ -18,3 +18,5 @@ class Departures:
     """The retired members. They are peers for the sake of their contributions, but have no place in the topology."""
     former_keys: Mapping[str, tuple[PublicIdentity, ...]] = field(default_factory=dict)
     """For a name that was retired and admitted again, the keys that may have signed the contribution that was kept."""
+    dormant: tuple[str, ...] = ()
+    """The names under the site's own `revoked` that are no members now. They are refused again if they come back."""

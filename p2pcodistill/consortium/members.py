@@ -214,14 +214,27 @@ def with_members(config: NodeConfig, listed: MemberList, *, is_waiting: bool) ->
     ) + tuple(PeerConfig(name=member.name, public_identity=member.public_identity) for member in absent)
     names, unplaced = [peer.name for peer in peers], tuple(member.name for member in absent)
     retired = {*config.retired} - {*config.departures.unplaced} | {*unplaced}
+    revoked = dict.fromkeys((*config.revoked, *config.departures.dormant))
     update: dict[str, object] = {
         "peers": peers,
-        "revoked": tuple(name for name in config.revoked if name in names),
-        "retired": tuple(name for name in names if name in retired and name not in config.revoked),
+        "revoked": tuple(name for name in revoked if name in names),
+        "retired": tuple(name for name in names if name in retired and name not in revoked),
         "members": () if is_waiting else (*listed.training_names, *unplaced),
         "relays": tuple(_reachable(peers)),
     }
-    config = config.with_departures(_departures(listed, unplaced, [config.name, *names]))
+    former = {
+        name: tuple(one.identity for one in listed.retired if one.name == name)
+        for name in (config.name, *names)
+    }
+    departures = Departures(
+        withdrawals=tuple(
+            f"{one.name}/{fingerprint(one.identity)}" for one in listed.revoked if not one.only_relays
+        ),
+        unplaced=unplaced,
+        former_keys={name: keys for name, keys in former.items() if keys},
+        dormant=tuple(name for name in revoked if name not in names),
+    )
+    config = config.with_departures(departures)
     own = listed.find(config.name)
     if is_waiting or own is None:
         return config.model_copy(update=update | {"topology": "full"})
@@ -229,12 +242,6 @@ def with_members(config: NodeConfig, listed: MemberList, *, is_waiting: bool) ->
     return config.model_copy(
         update=update | {"relays": tuple(_reachable(peers))[: MAX_RELAYS * needs_relays]}
     )
-
-
-def _departures(listed: MemberList, unplaced: tuple[str, ...], names: Iterable[str]) -> Departures:
-    withdrawals = [f"{one.name}/{fingerprint(one.identity)}" for one in listed.revoked if not one.only_relays]
-    former = {name: tuple(one.identity for one in listed.retired if one.name == name) for name in names}
-    return Departures(tuple(withdrawals), unplaced, {name: keys for name, keys in former.items() if keys})
 
 
 def _reachable(peers: Iterable[PeerConfig]) -> list[str]:

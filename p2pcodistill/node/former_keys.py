@@ -48,7 +48,7 @@ class FormerKeys:
         if public in self._resumed and signed.version >= self._resumed[public]:
             origin = signed.manifest.origin
             raise ReplayedError(
-                f"a former key of {origin} has signed a checkpoint after its new key: somebody has the former one. The lead "
-                f"should revoke {origin} without --keep"
+                f"a former key of {origin} has signed a checkpoint that is newer than one of its new key: if the former "
+                f"key may have been stolen, revoke {origin} without --keep"
             )
         return signed

@@ -10,7 +10,7 @@ effect, the node restarts by itself.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.config.strict import StrictModel
@@ -64,6 +64,7 @@ def compare(old: NodeConfig, new: NodeConfig) -> Reload:
     revoked = tuple(peer.name for peer in peers if peer.name in new.revoked or peer.name not in listed)
     retired = tuple(peer.name for peer in peers if peer.name in new.retired)
     config = old.model_copy(update={"peers": peers, "revoked": revoked, "retired": retired})
+    config = config.with_departures(replace(old.departures, dormant=new.departures.dormant))
     replaced = [name for name in identities if name not in old.distrusted]
     others = [key for key in NodeConfig.model_fields if key not in ("peers", "revoked", "retired")]
     ignored = [key for name in others for key in _changed_keys(name, getattr(old, name), getattr(new, name))]

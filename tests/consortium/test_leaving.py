@@ -182,6 +182,18 @@ def test_in_a_global_model_only_sites_that_have_revoked_the_same_agree(desks: An
     assert plan.topology_digest == plan_of(desks, "berlin").topology_digest
 
 
+def test_a_site_s_own_revocation_outlasts_the_lead_s(desks: Any) -> None:
+    begin(desks, "tokyo", "oslo")
+    edit(desks.folder("berlin") / "berlin.toml", 'name = "berlin"', 'name = "berlin"\nrevoked = ["oslo"]')
+    desks.do("berlin", "revoke berlin.toml oslo")
+    running = config_of(desks, "berlin")
+    shutil.rmtree(desks.folder("oslo"))
+
+    desks.admit(desks.accept("oslo"))
+
+    assert (running.revoked, standing_of(desks, "berlin").among_members(running).revoked) == ((), ("oslo",))
+
+
 def test_a_first_accept_keeps_the_newer_of_two_lists(desks: Any) -> None:
     begin(desks, "tokyo", "oslo")
     older = Path(shutil.copy(desks.run_file, desks.folder("lima")))

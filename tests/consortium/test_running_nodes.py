@@ -10,9 +10,11 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+import tomli_w
 from patience import GENEROUS_S
 from ports import free_ports
 
+from p2pcodistill.identity import Identity
 from p2pcodistill.telemetry.log import EventTail
 
 
@@ -96,3 +98,37 @@ def test_members_come_and_go_while_nodes_run_and_the_lead_is_away(desks: Any, no
     nodes.until("oslo", "refused", reason="not-agreed")
     nodes.until("tokyo", "refused", reason="hello-mismatch", peer="oslo")
     assert nodes.events("oslo", "node-started")[-1]["neighbours"] == ["berlin", "tokyo"]
+
+
+def test_a_ring_without_a_lead_closes_where_members_have_retired(desks: Any, nodes: Nodes) -> None:
+    names = ("berlin", "lima", "oslo", "tokyo")
+    keys = {name: Identity.generate() for name in names}
+    addresses = dict(zip(names, (f"tcp://127.0.0.1:{port}" for port in free_ports(4)), strict=True))
+
+    def write(name: str, **more: Any) -> None:
+        peers = [
+            {"name": peer, "public_identity": str(keys[peer].public), "address": addresses[peer]}
+            for peer in names
+            if peer != name
+        ]
+        table = {"name": name, "run": "trial", "listen": addresses[name], "topology": "ring", "peers": peers}
+        table |= {"group": {"script": "sleep.py"}, "global_model": {}} | more
+        (desks.folder(name) / f"{name}.toml").write_text(tomli_w.dumps(table))
+
+    for name in ("berlin", "oslo"):
+        write(name)
+        keys[name].save(desks.folder(name) / f"{name}.key")
+        (desks.folder(name) / "sleep.py").write_text("import time\ntime.sleep(1000)\n")
+        nodes.start(name)
+    for name in ("berlin", "oslo"):
+        nodes.until(name, "node-started", neighbours=["lima", "tokyo"])
+        write(name, retired=["lima", "tokyo"])
+        nodes.processes[name].send_signal(signal.SIGHUP)
+
+    nodes.until("berlin", "peer-connected", peer="oslo")
+    nodes.until("oslo", "node-started", 2)
+
+    write("berlin", retired=["tokyo"], revoked=["lima"])
+    nodes.processes["berlin"].send_signal(signal.SIGHUP)
+
+    nodes.until("oslo", "refused", reason="hello-mismatch", peer="berlin")

@@ -2,7 +2,8 @@
 
 import pytest
 
-from p2pcodistill.config.site import NO_KEY_WHY, REVOKED_WHY, NodeConfig, PeerConfig
+from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.config.site import NO_KEY_WHY, RETIRED_WHY, REVOKED_WHY, NodeConfig, PeerConfig
 from p2pcodistill.errors import AddressError, ConfigError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.reload import compare
@@ -105,3 +106,16 @@ def test_a_file_that_cannot_be_changes_nothing():
         compare(OLD, OLD.model_copy(update={"revoked": ("paris",)}))
     with pytest.raises(AddressError, match="port 0"):
         compare(OLD, OLD.model_copy(update={"peers": (moved(TOKYO, "tcp://tokyo.example:0"), OSLO)}))
+
+
+@pytest.mark.parametrize("global_model", [None, GlobalModelConfig()])
+def test_a_retired_member_can_be_revoked_which_restarts_a_node_with_a_global_model(global_model):
+    old = NodeConfig(name="berlin", peers=(TOKYO, OSLO), retired=("oslo",), global_model=global_model)
+
+    found = compare(old, old.model_copy(update={"retired": ("tokyo",), "revoked": ("oslo",)}))
+
+    assert found.revoked == {"tokyo": RETIRED_WHY, "oslo": REVOKED_WHY} and not found.restored
+    assert (old.withdrawn, found.config.withdrawn) == ((), ("oslo",))
+    assert found.restarts == (global_model is not None) and not compare(old, old).restarts
+    with pytest.raises(ConfigError, match="both revoked and retired"):
+        compare(old, old.model_copy(update={"revoked": ("oslo",)}))
