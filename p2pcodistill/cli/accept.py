@@ -33,6 +33,7 @@ from p2pcodistill.consortium.terms import changed_settings, describe_terms
 from p2pcodistill.errors import ConfigError, escaped
 from p2pcodistill.identity import Identity, check_site_name
 from p2pcodistill.runfolder import is_locked
+from p2pcodistill.tasks.data_summary import overview_of
 from p2pcodistill.tasks.preflight import require_own_data
 from p2pcodistill.transport.base import check_address
 
@@ -92,7 +93,8 @@ def own_table(options: argparse.Namespace) -> dict[str, Any]:
 def check_new_site(
     own: dict[str, Any], run_file: RunFile, folder: Path, *, source: str, run_source: str
 ) -> NodeConfig:
-    """The configuration of a site whose file in `folder` will hold `own`. Raises UserError if it could not train."""
+    """The configuration of a site whose file in `folder` will hold `own`; the columns of its tables are shown. Raises
+    UserError if it could not train."""
     table = merge_settings(run_file.settings, own, base_folder=folder, source=source, run_source=run_source)
     config = parse_model(NodeConfig, table, source=source)
     check_address(config.listen, listen=True)
@@ -101,6 +103,9 @@ def check_new_site(
         raise ConfigError(f"no such script: {folder / config.group.script}")
     if config.uses_task:
         require_own_data(config, folder)
+        columns = overview_of(config.task.located_in(folder))
+        for line in (*columns.lines, *columns.warnings):
+            tell(line)
     return config
 
 
