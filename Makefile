@@ -22,7 +22,7 @@ GPU_PACKAGES := blake3 blosc2 cryptography msgpack networkx numpy pcodec psutil 
 GPU_BUNDLE := build/gpu-check
 GPU_PYTHON ?= 3.12
 
-.PHONY: demo reproduce test fuzz soak check docs site bench bench-peers gpu-check gpu-bundle clean help
+.PHONY: demo reproduce test quick fuzz soak check docs site bench bench-peers gpu-check gpu-bundle clean help
 
 demo: $(DEMO_READY) ## two sites codistil on real text, with a live view; ends with a table and a report
 	$(BIN)/p2pcodistill simulate simulations/pair.toml $(ARGS)
@@ -33,6 +33,9 @@ reproduce: $(READY) ## run the scenarios of all claims; takes five hours, resume
 
 test: $(READY) ## the test suite
 	$(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder $(ARGS) # 3 even on two cores: tests with real processes wait
+
+quick: $(READY) ## the tests without real sites that take less than a second each: about three minutes on two cores
+	$(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder -m "not slow and not soak" $(ARGS)
 
 fuzz: $(READY) ## decode a million mutated frames (ARGS="--num 50000 --seed 7" for another number and seed)
 	$(BIN)/python tests/fuzz_frames.py $(ARGS)

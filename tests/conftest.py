@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
+import slowness
 import zmq
 from hypothesis import HealthCheck, settings
 
@@ -41,9 +42,24 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--record-slow", action="store_true", help="write tests/slow.txt anew, for the files that run"
+    )
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """On Python 3.14, Hypothesis takes its own generator for garbage, as the collector overlooks frozen objects."""
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
+    if config.getoption("--record-slow") and not hasattr(
+        config, "workerinput"
+    ):  # xdist's workers report here
+        config.pluginmanager.register(slowness.Recorder())
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if slowness.is_slow(item.nodeid):
+        item.add_marker(pytest.mark.slow)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
