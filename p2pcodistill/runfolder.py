@@ -45,6 +45,7 @@ GLOBAL_MODEL_FILE = "global-model.json"
 RECOMMENDATION_FILE = "recommendation.json"
 PREDICTIONS_FILE = "predictions.safetensors"
 _TRAINING = "training"
+_OF_A_LONGER_RUN = ("members", "stage", "task.data", "task.held_out", "training.num_steps")
 _GLANCE_S = 0.05
 FULL_DISK = "the disk with the run folder is full, or the quota on it"
 _NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -191,7 +192,11 @@ def require_same_run(
         ) from None
     before = theirs | {key: value for key, value in flatten(defaults).items() if key not in theirs}
     for key in [*theirs, *ours]:
-        if before.get(key) != ours.get(key) and not {key, key.partition(".")[0]} & {*may_change}:
+        if before.get(key) != ours.get(key) and not {
+            key,
+            key.partition(".")[0],
+            ".".join(key.split(".")[:2]),
+        } & {*may_change}:
             # Deeper tables have any keys that the user likes.
             is_unknown = key not in ours and key.count(".") < 2
             if is_unknown and ours.keys() < theirs.keys():
@@ -199,12 +204,22 @@ def require_same_run(
                     f"{path} was last used by another release, which knows {key}: go back to that, or remove the key from "
                     f"{CONFIG_FILE} there"
                 )
+            advice = f"If you are sure that the run can go on with the new value, change it in {CONFIG_FILE} there, too"
+            if ours.get("global_model") and key in _OF_A_LONGER_RUN:
+                advice = "To go on from its model with other rows, steps or members, see `p2pcodistill continue --help`"
             raise RunFolderError(
                 f"{path} belongs to another configuration: {key} was {before.get(key)!r} and is now {ours.get(key)!r}; "
-                "restore it, or choose another run folder. If you are sure that the run can go on with the new value, "
-                f"change it in {CONFIG_FILE} there, too"
+                f"restore it, or choose another run folder. {advice}"
             )
     return theirs != ours
+
+
+def stage_of(path: Path) -> int:
+    """The stage of the global model in which the folder `path` was last used; 0 if it does not say."""
+    try:
+        return int(json.loads((path / CONFIG_FILE).read_bytes()).get("stage", 1))
+    except (OSError, ValueError, TypeError, AttributeError):
+        return 0
 
 
 def require_access(path: Path) -> None:

@@ -29,6 +29,9 @@ class GlobalModelConfig(StrictModel):
     max_lead_intervals: NonNegativeFloat = 0.2
     """How long this site trains on, in exchange intervals, while another member's contribution is overdue; then it pauses.
     With 0, all train in lockstep. More hides slow links, and costs accuracy."""
+    max_share: Annotated[float, Field(gt=0, le=0.5)] | None = None
+    """No member counts for more than this share, whatever size it claims, and every site shortens a contribution that is
+    longer than this share of all. It has to be the same at all sites, and most members have to train. none: no cap."""
     corrects_label_shift: bool = True
     """Whether a classifier trains for the class frequencies of all members instead of this site's. To this end, the site
     tells the others roughly how frequent each class is in its data. The tasks `table` and `token-classification` have

@@ -564,6 +564,17 @@ def run_folder_of(config: NodeConfig, base_folder: Path) -> Path:
     return (base_folder / (config.run_folder or f"runs/{config.run}-{config.name}")).absolute()
 
 
+class FormerMembers(StrictModel):
+    """Those who have left a global model."""
+
+    revoked: tuple[str, ...] = ()
+    """Teachers whose contributions do not count."""
+    retired: tuple[str, ...] = ()
+    """Teachers whose contributions stay as they are."""
+    withdrawals: tuple[str, ...] = ()
+    """A name for each revocation after which the model must owe that member nothing."""
+
+
 class ExchangeSpec(StrictModel):
     """What any ranks have to be told by their node to take part in the exchange."""
 
@@ -579,6 +590,7 @@ class ExchangeSpec(StrictModel):
     sums: SumsConfig | None = None
     global_model: GlobalModelConfig | None = None
     """If given, `teachers` names the other members of the global model."""
+    former: FormerMembers = FormerMembers()
 
 
 class GroupSpec(ExchangeSpec):
@@ -603,6 +615,13 @@ class GroupSpec(ExchangeSpec):
     """The tasks of teachers whose model is another one, by their names."""
     privacy: PrivacySpec | None = None
     trains_baseline: bool = False
+    attempt: NonNegativeInt = 0
+    """How often training has begun again at this site. Training checkpoints of an earlier attempt are of no use."""
+
+    @property
+    def begin_again_path(self) -> Path:
+        """Where a rank writes why it has to be launched anew, without its training checkpoints."""
+        return self.error_path.with_name("group-begins-again.txt")
 
     @property
     def machine_error_path(self) -> Path:

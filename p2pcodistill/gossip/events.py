@@ -281,6 +281,17 @@ class DropChain:
 
 
 @dataclass(frozen=True, slots=True)
+class DropOwnChain:
+    """The others hold a contribution of this site that its store lacks, and which is fetched now. Forget the site's own
+    frames, and publish no more of its ranks until `OfferOwnChain`."""
+
+
+@dataclass(frozen=True, slots=True)
+class OfferOwnChain:
+    """The site's own frames have been fetched. Ranks that have begun without them have to be launched again."""
+
+
+@dataclass(frozen=True, slots=True)
 class OfferFrame:
     """Offer the chain of this frame's origin to the group as a teacher: with this frame, which is complete and verified, it
     leads further than before."""
@@ -321,6 +332,8 @@ Action: TypeAlias = (
     | RaiseIncarnation
     | RequestKeyframe
     | DropChain
+    | DropOwnChain
+    | OfferOwnChain
     | OfferFrame
     | KeepStatement
     | HearOfSums

@@ -17,6 +17,8 @@ OLDEST_PROTOCOL_VERSION = 6
 """The oldest one, so that sites can be updated one at a time. Each release speaks at least the version before its newest."""
 STATEMENTS_VERSION = 8
 """The first one that has `Statement` and `Subscribe`."""
+RECOVERY_VERSION = 9
+"""The first one in which a member may ask for its own frames."""
 SPLICING_VERSION = 9
 """The first one in which a relay need not read what it passes on, and which has `Outdated`."""
 HELLO_VERSION = 6

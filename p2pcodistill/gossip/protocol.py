@@ -34,9 +34,10 @@ from p2pcodistill.gossip.discretion import Discretion, OlderMembers
 from p2pcodistill.gossip.events import Action, Report
 from p2pcodistill.gossip.fetching import Transfers
 from p2pcodistill.gossip.finishing import Finishing
-from p2pcodistill.gossip.membership import Membership
+from p2pcodistill.gossip.membership import Membership, common_version
 from p2pcodistill.gossip.messages import Announce, Hello
 from p2pcodistill.gossip.publishing import Publishing
+from p2pcodistill.gossip.recovering import Recovery
 from p2pcodistill.gossip.relaying import Sharing
 from p2pcodistill.gossip.role import Remembered, Role
 from p2pcodistill.gossip.serving import Serving
@@ -140,6 +141,15 @@ class Gossip:
             keeps_chain=role.neighbours_of is not None,
         )
         self._serving.hold(site, self._publishing.kept, now_s=0.0)
+        self._recovery = Recovery(
+            site,
+            members[site],
+            self._publishing,
+            self._announcements,
+            self._transfers,
+            was_in_touch=bool(remembered.pinned_schemas),
+        )
+        self._is_flooded = role.neighbours_of is not None
         self._sharing = Sharing(
             role,
             members,
@@ -199,6 +209,7 @@ class Gossip:
         or by a peer."""
         chains = [
             self._publishing.kept,
+            self._recovery.fetched,
             *(self._serving.chains.get(origin, []) for origin in self._sharing.relayed),
         ]
         kept = [signed.frame_id for chain in chains for signed in chain]
@@ -223,15 +234,26 @@ class Gossip:
             case events.FetchBegun(frame_id, present):
                 self._transfers.begin(frame_id, present)
             case events.FrameStored(frame_id, held):
+                download = self._transfers.downloads.get(frame_id)
+                if download is not None and download.origin == self._site:
+                    actions = self._recovery.store(frame_id, held)
+                    self._serving.hold(self._site, self._publishing.kept, now_s)
+                    return actions
                 return self._sharing.store(frame_id, held, now_s)
             case events.Ticked():
                 self._transfers.tick(now_s)
-                return [*self._sessions.tick(now_s), *self._sharing.tick(now_s), *self._discretion.tick()]
+                return [
+                    *self._sessions.tick(now_s),
+                    *self._sharing.tick(now_s),
+                    *self._recovery.tick(now_s),
+                    *self._discretion.tick(),
+                ]
             case events.FrameLost(frame_id):
                 if self._serving.origin_of(frame_id) == self._site:
                     self._publishing.lose(frame_id)
                 self._serving.lose(frame_id, now_s)
             case events.FramePublished(signed):
+                self._recovery.publish(signed)
                 actions = self._publishing.publish(signed)
                 self._serving.hold(self._site, self._publishing.kept, now_s)
                 return actions
@@ -245,6 +267,8 @@ class Gossip:
                 if (download := self._transfers.give_up(frame_id)) is not None:
                     refused = Report(node_events.Refused(download.origin, reason, why))
                     return [events.AbandonFrame(frame_id), *self._sharing.abandon(frame_id), refused]
+            case events.ChainBroken(origin) if origin == self._site:
+                return self._recovery.doubt(now_s)
             case events.ChainBroken(origin):
                 was_held = self._transfers.break_chain(origin)
                 return [
@@ -313,6 +337,8 @@ class Gossip:
                 if origin is None:
                     return self._publishing.answer(peer, message)
                 return self._sharing.answer(peer, origin, message, now_s)
+            case messages.NoPath(origin) if origin == self._site:
+                return self._recovery.find_nothing(peer)
             case messages.NoPath(origin):
                 return self._sharing.find_no_path(peer, origin)
             case messages.Follow(origin, held, claimed):
@@ -333,6 +359,8 @@ class Gossip:
     def _hear(self, peer: str, announce: Announce, now_s: float) -> list[Action]:
         """Judge an announcement, and say whose fault it is if it is refused. Raises RefusedError."""
         origin = claimed_origin(announce.body)
+        if origin == self._site and announce.num_more is not None and self._is_flooded:
+            return self._recovery.hear(peer, announce, now_s)
         if origin == self._site:
             recalled = self._announcements.verify_own(peer, origin, announce, self._members[origin])
             return self._publishing.recall(peer, recalled)
@@ -410,8 +438,15 @@ class Gossip:
     def _enter(self, peer: str, hello: Hello, now_s: float) -> list[Action]:
         self._finishing.greet(peer, hello.incarnation)
         self._transfers.open(peer)
+        may_hold_own = (
+            self._is_flooded
+            and peer in self._teachers
+            and hello.known_incarnation_of_you > 0
+            and (common_version(self._membership.terms, hello.terms) or 0) >= messages.RECOVERY_VERSION
+        )
         return [
             *self._discretion.open(peer, hello),
+            *(self._recovery.open(peer, now_s) if may_hold_own else ()),
             *self._publishing.open(peer, _credible(hello.known_incarnation_of_you, self.incarnation), now_s),
             *self._sharing.open(peer),
         ]
@@ -422,6 +457,7 @@ class Gossip:
         self._discretion.close(peer)
         self._transfers.close(peer)
         self._publishing.close(peer)
+        self._recovery.close(peer)
         self._serving.close(peer, now_s)
         gone = node_events.PeerDisconnected(peer, why, self._finishing.statement_of(peer) is not None)
         return [*self._sharing.close(peer, now_s), Report(gone)]

@@ -83,6 +83,8 @@ class Publishing:
         self._statement: Finished | None = None  # once training is over
         self._known: dict[str, int] = {}  # the highest incarnation that each ready peer has seen of this site
         self._credit: dict[str, TokenBucket] = {}  # of peers that claim to know an earlier incarnation
+        self.withheld: set[str] = set()
+        """Ready peers that are told of no frames for now."""
         self._followers: dict[str, None] = {}
         self._waiting: dict[str, CatchUp] = {}
         self._num_answers: dict[str, int] = {}  # since the last frame was published
@@ -103,6 +105,7 @@ class Publishing:
     def close(self, peer: str) -> None:
         """The session with `peer` is over: if it was waiting for an answer, it will ask again."""
         del self._known[peer]
+        self.withheld.discard(peer)
         self._waiting.pop(peer, None)
         self._followers.pop(peer, None)
 
@@ -120,9 +123,14 @@ class Publishing:
         """`peer` no longer needs to be told."""
         self._followers.pop(peer, None)
 
+    def release(self, peer: str) -> list[Action]:
+        """`peer` is no longer `withheld`."""
+        self.withheld.discard(peer)
+        return [*self._announce_to(peer), *self._answer_waiting()]
+
     def _announce_to(self, peer: str) -> list[Action]:
         newest = self._newest
-        if newest is None or newest.version.incarnation < self._known[peer]:
+        if newest is None or newest.version.incarnation < self._known[peer] or peer in self.withheld:
             return []
         self._told_incarnation = max(self._told_incarnation, newest.version.incarnation)
         return [SendPayload(peer, Lane.CONTROL, self._announcement)]
@@ -146,6 +154,12 @@ class Publishing:
                 if peer in self._known:
                     actions += self._announce_to(peer)
         return actions + self._answer_waiting()
+
+    def adopt(self, frames: Sequence[SignedManifest]) -> list[Action]:
+        """These frames, which this site once signed, have been fetched from others, and are all that it has."""
+        self._keep(frames)
+        incarnation = frames[-1].version.incarnation
+        return self._raise_to(incarnation + 1) if incarnation >= self.incarnation else []
 
     def lose(self, frame_id: str) -> None:
         """A frame is no longer in the store, or is damaged: no path may include it."""
@@ -190,6 +204,9 @@ class Publishing:
     def _answer(self, peer: str, request: CatchUp, *, at_any_price: bool) -> list[Action]:
         """Announce a path. If there is none yet, `peer` waits. Unless the path may go `at_any_price`, it also waits if a
         keyframe of the newest version would be cheaper, or is what it asks for."""
+        if peer in self.withheld:
+            self._waiting[peer] = request
+            return []
         self._waiting.pop(peer, None)
         newest = self._newest
         if newest is not None and request.held is not None and request.held >= newest.version:

@@ -429,7 +429,8 @@ class Sharing:
 
     def answer(self, peer: str, origin: str, request: CatchUp, now_s: float) -> list[Action]:
         """`peer` asks for a path of another origin. Raises UnknownPeerError if that origin does not teach it."""
-        if peer not in self._students_of.get(origin, ()):
+        wants_own = peer == origin and self._floods(origin)  # see `recovering`
+        if peer not in self._students_of.get(origin, ()) and not wants_own:
             raise UnknownPeerError(f"{peer} asked for a path of {origin!r}, which does not teach it")
         if path := self._find_path(peer, request, origin):
             return self._tell_path(peer, path, has_all=True)

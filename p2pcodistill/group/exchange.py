@@ -38,6 +38,7 @@ from p2pcodistill.group.link_messages import (
     KeyframeWanted,
     LinksMeasured,
     NodeOrder,
+    OwnFramesRecovered,
     Stepping,
     StopRequested,
     TeachersFinished,
@@ -86,7 +87,7 @@ class RankExchange:
         self._revoked: set[str] = set()
         self._trusted_from: dict[str, Version] = {}
         self._finished: frozenset[str] = frozenset()
-        self._stop_requested = False
+        self._stop_requested = self._has_recovered = False
         self.sums: SumLink | None = None
         """On rank 0: how it asks its node for sums."""
 
@@ -110,6 +111,7 @@ class RankExchange:
                 self._trusted_from | dict.fromkeys(self._revoked, NO_VERSION),
                 known_ages_s,
                 self._finished,
+                self._has_recovered,
             )
 
     def prepare(self, offer: Offer) -> Future[Reference]:
@@ -155,6 +157,8 @@ class RankExchange:
                 self._sender.set_link_rate(rate_bytes_per_s)
             case KeyframeWanted():
                 self._sender.want_keyframe()
+            case OwnFramesRecovered():
+                self._has_recovered = True
             case StopRequested():
                 self._stop_requested = True
             case FrameOffered(offer):

@@ -19,12 +19,12 @@ import torch.distributed as dist
 from torch import nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.selection import add_global_model
+from p2pcodistill.codistill.selection import add_global_model, roster_of
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.privacy import PrivacySpec
-from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, CodistillationConfig, GroupSpec
+from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, CodistillationConfig, FormerMembers, GroupSpec
 from p2pcodistill.config.strict import parse_model
-from p2pcodistill.errors import ConfigError, GroupError, UserError, may_pass
+from p2pcodistill.errors import BeginAgainError, ConfigError, GroupError, UserError, may_pass
 from p2pcodistill.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
 from p2pcodistill.group.job.attach import attach, told_in_one_line
 from p2pcodistill.group.job.key import is_in_job, read_job
@@ -158,7 +158,7 @@ def join(
     exchange = connect(launch, part, others, is_lead=is_lead)
     spec = exchange.spec
     privacy = None if launch is None else launch.privacy
-    run = spec.global_model, spec.site, spec.teachers
+    run = spec.global_model, roster_of(spec.site, spec.teachers, spec.former)
     guarded = private_strategies(private, privacy, model, optimizer, strategies, *run)
     options["strategies"] = guarded or add_global_model(strategies, *run, local)
     codistiller = Codistiller(
@@ -187,13 +187,14 @@ def make_codistiller(
     vocabulary: Mapping[str, int] | None = None,
     site: str = "",
     global_model: GlobalModelConfig | None = None,
+    former: FormerMembers | None = None,
     privacy: PrivacySpec | None = None,
     private: PrivateTraining | None = None,
     **options: Any,
 ) -> Codistiller:
     """What `join` does without a node. `options` are its other keywords, and those of `Codistiller` about the exchange."""
     local = LocalTraining(**{field.name: options.pop(field.name, None) for field in fields(LocalTraining)})
-    added, run = options.get("strategies", ()), (global_model, site, options["teachers"])
+    added, run = options.get("strategies", ()), (global_model, roster_of(site, options["teachers"], former))
     guarded = private_strategies(private, privacy, model, local.optimizer, added, *run)
     options["strategies"] = guarded or add_global_model(added, *run, local)
     if shared is not None:
@@ -230,10 +231,12 @@ def _join_once(spec: GroupSpec) -> None:
 
 
 def find_site() -> str | None:
-    """The run and the site for which this process trains, as `run/site`; None without a node. Raises UserError."""
+    """The run and the site for which this process trains, as `run/site`, followed by a number once training has begun
+    again; None without a node. Raises UserError."""
     with told_in_one_line():
         named = read_group_spec() or (read_job().key if is_in_job() else None)
-    return None if named is None else f"{named.run}/{named.site}"
+    attempt = f"/{named.attempt}" if isinstance(named, GroupSpec) and named.attempt else ""
+    return None if named is None else f"{named.run}/{named.site}{attempt}"
 
 
 def prepare_launch(launch: GroupSpec) -> None:
@@ -293,7 +296,9 @@ def tell_node(spec: GroupSpec, error: BaseException) -> None:
 
     Exit statuses cannot tell it this, because torchrun does not pass them on.
     """
-    if isinstance(error, OSError | UserError) and may_pass(error):
+    if isinstance(error, BeginAgainError):
+        spec.begin_again_path.write_text(f"{error}\n", encoding="utf-8")
+    elif isinstance(error, OSError | UserError) and may_pass(error):
         spec.machine_error_path.write_text(f"{error}\n", encoding="utf-8")
     elif isinstance(error, UserError):
         spec.error_path.write_text(f"{error}\n", encoding="utf-8")

@@ -154,6 +154,11 @@ class TeachersFinished:
     teachers: tuple[str, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class OwnFramesRecovered:
+    """node -> rank: the site's lost frames have been fetched from others. Nothing more of this launch is published."""
+
+
 RankMessage: TypeAlias = (
     Joined | FrameReady | ReferenceReady | ChainBroken | EventHappened | Stepping | Left | SumAsked
 )
@@ -167,6 +172,7 @@ NodeOrder: TypeAlias = (
     | StopRequested
     | TeachersFinished
     | SumAnswered
+    | OwnFramesRecovered
 )
 """What the node sends after its welcome."""
 NodeMessage: TypeAlias = Welcome | NodeOrder

@@ -12,6 +12,7 @@ from p2pcodistill.config.proxy import choose_proxy
 from p2pcodistill.config.site import (
     CodistillationConfig,
     ExchangeSpec,
+    FormerMembers,
     FramesConfig,
     GroupSpec,
     NodeConfig,
@@ -26,7 +27,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model
 from p2pcodistill.privacy.ledger import require_ready
-from p2pcodistill.runfolder import RunFolder, RunPaths, require_same_run
+from p2pcodistill.runfolder import RunFolder, RunPaths, require_same_run, stage_of
 from p2pcodistill.sums.party import Party
 from p2pcodistill.sums.rules import Rules, with_sums
 from p2pcodistill.sums.shelf import FolderShelf
@@ -68,6 +69,8 @@ class RunDescription(StrictModel):
     """Whether the site's file has that table. Its keys may change."""
     privacy: bool = False
     """Likewise. The ledger holds what may not change."""
+    stage: int = 1
+    """Of the global model. In a later one, so may the members, the data and the training."""
     task: TaskConfig
     training: TrainingConfig
     codistillation: CodistillationConfig
@@ -117,6 +120,7 @@ class SitePlan:
             peer.name: PeerEndpoint(keys[peer.name], peer.address if peer.name in self.dialled else None)
             for peer in config.peers
         }
+        self._stage = 1 if config.global_model is None else config.global_model.stage
         self.run_folder = run_folder_of(config, base_folder)
         place = members.index(config.name) if trains else 0
         self.task = config.task.located_in(base_folder).of_member(place, len(self.training_members))
@@ -231,12 +235,15 @@ class SitePlan:
 
     def _tolerance(self) -> dict[str, Any]:
         tables = ("task", "training", "codistillation", "frames", "group")
+        of_a_stage = ["stage", "members", "topology", "training", "frames", "group"]
+        of_a_stage += [f"task.{key}" for key in self.task.not_of_the_model]
         return {
             "defaults": {table: defaults_of(getattr(self._config, table)) for table in tables}
-            | {"global_model": False, "privacy": False},
+            | {"global_model": False, "privacy": False, "stage": 1},
             "may_change": [
                 *(("members", "topology") if self._config.consortium else ()),
                 "codistillation",
+                *(of_a_stage if self._stage > stage_of(self.run_folder) else ()),
                 *(f"training.{key}" for key in _INTERVALS),
             ],
         }
@@ -250,6 +257,7 @@ class SitePlan:
             topology=self._graph.digest.hex(),
             global_model=config.global_model is not None,
             privacy=config.privacy is not None,
+            stage=self._stage,
             task=config.task,
             training=config.training,
             codistillation=config.codistillation,
@@ -282,6 +290,11 @@ class SitePlan:
             codistillation=config.codistillation,
             frames=config.frames,
             global_model=config.global_model,
+            former=FormerMembers(
+                revoked=config.revoked,
+                retired=config.retired,
+                withdrawals=tuple(token.partition("/")[0] for token in config.withdrawals),
+            ),
             sums=config.sums,
         )
 

@@ -108,7 +108,7 @@ class Node:
         standing = None if config.consortium is None else Standing(config, base_folder)
         config = config if standing is None else standing.among_members(config)
         self._subscriber, self._has_trained = subscriber, has_trained
-        self._config, self._base_folder = config, base_folder
+        self._config, self._base_folder, self._withdrawals = config, base_folder, config.withdrawals
         self._plan = plan = SitePlan(config, base_folder=base_folder)
         self._transport = ZeroMQTransport(
             plan.identity,
@@ -198,13 +198,15 @@ class Node:
 
     def successor(self) -> Node:
         """The node that goes on after this one has ended with RESTARTING. Raises UserError."""
+        config = self._config if self._members is None else self._members.standing.among_members(self._config)
+        is_void = config.global_model is not None and config.withdrawals != self._withdrawals
         return Node(
             self._config,
             base_folder=self._base_folder,
             subscriber=self._subscriber,
             reload=self._reload,
             # The reference loop finds that it has finished, and takes in what new members bring. A script might begin anew.
-            has_trained=self._has_trained and self._config.has_own_training,
+            has_trained=self._has_trained and config.has_own_training and not is_void,
         )
 
     async def run(self) -> Outcome:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -66,6 +67,8 @@ class Signer:
         self._idle = asyncio.Event()
         self._idle.set()
         self._launch = 0
+        self._muted_launch: float = -1
+        """The frames of launches up to this one are refused."""
         self._last: Version | None = None
         """The version of this launch's newest frame, the only one that a delta frame can build on."""
 
@@ -74,6 +77,14 @@ class Signer:
         self._launch += 1
         self._last = None
         self._waiting.clear()
+
+    def mute(self) -> None:
+        """Refuse all frames of the ranks until `unmute`."""
+        self._muted_launch, self._last = math.inf, None
+
+    def unmute(self, *, at_once: bool) -> None:
+        """Publish again: `at_once`, or from the next launch on."""
+        self._muted_launch = self._launch - at_once
 
     def submit(self, ready: FrameReady | ReferenceReady, source: Path) -> None:
         """Queue a frame for `run`."""
@@ -107,9 +118,11 @@ class Signer:
             async with self._gossip_lock:  # incarnation and chains stay what they are
                 if isinstance(ready, ReferenceReady):
                     await self._keep(frame, ready.origin, Version(ready.incarnation, ready.step))
+                elif launch <= self._muted_launch:
+                    self._store.medium.discard(source)
                 elif launch == self._launch:
                     await self._publish(frame, ready.base_step)
-            accepted = True
+                accepted = launch > self._muted_launch
         except FileNotFoundError:
             if launch == self._launch:
                 raise

@@ -29,6 +29,7 @@ from p2pcodistill.group.link_messages import (
     FrameOffered,
     KeyframeWanted,
     LinksMeasured,
+    OwnFramesRecovered,
     TeachersFinished,
     VersionKnown,
 )
@@ -186,8 +187,8 @@ class Site:
             await self._feed_locked(gossip.KeyframeUnavailable())
 
     async def break_chain(self, broken: ChainBroken) -> None:
-        """The ranks could not decode a teacher's checkpoint."""
-        if broken.origin != self._role.name and self.offers.is_broken_by(broken):
+        """The ranks could not decode a teacher's checkpoint, or the site's own."""
+        if self.offers.is_broken_by(broken):
             await self.feed(gossip.ChainBroken(broken.origin))
 
     async def ask_sum(self, asked: SumAsked) -> None:
@@ -254,6 +255,14 @@ class Site:
             case gossip.DropChain(origin):
                 self.offers.withdraw(origin)
                 store.drop(origin)
+            case gossip.DropOwnChain():
+                self.signer.mute()
+                self.offers.withdraw(self._role.name)
+                store.drop(self._role.name)
+            case gossip.OfferOwnChain():
+                self.offers.extend(self._role.name)
+                self.signer.unmute(at_once=not world.lead.is_heard)
+                await world.lead.send(OwnFramesRecovered())
             case gossip.KeepStatement(statement):
                 if self._kept is not None:
                     await world.aside(self._kept.keep, statement)

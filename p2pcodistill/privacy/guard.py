@@ -65,6 +65,9 @@ class GuardedGlobalModel(GlobalModel):
         self._require_charged(super().published_steps)
         return self._num_charged()
 
+    def _num_spent(self) -> int:
+        return self._num_charged()
+
     def _require_charged(self, num_steps: int) -> None:
         if num_steps > self._num_charged():
             raise ConfigError(

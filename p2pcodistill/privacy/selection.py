@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import torch
 from torch import nn
@@ -22,8 +22,7 @@ def private_strategies(
     optimizer: torch.optim.Optimizer | None,
     added: Sequence[Strategy],
     config: GlobalModelConfig | None,
-    site: str,
-    schedule: Sequence[Mapping[str, float]],
+    roster: Roster,
 ) -> list[Strategy]:
     """All strategies of a private site; none for another. Raises ConfigError unless the site's file and its script both ask
     for privacy, or neither does."""
@@ -43,4 +42,4 @@ def private_strategies(
         raise ConfigError(
             "with [privacy], strategies= is not covered, since they see private batches: remove it"
         )
-    return [private.prepare(model, optimizer, spec, config, Roster(site, [*schedule[0]]))]
+    return [private.prepare(model, optimizer, spec, config, roster)]

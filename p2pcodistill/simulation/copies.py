@@ -35,9 +35,9 @@ from torch import nn
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.site import CodistillationConfig, FramesConfig
+from p2pcodistill.config.site import CodistillationConfig, FormerMembers, FramesConfig
 from p2pcodistill.config.sums import SumsConfig
-from p2pcodistill.errors import GroupError
+from p2pcodistill.errors import BeginAgainError, GroupError, UserError
 from p2pcodistill.group.joining import Join, make_codistiller
 from p2pcodistill.group.link_messages import NodeOrder, StopRequested
 from p2pcodistill.simulation.faults import absentees, impostor_of
@@ -80,7 +80,8 @@ class Copies:
     perfect (see `simulation.processes.links`), by default those of the topology's file. `on_event` gets all events of
     the sites, as
     (virtual seconds, site, event). `forget` has to delete what a site's student has saved; it is called when a new machine
-    takes the site's place.
+    takes the site's place. So has `drop_checkpoints`, if given, which is called instead when a site has to begin again.
+    With `on_failure`, a site whose student raises a UserError goes down, and the others go on.
 
     With `global_model`, students train one. Nothing waits in virtual time: while its site is held, a student is not called.
     Its last update calls `Codistiller.finish`, and its model is the global one when `run` returns. With `sums`, a
@@ -109,6 +110,8 @@ class Copies:
         on_event: OnEvent = lambda _time_s, _site, _event: None,
         on_fault: Callable[[float, FaultConfig], None] = lambda _time_s, _fault: None,
         forget: Callable[[str], None] = lambda _site: None,
+        drop_checkpoints: Callable[[str], None] | None = None,
+        on_failure: Callable[[str, UserError], None] | None = None,
     ) -> None:
         if global_model is not None:
             topology = FloodedTopology(topology)
@@ -125,13 +128,12 @@ class Copies:
         self._expected = [member for member in topology.members if member not in absent]
 
         def ranks_of(site: VirtualNode, student: str) -> _TrainingRanks:
-            site.sum_rules = sums and Rules.of(sums, global_model, topology.members)
             site.ranks = _TrainingRanks(
                 site,
                 student,
                 topology,
                 make_student,
-                forget,
+                _Hooks(forget, drop_checkpoints or forget, on_failure),
                 _Tables(
                     codistillation or CodistillationConfig(), frames or FramesConfig(), global_model, sums
                 ),
@@ -140,6 +142,7 @@ class Copies:
                 self.network.clock,
                 seed=_seed_of(self.network.settings.seed, student),
             )
+            site.sum_rules = site.ranks.sum_rules()
             return site.ranks
 
         self._progress: list[tuple[int, int]] = []
@@ -170,6 +173,26 @@ class Copies:
             self.network.run(until_s, is_over=self._is_over)
         finally:
             restore_random_states(own, _CPU)
+
+    def revoke(self, member: str, *, keeps_contribution: bool = False) -> None:
+        """Shut `member` out of a global model: the others' nodes restart, and train again without it unless it
+        `keeps_contribution`. Call `run` again if it has returned."""
+        self.network.sites[member].kill()
+        self.network.remove(member)
+        self._expected = [name for name in self._expected if name != member]
+        for name, site in self.network.sites.items():
+            site.shut_out[member] = keeps_contribution
+            site.sum_rules = self._ranks[name].sum_rules()
+            if site.is_up:
+                site.leave()
+                site.start()
+
+    def go_on(self) -> None:
+        """Begin the next stage of a global model: all nodes restart, without their training checkpoints. Then call `run`."""
+        for name, site in self.network.sites.items():
+            site.kill()
+            self._ranks[name].enter_next_stage()
+            site.sum_rules = self._ranks[name].sum_rules()
 
     def _is_over(self) -> bool:
         progress = [(ranks.num_launches, ranks.num_steps) for ranks in self._ranks.values()]
@@ -209,6 +232,12 @@ class _Tables(NamedTuple):
     sums: SumsConfig | None
 
 
+class _Hooks(NamedTuple):
+    forget: Callable[[str], None]
+    drop_checkpoints: Callable[[str], None]
+    on_failure: Callable[[str, UserError], None] | None
+
+
 class _TrainingRanks:
     """The `Ranks` of a site with a student that really trains."""
 
@@ -218,7 +247,7 @@ class _TrainingRanks:
         student: str,
         topology: Topology,
         make_student: MakeStudent,
-        forget: Callable[[str], None],
+        hooks: _Hooks,
         tables: _Tables,
         step_time_s: Callable[[], float],
         teacher_time_ratio: float,
@@ -227,7 +256,7 @@ class _TrainingRanks:
         seed: int,
     ) -> None:
         self._site, self._name, self._topology = site, student, topology
-        self._make_student, self._forget = make_student, forget
+        self._make_student, self._hooks = make_student, hooks
         self._codistillation, self._frames, self._global_model, self._sums = tables
         self._step_time_s, self._teacher_time_ratio = step_time_s, teacher_time_ratio
         self._clock, self._seed = clock, seed
@@ -238,6 +267,7 @@ class _TrainingRanks:
         self._device = _CPU
         self._random_states: dict[str, Any] = {}
         self._on_stopped: Callable[[], None] | None = None
+        self._last_reason = ""
         self.student: Student | None = None
         self.has_finished = self._has_updated_last = False
 
@@ -266,6 +296,24 @@ class _TrainingRanks:
         self._random_states = random_states(self._device)
         self._wait()
 
+    def enter_next_stage(self) -> None:
+        """While the site is down."""
+        assert self._global_model is not None, "only a global model has stages"
+        self._global_model = self._global_model.model_copy(update={"stage": self._global_model.stage + 1})
+        self._hooks.drop_checkpoints(self._name)
+
+    def sum_rules(self) -> Rules | None:
+        """Those of the site's next start."""
+        if self._sums is None:
+            return None
+        return Rules.of(self._sums, self._global_model, self._topology.members, self._former.revoked)
+
+    @property
+    def _former(self) -> FormerMembers:
+        revoked = tuple(name for name, is_retired in self._site.shut_out.items() if not is_retired)
+        retired = tuple(name for name in self._site.shut_out if name not in revoked)
+        return FormerMembers(revoked=revoked, retired=retired, withdrawals=revoked)
+
     def kill(self) -> None:
         """See `virtual.ranks.Ranks`."""
         self._launch += 1
@@ -285,7 +333,7 @@ class _TrainingRanks:
 
     def forget(self) -> None:
         """See `virtual.ranks.Ranks`."""
-        self._forget(self._name)
+        self._hooks.forget(self._name)
 
     def slow_down(self, factor: float) -> None:
         """See `virtual.ranks.Ranks`. Takes effect after the current step."""
@@ -308,6 +356,7 @@ class _TrainingRanks:
             clock=lambda: self._clock.now_s,
             site=name,
             global_model=self._global_model,
+            former=self._former,
             sleep=None,
             sums=self._sums
             and SumSetup(self._sums, self._exchange and self._exchange.sums, num_rows=options.get("weight")),
@@ -324,14 +373,32 @@ class _TrainingRanks:
     def _update(self, launch: int) -> None:
         if launch != self._launch or self.student is None:
             return
+        try:
+            self._advance(self.student)
+        except BeginAgainError as error:
+            if str(error) == self._last_reason:
+                raise
+            self._last_reason = str(error)
+            self._hooks.drop_checkpoints(self._name)
+            (self._on_stopped or self._site.launch)()
+        except UserError as error:
+            if self._hooks.on_failure is None:
+                raise
+            self._hooks.on_failure(self._name, error)
+            self._site.kill()
+            self.has_finished = True
+
+    def _advance(self, student: Student) -> None:
         restore_random_states(self._random_states, self._device)
         codistiller = self._codistiller
-        is_preparing = getattr(self.student, "is_preparing", False) and not self._has_updated_last
+        is_preparing = getattr(student, "is_preparing", False) and not self._has_updated_last
         if codistiller is not None and not is_preparing:
             codistiller.poll()
         if is_preparing or not (self._has_updated_last or (codistiller is not None and codistiller.is_held)):
-            self._has_updated_last = not self.student.update()
+            self._has_updated_last = not student.update()
         self._random_states = random_states(self._device)
+        if codistiller is not None and not codistiller.is_held:
+            self._last_reason = ""
         if not self._has_updated_last or (codistiller is not None and codistiller.is_held):
             self._wait()
             return

@@ -274,6 +274,13 @@ class Exchanging(Teaching):
         A library's loop may only know them once training begins. Raises ConfigError like `join`.
         """
 
-    def take_start(self) -> None:
+    def describe_data(self, digest: str) -> None:
+        """Before the first `poll`: a `digest` of the site's training data, by which it notices when they change. It stays at
+        the site."""
+
+    def take_start(self, made_with: Sequence[str] = ()) -> None:
         """Before the first `poll`, on every rank: the model's weights as they are now are the start, in place of those with
-        which it joined. All members need the same. A start that a training checkpoint holds is kept."""
+        which it joined. All members need the same. A start that a training checkpoint holds is kept.
+
+        If one of the members that the weights were `made_with` is revoked, training begins again.
+        """

@@ -180,6 +180,14 @@ class RelayStopped(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class ContributionSought(Event):
+    """`peer` holds a contribution of this site that its own disk lacks, and which the site now fetches."""
+
+    name: ClassVar[str] = "contribution-sought"
+    peer: str
+
+
+@dataclass(frozen=True, slots=True)
 class RelayReads(Event):
     """The member `relay`, which only relays, has to read what it passes on for the `older` members, as their release cannot
     encrypt through it. It may be among them itself; if there are none, that is over. `is_refused`: this site

@@ -22,6 +22,7 @@ from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.ema import MovingAverage
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks import CustomTaskConfig
+from p2pcodistill.data.digest import digest_of_data
 from p2pcodistill.errors import GroupError
 from p2pcodistill.group.device import require_same_device
 from p2pcodistill.group.joining import Join as Join
@@ -125,6 +126,8 @@ class Training:
                 for name, task in spec.teacher_tasks.items()
             },
         )
+        if self._rank == 0 and (exchanging := self._codistiller.exchanging) is not None:
+            exchanging.describe_data(digest_of_data(spec.task.data))
         seed_random_states(config.seed, reader)
         if checkpoint is not None:
             self._resume(checkpoint)

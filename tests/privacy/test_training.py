@@ -293,9 +293,10 @@ def test_after_a_crash_a_site_spends_what_is_left_and_all_end_with_one_model(
     faults += [] if fault == "replace" else [{"kind": "restart", "sites": ("north",), "at_s": 5.0}]
     run = Run(tmp_path, tables, faults)
     charged = [event.num_charged for event in run.of(PrivacySpent, "north")]
-    assert (
-        charged == sorted(charged) and charged[-1] == 20 and len(charged) == 20 + 2
-    )  # and one at each launch
+    num_launches = (
+        3 if fault == "replace" else 2
+    )  # a new machine launches again once it has its contribution back
+    assert charged == sorted(charged) and charged[-1] == 20 and len(charged) == 20 + num_launches
     assert len({run.of(GlobalModelFinished, name)[-1].digest for name in run.specs}) == 1
     assert run.of(Evaluated, "north")[-1].metrics["auc"] > 0.8
 

@@ -16,6 +16,7 @@ from p2pcodistill.group.link_messages import (
     StopRequested,
 )
 from p2pcodistill.group.orphans import adopt_orphans
+from p2pcodistill.node.attempts import Attempts
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.workers.base import NodeHooks
 from p2pcodistill.node.workers.supervise import StopSwitch, Supervisor, first_of
@@ -43,6 +44,8 @@ class LaunchedWorkers:
         self._link = NodeLink(folder.link_pointer)
         self._supervisor = Supervisor(config.group, events, folder.group_spec, folder.group_log, stop)
         self._left = asyncio.Event()
+        self._attempts = Attempts(folder)
+        self._stage = 1 if config.global_model is None else config.global_model.stage
 
     @property
     def is_heard(self) -> bool:
@@ -56,11 +59,14 @@ class LaunchedWorkers:
     async def run(self) -> bool:
         """See `Workers`."""
         adopt_orphans()
+        await asyncio.to_thread(self._attempts.enter, self._stage)
         try:
             address = self._link.open()
             async with asyncio.TaskGroup() as tasks:
                 pump = tasks.create_task(self._pump(), name="link")
-                finished = await self._supervisor.run(lambda: self._prepare(address), self._ask_to_stop)
+                finished = await self._supervisor.run(
+                    lambda: self._prepare(address), self._ask_to_stop, self._attempts.begin_again
+                )
                 if self._link.joined:  # the last messages of rank 0 may still be on their way
                     await first_of(self._left, self._stop.at_once, timeout_s=LAST_WORDS_TIMEOUT_S)
                 pump.cancel()
@@ -73,7 +79,8 @@ class LaunchedWorkers:
         await self._node.begin_launch()
         token = secrets.token_hex(8)
         self._link.expect(token)
-        return self._plan.group_spec(self._folder, link_address=link_address, link_token=token)
+        spec = self._plan.group_spec(self._folder, link_address=link_address, link_token=token)
+        return spec.model_copy(update={"attempt": self._attempts.number})
 
     async def _ask_to_stop(self) -> bool:
         """Ask the ranks to write a checkpoint and exit. False if none has joined, so that there is nothing to lose."""

@@ -123,22 +123,35 @@ class Supervisor:
         self,
         prepare: Callable[[], Awaitable[GroupSpec]],
         ask_to_stop: Callable[[], Awaitable[bool]],
+        begin_again: Callable[[], None] = lambda: None,
     ) -> bool:
         """Run the workers. Returns True if they finished, and False if they were stopped.
 
         `prepare` returns the specification of each launch. `ask_to_stop` asks the ranks to stop, and returns whether there
         is anyone to wait for. Workers that have run for long (STEADY_S) start counting their restarts again from zero.
+        Workers that have to `begin_again` are launched anew after that call, unless they gave the same reason the last time.
 
         Raises GroupError if a rank met a problem that only the user can fix, and MachineError if workers cannot be killed.
         After `max_restarts` restarts, raises MachineError if the machine was at fault the last time, and otherwise
         CrashLoopError, with the end of their log.
         """
-        num_restarts = 0
+        num_restarts, last_reason = 0, None
         while True:
             spec = await prepare()
             begun_s = time.monotonic()
             end = await self._run_once(spec, num_restarts, ask_to_stop)
             status, last_words = end.status, end.last_words
+            if status != 0 and spec.begin_again_path.exists():
+                reason = spec.begin_again_path.read_text(encoding="utf-8").strip()
+                await asyncio.to_thread(begin_again)
+                if reason == last_reason:  # a script has checkpoints of its own
+                    self._events.write(GroupExited(exit_status=status, restart_in_s=None))
+                    raise GroupError(reason)
+                self._events.write(GroupExited(exit_status=0, restart_in_s=None))
+                if self._stop.requested.is_set():
+                    return False
+                last_reason = reason
+                continue
             if status != 0 and spec.error_path.exists():  # another launch would fail in the same way
                 self._events.write(GroupExited(exit_status=status, restart_in_s=None))
                 # The file is empty if the disk was full.

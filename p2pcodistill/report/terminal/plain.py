@@ -27,6 +27,7 @@ from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     AdmissionAwaited,
     ConfigReloaded,
+    ContributionSought,
     GroupExited,
     GroupHung,
     GroupStalled,
@@ -259,6 +260,8 @@ def _news(event: Event, progress: SiteState) -> str | None:
             )
         case PeerConnected(peer, str(relay)):
             return f"is connected with {peer} through {relay}, encrypted from end to end"
+        case ContributionSought():
+            return f"has lost what it has contributed: fetches that from {event.peer}, and goes on from there"
         case RelayReads():
             return f"{'warning: ' if event.older else ''}{event.in_words(progress.site)}"
         case RelayStarted():

@@ -68,6 +68,8 @@ class VirtualNode:
         """To be set before the run, for a site with `[sums]`."""
         self._shelf: dict[SumId, Own | Kept] = {}
         self.num_starts = 0
+        self.shut_out: dict[str, bool] = {}
+        """The members that it refuses from its next start on, each with whether it has retired."""
         self._role, self._around = role, surroundings
         self._clock, self._scale = surroundings.clock, surroundings.settings.bytes_scale
         self._site: Site | None = None
@@ -108,14 +110,21 @@ class VirtualNode:
         )
         role, rules = self._role, self.sum_rules
         party = rules and Party(role.name, role.run, role.identity, role.members, rules, self._shelf)
-        self._site = site = Site(role, world, party=party)
+        self._site = Site(role, world, party=party)
         neighbours = list(dict.fromkeys((*self.teachers, *self.students)))
         self.report(NodeStarted(self.name, self._role.run, "virtual", self.store.incarnation, neighbours, 0))
-        self._run(Site.begin_launch)
-        self.ranks.launch(site.offers.newest())
+        for member, is_retired in self.shut_out.items():
+            self._run(Site.feed, gossip.MemberRevoked(member, "it has left the run", is_retired))
+        self.launch()
         for link in self.links.values():
             link.attach(self.name, self)
         clock.call_later(TICK_S, self._tick, self.num_starts)
+
+    def launch(self) -> None:
+        """Launch the group of a node that is running."""
+        assert self._site is not None, "the node is up"
+        self._run(Site.begin_launch)
+        self.ranks.launch(self._site.offers.newest())
 
     def kill(self) -> None:
         """End node and group at once, as `kill -9` does. The store is kept. Does nothing if it is down."""

@@ -115,6 +115,10 @@ class VirtualRun:
             site.end()
         self._require_all_faults()
 
+    def remove(self, member: str) -> None:
+        """`run` no longer starts this site."""
+        self._absent |= {member}
+
     @property
     def has_pending_faults(self) -> bool:
         """Whether there are faults that have not happened yet."""

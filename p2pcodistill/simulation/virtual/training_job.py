@@ -7,6 +7,8 @@ from pathlib import Path
 
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.group.device import choose_device
+from p2pcodistill.node.attempts import Attempts
+from p2pcodistill.runfolder import RunPaths
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.faults import told
 from p2pcodistill.simulation.files import NodeFiles, simulator_events
@@ -89,6 +91,9 @@ class TrainingJob:
             on_event=self._note_event,
             on_fault=self._note_fault,
             forget=lambda name: replace_machine(places[name]),
+            drop_checkpoints=lambda name: Attempts(
+                RunPaths(spec_of_node(places[name]).training_folder.parent)
+            ).begin_again(),
         )
 
     def run(self) -> None:

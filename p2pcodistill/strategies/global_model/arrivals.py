@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
 from p2pcodistill.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.checkpoint.initial_weights import Start
-from p2pcodistill.checkpoint.manifest import is_overtaken
+from p2pcodistill.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.snapshot import START
-from p2pcodistill.errors import MalformedError, RefusedError, SchemaMismatchError
-from p2pcodistill.strategies.global_model.contribution import Contribution, Layout
+from p2pcodistill.errors import MalformedError, NonFiniteError, RefusedError, SchemaMismatchError
+from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note, are_finite, rms
 
 if TYPE_CHECKING:
     from p2pcodistill.codistill.exchange import Exchange, Inbox
@@ -24,11 +24,11 @@ MAX_FAILURES = 30
 
 
 class OtherStartError(SchemaMismatchError):
-    """A contribution is to another start than this site's. If it `has_trained`, it is not empty."""
+    """A contribution, which has this `note`, is to another start than this site's."""
 
-    def __init__(self, why: str, *, has_trained: bool) -> None:
+    def __init__(self, why: str, note: Note) -> None:
         super().__init__(why)
-        self.has_trained = has_trained
+        self.note = note
 
 
 class Arrivals:
@@ -41,31 +41,35 @@ class Arrivals:
         self._fitting: dict[str, object] = {}
         self._num_failures: dict[str, int] = {}
         self._retry_s: dict[str, float] = {}
-        self.revoked: set[str] = set()
-        """Members whose key is not trusted, or who have published nothing under their new one."""
+        self._newest: Mapping[str, Version] = {}
+        self.shut_out: set[str] = set()
+        """Members whose key is not trusted, or who have published nothing under their new one. What the node still offers
+        of them counts."""
 
     def is_decoding(self, member: str) -> bool:
         """Whether frames of `member` are on their way from the node."""
         return member in self._decoding
 
+    def is_newer_coming(self, member: str) -> bool:
+        """Whether `member` has announced a version that has not been taken yet."""
+        taken = self._settled.get(member)
+        return member in self._newest and (taken is None or taken.version < self._newest[member])
+
     def take(self, inbox: Inbox, now_s: float) -> Iterator[tuple[Offer, Contribution | RefusedError]]:
         """What has been decoded since the last call, or why it is refused. Never waits."""
-        self.revoked = {
+        self._newest = inbox.newest
+        self.shut_out = {
             name
             for name, first in inbox.trusted_from.items()
             if name not in inbox.offers or is_overtaken(inbox.offers[name].version, first)
         }
         for name in self._members:
             offer = inbox.offers.get(name)
-            if name in self.revoked:
-                self._settled.pop(name, None)  # it is read again if the member is restored
-            elif offer is not None and name not in self._decoding and self._is_due(offer, now_s):
+            if offer is not None and name not in self._decoding and self._is_due(offer, now_s):
                 self._decoding[name] = offer, self._exchange.prepare(offer)
             if name not in self._decoding or not self._decoding[name][1].done():
                 continue
             offer, decoded = self._decoding.pop(name)
-            if name in self.revoked:
-                continue
             result: Contribution | RefusedError
             try:
                 result = self._read(name, decoded.result())
@@ -92,15 +96,17 @@ class Arrivals:
             reference.aliases,
             None if start is None or not start.numel() else raw_bytes(start).numpy().tobytes(),
         )
-        if outline == self._fitting.get(member):  # the checks take longer than decoding adapters
-            return self._layout.from_reference(reference)
-        self._layout.schema.check(reference.schema)
+        is_known = outline == self._fitting.get(member)  # the checks take longer than decoding adapters
+        if not is_known:
+            self._layout.schema.check(reference.schema)
         contribution = self._layout.from_reference(reference)
-        if not self._start.is_same(start):
+        if not (math.isfinite(rms(contribution.amounts_N)) and are_finite(contribution.buffers)):
+            raise NonFiniteError("its contribution is not finite")
+        if not is_known and not self._start.is_same(start):
             raise OtherStartError(
                 "it began with other weights than this site: give all sites the same training.seed or, in a script, call "
                 "torch.manual_seed with the same number before the model is built",
-                has_trained=contribution.note.num_exchanges > 0,
+                contribution.note,
             )
         self._fitting[member] = outline
         return contribution

@@ -5,7 +5,8 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Mapping
-from dataclasses import astuple, dataclass, fields
+from dataclasses import dataclass, field, fields, replace
+from typing import Any
 
 import msgpack
 import torch
@@ -15,14 +16,14 @@ from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.snapshot import MAX_NOTE_BYTES, NOTE, START, Schema, Snapshot
 from p2pcodistill.config.global_model import MAX_WEIGHT
 from p2pcodistill.errors import MalformedError
+from p2pcodistill.strategies.global_model.history import MAX_COUNT, Heard, History
 
 HIDDEN_SHARE = 0.035
 """The error (rms) that compression may leave in a contribution, relative to its size. Later frames make up for it."""
 MAX_CLASSES = MAX_NOTE_BYTES // 2
 _IMPORTANCE = "p2pcodistill.importance"
-_NOTE_BLOCK_BYTES = 256
-"""Notes are padded to a multiple of this: a delta frame needs tensors of the same shapes as the frame before."""
-MAX_COUNT = 1 << 48
+_MIN_NOTE_BYTES = 1024
+"""Notes are padded to this times a power of two: a delta frame needs tensors of the same shapes as the frame before."""
 _MAX_DIGEST_CHARACTERS = 64
 _NUM_FIRST_FIELDS = 11
 """A note has at least the fields up to `digest`."""
@@ -35,8 +36,9 @@ class Note:
     serial: int = 0
     """Counts the notes of this member."""
     step: int = 0
-    """The updates that have gone into the contribution."""
+    """The updates that have gone into the contribution in this stage of the run."""
     num_exchanges: int = 0
+    """How often the contribution has changed."""
     num_steps: int = 0
     """The updates that the member will make in all; 0 if it does not know."""
     interval_steps: int = 1
@@ -52,11 +54,30 @@ class Note:
     discarded_progress: float = 0.0
     """How far its weights moved in its last interval, if it discarded that as too far."""
 
+    history: History = field(default_factory=History)
+
+    @property
+    def version(self) -> Heard:
+        """What others remember of the contribution when they train on it."""
+        return Heard(self.history.line, self.num_exchanges)
+
+    @property
+    def done_share(self) -> float:
+        """How much of its training in this stage the member has done, if it has told how much that is."""
+        return (
+            min(1.0, self.step / self.num_steps) if self.num_steps else float(self.is_final and self.step > 0)
+        )
+
+    def with_history(self, **changes: Any) -> Note:
+        """This note, with these fields of its history replaced."""
+        return replace(self, history=replace(self.history, **changes))
+
     def encode(self) -> Tensor:
         """The tensor called `NOTE`."""
-        body = msgpack.packb(astuple(self))
-        padded = bytearray(body + bytes(-len(body) % _NOTE_BLOCK_BYTES))
-        return torch.frombuffer(padded, dtype=torch.uint8)
+        plain = [getattr(self, each.name) for each in fields(self)[:-1]]
+        body = msgpack.packb([*plain, self.history.encode()])
+        num_bytes = max(_MIN_NOTE_BYTES, 1 << (len(body) - 1).bit_length())
+        return torch.frombuffer(bytearray(body.ljust(num_bytes, b"\0")), dtype=torch.uint8)
 
     @classmethod
     def decode(cls, tensor: Tensor | None) -> Note:
@@ -72,6 +93,8 @@ class Note:
         known = values[: len(_FIELD_TYPES)] if type(values) is list else []
         if [*map(type, known)] != _FIELD_TYPES[: max(len(known), _NUM_FIRST_FIELDS)]:
             raise MalformedError("the note of its contribution cannot be read")
+        if len(known) == len(_FIELD_TYPES):
+            known[-1] = History.decode(known[-1])
         note = cls(*known)
         counts = (note.serial, note.step, note.num_exchanges, note.num_steps, note.interval_steps - 1)
         if not (
@@ -84,7 +107,7 @@ class Note:
         return note
 
 
-_FIELD_TYPES = [type(field.default) for field in fields(Note)]
+_FIELD_TYPES = [*(type(each.default) for each in fields(Note)[:-1]), bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,3 +202,8 @@ class Layout:
 def rms(values: Tensor) -> float:
     """The root mean square; 0 of nothing."""
     return float(torch.linalg.vector_norm(values, dtype=torch.float32)) / math.sqrt(max(1, values.numel()))
+
+
+def are_finite(buffers: Mapping[str, Tensor]) -> bool:
+    """Whether all their values are."""
+    return all(bool(buffer.isfinite().all()) for buffer in buffers.values())

@@ -16,9 +16,18 @@ def describe_global_model(folder: Path, finished: GlobalModelFinished) -> None:
         name: {
             "step": step,
             "weight": finished.weights[name],
-            "has_finished": name not in finished.unfinished,
+            "has_finished": name not in (*finished.unfinished, *finished.retired, *finished.refused),
         }
         for name, step in finished.steps.items()
     }
-    description = {"digest": finished.digest, "members": members, "left_out": finished.left_out}
+    description = {
+        "digest": finished.digest,
+        "members": members,
+        "left_out": finished.left_out,
+        "stage": finished.stage,
+        "lineage": [{"stage": int(stage), "digest": digest} for stage, digest in finished.lineage.items()],
+        "trained_again_without": finished.without,
+        "retired": finished.retired,
+        "capped": finished.capped,
+    }
     write_durably(folder / GLOBAL_MODEL_FILE, json.dumps(description, indent=2).encode() + b"\n")

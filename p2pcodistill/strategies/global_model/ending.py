@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import dataclass, replace
 
 from torch import Tensor
 
+from p2pcodistill.errors import GroupError
+from p2pcodistill.strategies.global_model.absence import unsettled
+from p2pcodistill.strategies.global_model.contribution import Note
 from p2pcodistill.strategies.global_model.member import Member
 from p2pcodistill.strategies.global_model.total import digest_of
 from p2pcodistill.telemetry.training_events import GlobalModelFinished
 
 CONFIRMATION_WAIT_S = 30.0
-"""The longest wait for the others to say that they have the same model, if `wait_s` is not shorter."""
+"""The longest wait for the others to say that they have the same model, once most have, or if they have another one."""
 ECHO_WAIT_S = 60.0
 """The longest wait for this site's own last frame to come back from its node. A full disk may have lost it, so it is then
 published again without compression, which leaves no doubt about what it decodes to."""
@@ -19,11 +23,13 @@ published again without compression, which leaves no doubt about what it decodes
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The global model with which a site ends."""
+    """The global model with which a site ends. Sites with the same `recipe` have added up the same versions, and their
+    weights differ by no more than the last bits of their starts."""
 
     weights_N: Tensor
     buffers: dict[str, Tensor]
     digest: str
+    recipe: str
 
 
 class Ending:
@@ -34,37 +40,63 @@ class Ending:
         self._begun_s = member.clock()
         self._has_echo = False
         self._result: Result | None = None
+        self._flaw: str | None = None
         self._confirming_s = 0.0
         member.waiting.begin_end(self._begun_s)
 
     def poll(self) -> Result | None:
-        """The global model, once the others have confirmed it or time is up. Never waits."""
+        """The global model, once the others have confirmed it or time is up. Never waits.
+
+        Raises GroupError if the contributions that are here do not make a model.
+        """
         member = self._member
         has_changed = bool(member.listen())
         now_s = member.clock()
         if self._result is None:
-            is_waiting = member.waiting.goes_on(
-                member.worth_awaiting(self._unfinished()), "end", step=member.own.note.step, now_s=now_s
-            )
+            awaited = member.worth_awaiting({*self._unfinished(), *unsettled(member.fellows.notes)})
+            is_waiting = member.waiting.goes_on(awaited, "end", step=member.own.note.step, now_s=now_s)
             if not self._take_echo(now_s) or is_waiting:
                 return None
             self._confirming_s = now_s
-        if self._result is None or has_changed:
+        recipe = self._recipe()
+        if self._result is None or has_changed or recipe != self._result.recipe:
             weights_N, buffers = member.total.exact(), member.total.buffers()
-            self._result = Result(weights_N, buffers, digest_of(weights_N, buffers))
-            member.repeat(self._result.digest)
-        digest, limit_s = self._result.digest, min(member.config.wait_s, CONFIRMATION_WAIT_S)
-        is_agreed = not member.worth_awaiting(
-            name for name, note in member.others.items() if note.is_final and note.digest != digest
+            self._result = Result(weights_N, buffers, digest_of(weights_N, buffers), recipe)
+            self._flaw = self._find_flaw()
+            member.repeat(*(("", "") if self._flaw else (self._result.digest, recipe)))
+        if now_s - self._confirming_s < min(member.config.wait_s, self._patience_s(self._result)):
+            return None
+        if self._flaw is not None:
+            raise GroupError(f"no global model is saved: {self._flaw}")
+        return self._result
+
+    def _patience_s(self, result: Result) -> float:
+        """How long it is worth waiting for the others to confirm `result`."""
+        member, notes = self._member, self._member.others
+        if self._flaw is not None:
+            return CONFIRMATION_WAIT_S
+        silent = member.worth_awaiting(
+            name
+            for name in member.trusted
+            if name in notes and notes[name].is_final and not _agrees(notes[name], result)
         )
-        return self._result if is_agreed or now_s - self._confirming_s >= limit_s else None
+        if not silent:
+            return 0.0
+        is_needed = not self._has_majority(result) and any(not notes[name].digest for name in silent)
+        return member.config.wait_s if is_needed else CONFIRMATION_WAIT_S
+
+    def _has_majority(self, result: Result) -> bool:
+        """Whether most members have `result`, so that no others can agree on another model."""
+        notes, trusted = self._member.others, self._member.trusted
+        num_agreeing = 1 + sum(name in notes and _agrees(notes[name], result) for name in trusted)
+        return 2 * num_agreeing > 1 + len(trusted)
 
     def _take_echo(self, now_s: float) -> bool:
         """Replace this site's contribution by what its frames decode to, which is what the others add."""
         member, echo = self._member, self._member.echo
         if self._has_echo:
             return True
-        if echo is not None and echo.note == member.own.note:
+        if echo is not None and echo.note.serial == member.own.note.serial:
             member.own = replace(member.own, amounts_N=echo.amounts_N.float())
         elif member.roster.others and now_s - self._begun_s < ECHO_WAIT_S:  # a lone site gets none
             return False
@@ -76,26 +108,82 @@ class Ending:
         return True
 
     def _unfinished(self) -> list[str]:
-        held = self._member.total.held
-        return [name for name in self._member.trusted if name not in held or not held[name].note.is_final]
+        notes = self._member.others
+        return [name for name in self._member.trusted if name not in notes or not notes[name].is_final]
+
+    def _recipe(self) -> str:
+        member = self._member
+        versions = [
+            (
+                name,
+                *note.version,
+                note.weight,
+                name in member.total.factors,
+                [each.num_met for each in note.history.apart.values()],
+            )
+            for name, note in member.fellows.notes.items()
+            if note.num_exchanges
+        ]
+        return hashlib.sha256(repr((versions, member.config.max_share)).encode()).hexdigest()[:16]
+
+    def _find_flaw(self) -> str | None:
+        """Why the sum is no model, and what to do; None if it is one."""
+        member, fellows = self._member, self._member.fellows
+        if lost := fellows.lost():
+            name = lost[0]
+            if name in fellows.refused and "replaced" not in fellows.refused[name]:
+                return f"the contribution of {name} is refused: {fellows.refused[name]}"
+            return (
+                f"the members have trained on a contribution of {name} that this site does not have. Run the same command "
+                f"again while the other members' nodes run. If that does not help, it is lost: revoke {name}, so that the "
+                "others train again"
+            )
+        if names := unsettled(fellows.notes):
+            return (
+                f"{', '.join(names)} trained without hearing of some members, and has to make room for what these have "
+                "learnt: run the same command again at all sites, at the same time"
+            )
+        if names := fellows.oversized():
+            return (
+                f"the contribution of {names[0]} is too large to be training: check that site, or revoke it"
+            )
+        if member.origin.num_spent and not any(note.num_exchanges for note in fellows.notes.values()):
+            return "no member has steps left in its privacy budget. A run with another name spends a new one"
+        return None
 
     def describe(self, result: Result) -> GlobalModelFinished:
         """What went into `result`, and who has the same."""
-        member = self._member
-        digests = {
-            name: each.note.digest for name, each in member.total.held.items() if name != member.roster.site
+        member, fellows, roster = self._member, self._member.fellows, self._member.roster
+        notes, own = fellows.notes, member.own.note
+        ended = {name: note for name, note in member.others.items() if note.digest and name in member.trusted}
+        left_out = dict.fromkeys(
+            sorted({*roster.withdrawals} - {roster.site, *roster.others}), "it is revoked"
+        )
+        left_out |= {name: "it has retired" for name in roster.retired if name not in notes}
+        lineage = {
+            stage: digest
+            for note in (*notes.values(), own)
+            for stage, digest in note.history.lineage
+            if digest
         }
         return GlobalModelFinished(
-            step=member.own.note.step,
+            step=own.step,
             digest=result.digest,
-            steps={name: each.note.step for name, each in member.total.counted.items()},
-            weights={name: each.note.weight for name, each in member.total.counted.items()},
-            unfinished=[name for name in self._unfinished() if name not in member.refused],
-            left_out={
-                **member.total.left_out,
-                **dict.fromkeys(sorted(member.arrivals.revoked), "it is revoked"),
-            },
-            refused={name: why for name, why in member.refused.items() if name in member.trusted},
-            confirmed=sorted(name for name, digest in digests.items() if digest == result.digest),
-            differing=sorted(name for name, digest in digests.items() if digest not in ("", result.digest)),
+            steps={name: note.step for name, note in notes.items()},
+            weights={name: note.weight for name, note in notes.items()},
+            unfinished=[name for name in self._unfinished() if name not in fellows.refused],
+            left_out=left_out,
+            refused=dict(fellows.refused),
+            confirmed=sorted(name for name, note in ended.items() if _agrees(note, result)),
+            differing=sorted(name for name, note in ended.items() if not _agrees(note, result)),
+            lacks_majority=not self._has_majority(result),
+            stage=own.history.stage,
+            lineage={str(stage): lineage[stage] for stage in sorted(lineage)},
+            without=sorted({*own.history.without}),
+            retired=[name for name in roster.retired if name in notes],
+            capped=dict(member.total.factors),
         )
+
+
+def _agrees(note: Note, result: Result) -> bool:
+    return note.digest == result.digest or (bool(note.digest) and note.history.recipe == result.recipe)

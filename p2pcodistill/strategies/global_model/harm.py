@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from p2pcodistill.strategies.global_model.contribution import Contribution
+from p2pcodistill.strategies.global_model.total import Total
 
 MAX_SUSPECTS = 3
 """Each costs an evaluation."""
@@ -23,8 +23,9 @@ MIN_LOSS_GAIN = 0.1
 """A suspect is named if the loss without it is at most that share of the loss with it, and lower by at least this."""
 
 
-def suspects_of(site: str, counted: Mapping[str, Contribution]) -> dict[str, Tensor]:
+def suspects_of(site: str, total: Total) -> dict[str, Tensor]:
     """The amounts of the other members whose contributions point most against that of `site`."""
+    counted = total.counted
     own = counted.get(site)
     if own is None or len(counted) < 3:  # of two that disagree, either may be right
         return {}
@@ -37,7 +38,7 @@ def suspects_of(site: str, counted: Mapping[str, Contribution]) -> dict[str, Ten
     suspects = sorted(
         (name for name in alignment if alignment[name] < MAX_ALIGNMENT), key=alignment.__getitem__
     )
-    return {name: counted[name].amounts_N for name in suspects[:MAX_SUSPECTS]}
+    return {name: total.amounts_of(name) for name in suspects[:MAX_SUSPECTS]}
 
 
 def without_absent_classes(class_counts: Sequence[float]) -> Tensor:

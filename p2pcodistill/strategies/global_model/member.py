@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-import statistics
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 import torch
 from torch import Tensor
@@ -14,16 +14,23 @@ from torch import Tensor
 from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.errors import ConfigError, RefusedError, SchemaMismatchError
+from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
+from p2pcodistill.strategies.global_model import resuming
+from p2pcodistill.strategies.global_model.absence import Absences
 from p2pcodistill.strategies.global_model.arrivals import Arrivals, OtherStartError
-from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note, rms
+from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note, are_finite, rms
+from p2pcodistill.strategies.global_model.fellows import Fellows
+from p2pcodistill.strategies.global_model.history import Roster as Roster
 from p2pcodistill.strategies.global_model.pace import Waiting, leads
-from p2pcodistill.strategies.global_model.shares import MAX_PROGRESS_RATIO, importance_of, share_of
-from p2pcodistill.strategies.global_model.total import Total
+from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
+from p2pcodistill.strategies.global_model.shares import importance_of, share_of
+from p2pcodistill.strategies.global_model.soundness import MAX_UNVETTED_RATIO, progress_limit
+from p2pcodistill.strategies.global_model.total import Total, digest_of
 from p2pcodistill.telemetry.training_events import (
     ContributionLeftOut,
     TeacherRefused,
     TeacherSwapped,
+    TrainingBegunAgain,
     WorkerWarned,
 )
 
@@ -33,113 +40,109 @@ if TYPE_CHECKING:
 FAR_AHEAD_INTERVALS = 2
 """Members that are farther ahead than this do not train along with this site, so it has to keep what they have taught."""
 IMPORTANCE_INTERVALS = 3
-REPAIR_WAIT_S = 30.0
-"""How long a member is still awaited once its model has been refused: the frames may be outdated, and newer ones fit."""
-SAVED_FIELDS = ("step", "num_exchanges", "largest_progress")
-"""What a training checkpoint keeps of the site's note."""
+MIN_DONE_SHARE = 0.9
+"""A member that ends with less of the steps that it has planned has left early."""
 _MAX_AMOUNT = torch.finfo(torch.float16).max
 
 
 @dataclass(frozen=True, slots=True)
-class Roster:
-    """The name of this `site`, and those of the `others` that contribute."""
-
-    site: str
-    others: Sequence[str]
-
-
-@dataclass(frozen=True, slots=True)
 class Origin:
-    """What all members began with: the trained weights, and the samples of them that travel for comparison."""
+    """What a site begins with: the trained weights of all members, the samples of them that travel for comparison, and its
+    `empty` contribution. Of the steps that this plans, `num_spent` cannot be made any more. The weights and buffers were
+    computed with the help of the members in `made_with`."""
 
     layout: Layout
     weights_N: Tensor
     samples: Start
-
-
-@dataclass(frozen=True, slots=True)
-class Unpublished:
-    """What a site had learnt in the `num_steps` updates between its last exchange and a training checkpoint."""
-
-    progress_N: Tensor
-    num_steps: int
-    buffers: Mapping[str, Tensor]
+    empty: Contribution
+    num_spent: int = 0
+    made_with: Sequence[str] = ()
 
 
 class Member:
-    """Begins with `own`: an empty contribution, or that of a training checkpoint. If the node holds a later one from an
-    earlier launch, it goes on from that."""
+    """Goes on from what a training checkpoint has `saved`, or from the site's last frame if that is later."""
 
     def __init__(
         self,
         roster: Roster,
         config: GlobalModelConfig,
         origin: Origin,
-        own: Contribution,
+        saved: Saved | None,
         exchange: Exchange,
         clock: Callable[[], float],
     ) -> None:
-        self.roster, self.config, self.clock = roster, config, clock
-        self._origin, self._exchange = origin, exchange
-        self.own = own
+        self.roster, self.config, self.clock, self.origin = roster, config, clock, origin
+        self._exchange, self._saved = exchange, saved
+        self.own = origin.empty if saved is None else saved.own
         """This site's contribution. Its amounts are exact; the others hold what its frames decode to."""
-        self.unpublished: Unpublished | None = None
+        self.unpublished: Unpublished | None = None if saved is None else saved.unpublished
         """What the training checkpoint holds besides `own`, until `catch_up` has contributed it."""
         self.echo: Contribution | None = None
         """What the newest of this site's own frames decode to."""
-        self.total = Total(origin.weights_N)
+        self._start_rms = rms(origin.weights_N)
+        self.total = Total(origin.weights_N, config.max_share, roster.retired)
+        self.fellows = Fellows(roster, config, self.total, self._start_rms)
+        self.absences = Absences(roster.site, {} if saved is None else saved.before)
         self.waiting = Waiting(config.wait_s, exchange.report)
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
-        self.refused: dict[str, str] = {}
-        """The members whose newest frames do not fit, each with the reason."""
-        self.stop_requested = False
+        self.stop_requested = self.has_trained = False
         self.has_greeted = False
         """Whether this launch has published anything."""
         self._has_started = self._has_read_own = False
         self._own_refusal: RefusedError | None = None
-        self._refused_s: dict[str, float] = {}
-        self._told_left_out: set[str] = set()
+        self._unjudged: dict[str, tuple[Offer, Contribution | RefusedError]] = {}
+        self._num_unanswered: Counter[str] = Counter()  # this site's exchanges since each member's last
+        self._returned_s: dict[str, float] = {}
         self._last_frame_step = -1
         self._told_start = origin.samples.describe()
 
     @property
     def others(self) -> dict[str, Note]:
         """The notes of the other members whose contributions count."""
-        return {name: each.note for name, each in self.total.counted.items() if name != self.roster.site}
+        return {name: note for name, note in self.fellows.notes.items() if name != self.roster.site}
 
     @property
     def trusted(self) -> list[str]:
-        """The other members, without revoked ones."""
-        return [name for name in self.roster.others if name not in self.arrivals.revoked]
+        """The other members that can still contribute."""
+        gone = {*self.roster.retired, *self.arrivals.shut_out}
+        return [name for name in self.roster.others if name not in gone]
 
     def worth_awaiting(self, members: Iterable[str]) -> list[str]:
         """These `members`, without those whose models have been refused for a while."""
-        since_s = self.clock() - REPAIR_WAIT_S
-        return [name for name in members if self._refused_s.get(name, math.inf) > since_s]
+        return self.fellows.worth_awaiting(members, self.clock())
+
+    # --- what arrives ------------------------------------------------------------------------------------------------
 
     def listen(self) -> set[str]:
         """Take in what has arrived. Returns the members that have changed the global model. Never waits.
 
-        Raises ConfigError if this site's earlier contribution belongs to another model.
+        Raises ConfigError if this site's earlier contribution belongs to another model, and BeginAgainError if its training
+        cannot go on from where it is.
         """
-        inbox, now_s, site = self._exchange.inbox(), self.clock(), self.roster.site
+        inbox, site = self._exchange.inbox(), self.roster.site
         self.stop_requested |= inbox.stop_requested
-        changed = set()
+        if inbox.has_recovered:
+            raise BeginAgainError("this site has fetched its contribution from the other members")
         self._has_read_own |= site not in inbox.offers
-        for offer, arrived in self.arrivals.take(inbox, now_s):
+        for offer, arrived in self.arrivals.take(inbox, self.clock()):
             if offer.teacher == site:
                 self._take_own(offer, arrived)
-            elif self._take(offer, arrived, now_s):
-                changed.add(offer.teacher)
-        for name in self.arrivals.revoked & self.total.held.keys():
-            self.total.put(name, None)
-            changed.add(name)
-        if not self.has_greeted and self._has_read_own and self._may_greet():
-            self.total.put(site, self.own)
-            self.repeat()
+            else:
+                self.fellows.hear(offer.teacher, arrived)
+                self._unjudged[offer.teacher] = offer, arrived
+        changed = set()
+        if not self.has_greeted:
+            if not (self._has_read_own and self._greet()):
+                return set()
             changed.add(site)
-        if changed or self.total.left_out.keys() != self._told_left_out:
-            self._tell_left_out()
+        elif (
+            self._unjudged
+            and (without := self.fellows.without(self.own.note)) != self.own.note.history.without
+        ):
+            self._begin_again(without)
+            self._relaunch()
+        while self._unjudged:
+            changed |= self._take(*self._unjudged.pop(next(iter(self._unjudged))))
         return changed
 
     def _take_own(self, offer: Offer, arrived: Contribution | RefusedError) -> None:
@@ -148,31 +151,44 @@ class Member:
         self._own_refusal = None if isinstance(arrived, Contribution) else arrived
         if isinstance(arrived, Contribution):
             self.echo = arrived
-            if not self.has_greeted:
-                earlier, note = arrived.note, self.own.note
-                told = {
-                    key: getattr(note, key)
-                    for key in ("num_steps", "interval_steps", "weight", "class_rarities")
-                }
-                amounts_N = arrived.amounts_N.float()
-                if note.step > earlier.step:  # the training checkpoint was written, and its frame was not
-                    told |= {key: getattr(note, key) for key in (*SAVED_FIELDS, "is_final")}
-                    amounts_N = self.own.amounts_N
-                elif note.step < earlier.step:  # the frame has those steps
-                    self.unpublished = None
-                has_importance = earlier.has_importance and self.config.uses_importance
-                note = replace(earlier, **told, has_importance=has_importance, digest="")
-                self.own = replace(arrived, note=note, amounts_N=amounts_N)
 
-    def _may_greet(self) -> bool:
-        """Whether this launch may replace what the site has published before. If that is lost thereby, it says so."""
-        refusal, step = self._own_refusal, self.own.note.step
-        if refusal is None or (isinstance(refusal, OtherStartError) and not refusal.has_trained):
-            return True
+    def _greet(self) -> bool:
+        """Publish the contribution with which this launch begins. Returns False if that has to wait for other members."""
+        origin, saved, refusal = self.origin, self._saved, self._own_refusal
+        published = None if refusal is not None else self.echo
+        if isinstance(refusal, OtherStartError):
+            note = refusal.note
+            is_void = not note.num_exchanges or self.fellows.without(note) != note.history.without
+            if is_void:  # but it tells without whom the site has begun again
+                published, refusal = replace(origin.empty, note=note), None
+        if refusal is not None and not self._may_replace(refusal):
+            return False
+        if saved is not None and (
+            why := resuming.why_stale(
+                saved.own.note, published.note if published else None, self.config.stage
+            )
+        ):
+            raise BeginAgainError(why)
+        own, self.unpublished = resuming.resume(origin.empty, saved, published, num_spent=origin.num_spent)
+        has_importance = own.note.has_importance and self.config.uses_importance
+        self.own = replace(own, note=replace(own.note, has_importance=has_importance))
+        without = self.fellows.without(own.note, *([] if saved is None else [saved.own.note]))
+        if without == own.note.history.without:
+            self.repeat()
+        else:
+            self._begin_again(without)
+            if saved is not None:
+                self._relaunch()
+        self.total.put(self.roster.site, self.own)
+        return True
+
+    def _may_replace(self, refusal: RefusedError) -> bool:
+        """Whether this launch may publish in place of frames that it cannot use. If so, it says what is lost."""
         why = f"cannot be read ({refusal})"
         if isinstance(refusal, OtherStartError):
             why = "began with other weights than the members"
-            if not self.total.held:  # no member shows that the start is right this time
+            # Some member has to show that the start is right this time.
+            if not any(isinstance(arrived, Contribution) for _, arrived in self._unjudged.values()):
                 if any(map(self.arrivals.is_decoding, self.roster.others)):
                     return False
                 raise ConfigError(
@@ -180,45 +196,64 @@ class Member:
                     "in the first launch and load checkpoints only after p2pcodistill.join, or save and load "
                     "codistiller.state_dict() with them, or start a new run"
                 )
-        step += self.unpublished.num_steps if self.unpublished else 0
+        step = self.own.note.step + (self.unpublished.num_steps if self.unpublished else 0)
         kept = (
             f"has its training up to step {step}, from a training checkpoint" if step else "loses all of that"
         )
-        self._exchange.report(
-            WorkerWarned(f"what this site has contributed before {why}: the global model {kept}")
-        )
+        warning = f"what this site has contributed before {why}: unless another member has a copy, the global model {kept}"
+        self._exchange.report(WorkerWarned(warning))
         return True
 
-    def _take(self, offer: Offer, arrived: Contribution | RefusedError, now_s: float) -> bool:
-        name, step = offer.teacher, self.own.note.step
+    def _begin_again(self, without: tuple[str, ...]) -> None:
+        """Publish an empty contribution, which only adds up with those of members that train `without` the same ones."""
+        empty, before = self.origin.empty, self.own.note
+        note = replace(empty.note, serial=before.serial).with_history(without=without)
+        self.own = resuming.begin(empty, replace(empty, note=note), num_spent=self.origin.num_spent)
+        self.unpublished = None
+        if before.num_exchanges or self._saved is not None:
+            names = sorted(Counter(without) - Counter(before.history.without))
+            self._exchange.report(TrainingBegunAgain(names, self.origin.num_spent))
+        self.repeat()
+
+    def _relaunch(self) -> NoReturn:
+        """Only a new launch is rid of the optimizer's state, and of all else that the site has learnt."""
+        raise BeginAgainError(
+            f"the members train again without {', '.join(sorted({*self.own.note.history.without}))}"
+        )
+
+    def _take(self, offer: Offer, arrived: Contribution | RefusedError) -> set[str]:
+        name, step, now_s = offer.teacher, self.own.note.step, self.clock()
+        if self.fellows.is_outdated(name, self.own.note):
+            return set()
+        arrived = self.fellows.judge(name, arrived, self.own.note, now_s)
         if isinstance(arrived, RefusedError):
-            self.refused[name] = str(arrived)
-            if isinstance(
-                arrived, SchemaMismatchError
-            ):  # damaged frames are fetched again, however long that takes
-                self._refused_s.setdefault(name, now_s)
             self._exchange.report(TeacherRefused(step, name, *offer.version, arrived.reason, str(arrived)))
-            return False
-        self.refused.pop(name, None)
-        self._refused_s.pop(name, None)
-        has_changed = self.total.put(name, arrived)
+            return set()
+        changed = {name} if self.total.put(name, arrived) else set()
+        self._num_unanswered[name] = 0
         self.waiting.hear(name, now_s, is_behind=name in self._behind())
         self._exchange.report(TeacherSwapped(step, name, *offer.version))
-        return has_changed
+        if (own := self.absences.meet(self.own, name, arrived.note, self.total.weights)) is not None:
+            self.own = own
+            if self.total.put(self.roster.site, own):
+                self._returned_s.setdefault(name, now_s)
+                changed.add(self.roster.site)
+                self.repeat("")
+        return changed
 
-    def _tell_left_out(self) -> None:
-        for name, why in self.total.left_out.items():
-            if name not in self._told_left_out:
-                self._exchange.report(ContributionLeftOut(self.own.note.step, name, why))
-        self._told_left_out = set(self.total.left_out)
+    # --- waiting -----------------------------------------------------------------------------------------------------
+
+    def _leads(self, num_new_steps: int = 0) -> dict[str, float]:
+        idle = {name for name, note in self.others.items() if note.is_final and not note.step}
+        return leads(self.own.note, {k: v for k, v in self.others.items() if k not in idle}, num_new_steps)
 
     def _behind(self, num_new_steps: int = 0) -> list[str]:
         """The members whose next contribution is overdue once this site has made `num_new_steps` since its last."""
-        others = self.others
+        others, trusted = self.others, self.trusted
         return [
             name
-            for name, lead in leads(self.own.note, others, num_new_steps).items()
-            if lead >= 1 + self.config.max_lead_intervals and not others[name].is_final
+            for name, lead in self._leads(num_new_steps).items()
+            if lead >= 1 + self.config.max_lead_intervals and name in trusted and not others[name].is_final
         ]
 
     def must_wait(self, num_new_steps: int) -> bool:
@@ -229,15 +264,52 @@ class Member:
         if not self._has_started:
             if not self.has_greeted:
                 return True
-            unheard = self.worth_awaiting(name for name in self.trusted if name not in self.total.held)
-            is_coming = any(map(self.arrivals.is_decoding, unheard))
+            begun = {name for name, note in self.others.items() if note.history.stage == self.config.stage}
+            unheard = self.worth_awaiting(
+                {*self.trusted} - begun | {*self.fellows.lost()} - {self.roster.site}
+            )
+            is_coming = any(map(self.arrivals.is_decoding, {*unheard, *self.roster.retired}))
             if is_coming or self.waiting.goes_on(unheard, "start", step=step, now_s=now_s):
                 return True
             self._has_started = True
+        # Of a member that has trained apart, all has to be here before the next interval closes that time.
+        for name, since_s in self._returned_s.items():
+            if self.arrivals.is_newer_coming(name) and now_s - since_s < self.config.wait_s:
+                return True
         # No update follows the last. Its exchange is left to the end, so members in lockstep would wait for each other's.
         is_last = num_new_steps > 0 and step == self.own.note.num_steps
         behind = [] if is_last else self.worth_awaiting(self._behind(num_new_steps))
         return self.waiting.goes_on(behind, "pace", step=step, now_s=now_s)
+
+    @property
+    def absent(self) -> list[str]:
+        """The other members that have not done their training, and are not doing it as far as this site can tell."""
+        others, trusted, now_s = self.others, self.trusted, self.clock()
+
+        def is_absent(name: str) -> bool:
+            note = others.get(name)
+            if note is None or name in self.fellows.refused or self.fellows.is_diverging(name):
+                return True
+            if note.is_final:
+                return note.done_share < MIN_DONE_SHARE
+            return name not in trusted or (
+                self._num_unanswered[name] > 0 and self.waiting.has_left(name, now_s)
+            )
+
+        return [name for name in self.roster.others if is_absent(name)]
+
+    def far_ahead(self, before: Sequence[str]) -> list[str]:
+        """The members that are too far ahead to train along with this site. Those of `before` that have finished stay among
+        them, and so do all that have finished if this site does not know how long it will go on."""
+        others = self.others
+        return [
+            name
+            for name, lead in self._leads().items()
+            if -lead > max(FAR_AHEAD_INTERVALS, 1 + self.config.max_lead_intervals)
+            or (others[name].is_final and (name in before or not self.own.note.num_steps))
+        ]
+
+    # --- contributing ------------------------------------------------------------------------------------------------
 
     def catch_up(self) -> bool:
         """Contribute what is `unpublished`, once the members are known with whom it is shared. Returns whether it did."""
@@ -247,21 +319,19 @@ class Member:
         self.contribute(saved.progress_N, saved.num_steps, saved.buffers, None, is_final=False)
         return True
 
-    def far_ahead(self, before: Sequence[str]) -> list[str]:
-        """The members that do not train along with this site. Those of `before` that have finished stay among them,
-        and so do all that have finished if this site does not know how long it will go on."""
-        others = self.others
-        return [
-            name
-            for name, lead in leads(self.own.note, others).items()
-            if -lead > max(FAR_AHEAD_INTERVALS, 1 + self.config.max_lead_intervals)
-            or (others[name].is_final and (name in before or not self.own.note.num_steps))
-        ]
-
     @property
     def wants_importance(self) -> bool:
         """Whether the next exchange tells the others this site's importance anew. It changes slowly, and costs bytes."""
         return self.config.uses_importance and self.own.note.num_exchanges % IMPORTANCE_INTERVALS == 0
+
+    def note_training(self) -> None:
+        """The site has made steps from the global model as it is now, and so owes something to all who are in it."""
+        versions = dict.fromkeys(self.origin.made_with, Note().version)
+        versions |= {name: note.version for name, note in self.fellows.notes.items()}
+        heard = (self.own.note.history.heard or {}) | {
+            self.roster.alias(name): one for name, one in versions.items()
+        }
+        self.own = replace(self.own, note=self.own.note.with_history(heard=heard))
 
     def contribute(
         self,
@@ -273,64 +343,82 @@ class Member:
         is_final: bool,
     ) -> None:
         """Add this site's share of what it has learnt in `num_steps` updates to its contribution, and publish that."""
-        own, site = self.own, self.roster.site
-        note = replace(own.note, step=own.note.step + num_steps, is_final=is_final)
         if num_steps:
-            others = [each for name, each in self.total.counted.items() if name != site]
-            amounts_N = own.amounts_N + share_of(own, others) * progress_N
-            size = rms(progress_N)
-            if why := self._why_unsound(size, amounts_N, buffers):
-                self._exchange.report(ContributionLeftOut(note.step, site, why))
-                note = replace(note, discarded_progress=size if math.isfinite(size) else 0.0)
-            else:
-                importance_N = None if second_moments_N is None else importance_of(second_moments_N)
-                note = replace(
-                    note,
-                    num_exchanges=note.num_exchanges + 1,
-                    largest_progress=max(note.largest_progress, size),
-                    discarded_progress=0.0,
-                    has_importance=note.has_importance or importance_N is not None,
-                )
-                own = Contribution(
-                    note, amounts_N, own.importance_N if importance_N is None else importance_N, buffers
-                )
-        self.own = replace(own, note=note)
-        self.total.put(site, self.own)
-        self._tell_left_out()
+            self.note_training()
+            self.has_trained, now = True, self.origin.empty.note
+            note = replace(self.own.note, step=self.own.note.step + num_steps, digest="")
+            self.own = replace(
+                self.own, note=replace(note, weight=now.weight, class_rarities=now.class_rarities)
+            )
+            self._add(progress_N, buffers, second_moments_N, is_only=is_final and not note.num_exchanges)
+            self._num_unanswered.update(self.roster.others)
+            self._returned_s.clear()
+        self.own = replace(self.own, note=replace(self.own.note, is_final=is_final))
+        self.total.put(self.roster.site, self.own)
         self._publish(is_exact=not num_steps)
 
-    def _why_unsound(self, size: float, amounts_N: Tensor, buffers: Mapping[str, Tensor]) -> str | None:
-        """Why an interval must not go into the contribution; None if it may."""
-        is_finite = all(bool(buffer.isfinite().all()) for buffer in buffers.values())
-        if not (is_finite and math.isfinite(size) and float(amounts_N.abs().max()) < _MAX_AMOUNT):
-            return "its weights are no longer finite, or huge"
-        note = self.own.note
-        if 0 < note.step < note.interval_steps:  # the first steps before a stop say nothing about an interval
-            return None
-        usual = self.total.usual_progress(self.roster.site, note.num_exchanges + 1)
-        if note.largest_progress:
-            usual = note.largest_progress if usual == math.inf else max(usual, note.largest_progress)
-        if self.others:  # if most have speeded up, as by a schedule, then that is usual now
-            usual = max(
-                usual,
-                statistics.median_low(
-                    max(each.discarded_progress, each.largest_progress) for each in self.others.values()
-                ),
+    def _add(
+        self,
+        progress_N: Tensor,
+        buffers: Mapping[str, Tensor],
+        second_moments_N: Tensor | None,
+        *,
+        is_only: bool,
+    ) -> None:
+        """Add an interval, unless training has diverged in it: then the last sound version stays."""
+        own, absent, size = self.own, self.absent, rms(progress_N)
+        note, limit = own.note, progress_limit(own.note, self.others.values(), start_rms=self._start_rms)
+        if note.step < note.interval_steps:  # the first steps before a stop say nothing about an interval
+            limit = math.inf
+        present = [self.total.counted[name] for name in self.others if name not in absent]
+        share_N, vetted = share_of(own, present, self.config.max_share), size
+        unvetted_limit = MAX_UNVETTED_RATIO * self._start_rms
+        if (
+            limit == math.inf
+            and present
+            and not (is_only or note.discarded_progress)
+            and 0 < unvetted_limit < size
+        ):
+            share_N, vetted = share_N * (unvetted_limit / size), 0.0
+        amounts_N = own.amounts_N + share_N * progress_N
+        why = None
+        if not (are_finite(buffers) and math.isfinite(size) and float(amounts_N.abs().max()) < _MAX_AMOUNT):
+            why = "its weights are no longer finite, or huge"
+        elif size > limit:
+            why = f"its weights moved {size / limit:.1f} times as far as training can"
+        if why is not None:
+            self._exchange.report(ContributionLeftOut(note.step, self.roster.site, why))
+            self.own = replace(
+                own, note=replace(note, discarded_progress=size if math.isfinite(size) else 0.0)
             )
-        if size > MAX_PROGRESS_RATIO * usual:
-            return f"its weights moved {size / usual:.0f} times as far as usual"
-        return None
+            return
+        importance_N = None if second_moments_N is None or not vetted else importance_of(second_moments_N)
+        note = self.absences.count(own, absent)
+        note = replace(
+            note if note.history.line else note.with_history(line=digest_of(amounts_N, {})[:8]),
+            num_exchanges=note.num_exchanges + 1,
+            largest_progress=max(note.largest_progress, vetted),
+            discarded_progress=size - vetted,
+            has_importance=note.has_importance or importance_N is not None,
+        )
+        self.own = Contribution(
+            note, amounts_N, own.importance_N if importance_N is None else importance_N, buffers
+        )
 
-    def repeat(self, digest: str = "") -> None:
-        """Publish the contribution again without compression, with the `digest` of the model that this site ends with."""
-        self.own = replace(self.own, note=replace(self.own.note, digest=digest))
+    def repeat(self, digest: str | None = None, recipe: str = "") -> None:
+        """Publish the contribution again without compression; if given, with the `digest` and the `recipe` of the model that
+        this site ends with."""
+        if digest is not None:
+            self.own = replace(
+                self.own, note=replace(self.own.note, digest=digest).with_history(recipe=recipe)
+            )
         self._publish(is_exact=True)
 
     def _publish(self, *, is_exact: bool) -> None:
         self.own = replace(self.own, note=replace(self.own.note, serial=self.own.note.serial + 1))
         self._last_frame_step = max(self._last_frame_step + 1, self.own.note.step)
         self._exchange.publish(
-            self._origin.layout.to_snapshot(
+            self.origin.layout.to_snapshot(
                 self.own, step=self._last_frame_step, start=self._told_start, is_exact=is_exact
             )
         )

@@ -46,6 +46,10 @@ class Waiting:
             self._given_up.discard(member)
         self._heard_s[member] = now_s
 
+    def has_left(self, member: str, now_s: float) -> bool:
+        """Whether `member` has let a wait run out, and has been silent for as long."""
+        return member in self._given_up and now_s - self._heard_s.get(member, -math.inf) >= self._wait_s
+
     def begin_end(self, now_s: float) -> None:
         """Training is over. Members that were too slow to keep pace with are waited for once more, if they are alive."""
         self._given_up -= {name for name, heard_s in self._heard_s.items() if now_s - heard_s < self._wait_s}

@@ -1,18 +1,17 @@
-"""How much each member counts: shares by size and importance, class frequencies, and what is too large to count at all."""
+"""How much each member counts: shares by size and importance, the cap on them, and class frequencies."""
 
 from __future__ import annotations
 
 import math
-import statistics
 from collections.abc import Collection, Mapping, Sequence
 
 import torch
 from torch import Tensor
 
-from p2pcodistill.strategies.global_model.contribution import Contribution, Note, rms
+from p2pcodistill.strategies.global_model.contribution import Contribution, Note
 
-MAX_PROGRESS_RATIO = 10.0
-"""A member whose weights move this many times as far in an interval as those of the others has diverged."""
+_PIECE = 1 << 16
+"""Under a cap, all members are compared for this many weights at a time."""
 _EXPONENTS = (-32, 8)
 """Importance is kept within these powers of two, so that no member's claim can be absurd."""
 
@@ -27,59 +26,63 @@ def importance_of(second_moments_N: Tensor) -> Tensor | None:
     return (second_moments_N.log2() / 2).round().clamp(*_EXPONENTS).to(torch.int8)
 
 
-def share_of(own: Contribution, others: Collection[Contribution]) -> Tensor:
+def cap_of(masses_M: Tensor, max_share: float) -> Tensor:
+    """The most that one member may count, so that none has more than `max_share` of what then remains of all. The first axis
+    has the members. Too few of them for that count equally."""
+    num_members = len(masses_M)
+    share = max(max_share, 1 / num_members)
+    # With the k largest held to it, the cap is that share of k times itself and the rest.
+    rests_M = masses_M.sort(dim=0).values.cumsum(dim=0).flip(0)
+    caps = [rests_M[k] * (share / (1 - k * share)) for k in range(num_members) if k * share < 1 - 1e-9]
+    return torch.stack(caps).amin(dim=0)
+
+
+def capped(masses: Mapping[str, float], max_share: float | None) -> dict[str, float]:
+    """What counts of these `masses` under the run's cap, if it has one."""
+    if max_share is None or not masses:
+        return dict(masses)
+    cap = float(cap_of(torch.tensor([*masses.values()], dtype=torch.float64, device="cpu"), max_share))
+    return {name: min(mass, cap) for name, mass in masses.items()}
+
+
+def share_of(own: Contribution, others: Collection[Contribution], max_share: float | None = None) -> Tensor:
     """The share of its own progress that a member adds to each weight. Where all members know the same, these add up to 1.
 
     `own` has the importance that was last told to the others. Whoever has told none is taken to have the same.
     """
-    total = torch.ones((), device="cpu")
-    for other in others:
-        ratio = torch.tensor(other.note.weight / own.note.weight, device="cpu")
-        if own.note.has_importance and other.note.has_importance:
-            ratio = ratio * (other.importance_N.clamp(*_EXPONENTS) - own.importance_N).float().exp2()
-        total = total + ratio
-    return (_step_ratio([own.note, *(other.note for other in others)]) / total).clamp(max=1.0)
+    if max_share is None:
+        share_N = 1 / sum((_ratio(own, other, slice(None)) for other in others), torch.ones((), device="cpu"))
+    else:
+        pieces = [slice(at, at + _PIECE) for at in range(0, max(1, len(own.importance_N)), _PIECE)]
+        share_N = torch.cat([_capped_share(own, others, piece, max_share) for piece in pieces])
+    return (_step_ratio([own.note, *(other.note for other in others)], max_share) * share_N).clamp(max=1.0)
 
 
-def _step_ratio(notes: Sequence[Note]) -> float:
+def _ratio(own: Contribution, other: Contribution, piece: slice) -> Tensor:
+    """How many times as much as `own` the `other` counts."""
+    ratio = torch.tensor(other.note.weight / own.note.weight, device="cpu")
+    if not (own.note.has_importance and other.note.has_importance):
+        return ratio
+    return ratio * (other.importance_N[piece].clamp(*_EXPONENTS) - own.importance_N[piece]).float().exp2()
+
+
+def _capped_share(
+    own: Contribution, others: Collection[Contribution], piece: slice, max_share: float
+) -> Tensor:
+    ones_P = torch.ones(len(own.importance_N[piece]), device="cpu")
+    masses_MP = torch.stack([ones_P, *(ones_P * _ratio(own, other, piece) for other in others)])
+    masses_MP = masses_MP.minimum(cap_of(masses_MP, max_share))
+    return masses_MP[0] / masses_MP.sum(dim=0)
+
+
+def _step_ratio(notes: Sequence[Note], max_share: float | None) -> float:
     """The members' mean number of steps over that of the first. Without this factor, a large site that trains by epochs
     would count its size twice (FedNova; Wang et al. 2020)."""
     if not all(note.num_steps for note in notes):
         return 1.0
-    mean_steps = sum(note.weight * note.num_steps for note in notes) / sum(note.weight for note in notes)
-    return mean_steps / notes[0].num_steps
-
-
-def largest_progress(contribution: Contribution) -> float:
-    """How far a member has moved in one interval: as it says, or as its contribution shows if that is farther."""
-    note = contribution.note
-    return max(note.largest_progress, rms(contribution.amounts_N) / max(1, note.num_exchanges))
-
-
-def usual_progress(others: Collection[tuple[Note, float]], *, num_exchanges: int, start_rms: float) -> float:
-    """What a member's progress is compared with after `num_exchanges`; infinite if there is nothing to compare with.
-
-    `others` are the notes of the other members, each with its `largest_progress`. Those far behind do not count, since they
-    may still be warming up. Of two members, either may be the odd one, so the weights themselves set a floor.
-    """
-    known = [largest for note, largest in others if largest > 0 and 2 * note.num_exchanges >= num_exchanges]
-    if not known:
-        return math.inf
-    floor = start_rms / MAX_PROGRESS_RATIO if len(known) == 1 else 0.0
-    return max(statistics.median_low(known), floor)
-
-
-def find_diverged(members: Mapping[str, tuple[Note, float]], *, start_rms: float) -> dict[str, str]:
-    """The members whose contributions are left out, and why. Everybody who holds the same versions finds the same ones."""
-    diverged = {}
-    for name, (note, largest) in members.items():
-        others = [known for other, known in members.items() if other != name]
-        usual = usual_progress(others, num_exchanges=note.num_exchanges, start_rms=start_rms)
-        if largest > MAX_PROGRESS_RATIO * usual:
-            diverged[name] = (
-                f"its weights moved {largest / usual:.0f} times as far as those of the other members"
-            )
-    return diverged
+    weights = capped({str(index): note.weight for index, note in enumerate(notes)}, max_share)
+    steps = capped({key: weights[key] * notes[int(key)].num_steps for key in weights}, max_share)
+    return sum(steps.values()) / sum(weights.values()) / notes[0].num_steps
 
 
 def class_rarities(class_counts: Sequence[float]) -> bytes:

@@ -15,17 +15,13 @@ from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.config.global_model import MAX_WEIGHT, GlobalModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, unmeasured
-from p2pcodistill.strategies.global_model.contribution import (
-    MAX_CLASSES,
-    MAX_COUNT,
-    Contribution,
-    Layout,
-    Note,
-)
+from p2pcodistill.strategies.global_model.contribution import MAX_CLASSES, Contribution, Layout, Note
 from p2pcodistill.strategies.global_model.ending import Ending, Result
 from p2pcodistill.strategies.global_model.harm import find_harmful, suspects_of
-from p2pcodistill.strategies.global_model.member import SAVED_FIELDS, Member, Origin, Roster, Unpublished
+from p2pcodistill.strategies.global_model.history import MAX_COUNT, History, Roster
+from p2pcodistill.strategies.global_model.member import Member, Origin
 from p2pcodistill.strategies.global_model.memory import Memory
+from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
 from p2pcodistill.strategies.global_model.shares import class_rarities, label_shift
 from p2pcodistill.strategies.global_model.weights import Weights
 from p2pcodistill.strategies.inference import Inference
@@ -74,10 +70,15 @@ class GlobalModel(Exchanging):
         self._ending: Ending | None = None
         self._shift_K: Tensor | None = None
         self._far_ahead: list[str] = []
+        self._teaching: dict[str, float] = {}
+        """The members that teach instead of training along, each with its share in that."""
+        self._pooled: list[tuple[str, int, float]] = []
+        self._made_with: Sequence[str] = ()
         self._gone: list[str] = []
         """Members that had finished far ahead when the training checkpoint was written."""
         self._has_polled = self._has_begun = self._has_published_last = self._is_stale = False
         self._has_saved_start = False
+        self._data_digest = self._trained_digest = ""
         self._num_new_steps = 0
 
     @property
@@ -90,6 +91,9 @@ class GlobalModel(Exchanging):
         self._num_steps = _steps_of(local.num_steps)
         self._class_counts = _counts_of(local.class_counts) if self.wants_class_counts else None
 
+    def describe_data(self, digest: str) -> None:
+        self._data_digest = digest
+
     def setup(self, context: Context) -> None:
         self._context, self._part = context, context.teachers.student
         self._is_lead = context.ranks.place[0] == 0
@@ -98,8 +102,9 @@ class GlobalModel(Exchanging):
         self._weights = Weights(self._part, self._layout)
         self.take_start()
 
-    def take_start(self) -> None:
+    def take_start(self, made_with: Sequence[str] = ()) -> None:
         assert not self._has_polled, "nothing has been built on the start yet"
+        self._made_with = made_with
         samples, (start_N, buffers) = Start(self._part.read()), self._weights.read()
         if self._has_saved_start:
             return
@@ -167,8 +172,7 @@ class GlobalModel(Exchanging):
             self._has_polled = True
             unpublished = self._read_unpublished()
             if self._is_lead:
-                self._member = self._make_member()
-                self._member.unpublished = unpublished
+                self._member = self._make_member(unpublished)
         self._sync()
         self._exchange_if_stopped()
 
@@ -182,7 +186,7 @@ class GlobalModel(Exchanging):
             self._exchange(is_final=True)
             self._has_published_last = True
 
-    def _make_member(self) -> Member:
+    def _make_member(self, unpublished: Unpublished | None) -> Member:
         context, layout, counts = self._context, self._layout, self._class_counts
         assert context.exchange is not None, "a student on its own has no such strategy"
         note = Note(
@@ -190,14 +194,17 @@ class GlobalModel(Exchanging):
             interval_steps=context.config.exchange_interval_steps,
             weight=self._weight,
             class_rarities=b"" if counts is None else class_rarities(counts),
+            history=History(self._config.stage, heard={}),
         )
-        own = Contribution(note, layout.zeros(), layout.zeros(torch.int8), self._buffers)
-        if self._saved is not None:  # the site's last frame replaces this, unless that is older or lost
-            note = replace(note, **{key: self._saved[key] for key in SAVED_FIELDS})
-            own = replace(own, note=note, amounts_N=self._saved["amounts"].cpu().float())
+        empty = Contribution(note, layout.zeros(), layout.zeros(torch.int8), self._buffers)
+        saved = None if self._saved is None else Saved.of(self._saved, empty, unpublished)
         context.report(GlobalModelJoined([*self._roster.others], self._weight, counts is not None))
-        origin = Origin(layout, self._start_N, self._samples)
-        return Member(self._roster, self._config, origin, own, context.exchange, context.clock)
+        origin = Origin(layout, self._start_N, self._samples, empty, self._num_spent(), self._made_with)
+        return Member(self._roster, self._config, origin, saved, context.exchange, context.clock)
+
+    def _num_spent(self) -> int:
+        """How many of its planned steps the site cannot make any more, even if it has to begin again."""
+        return 0
 
     def _exchange(self, *, is_final: bool) -> None:
         """Contribute what has been learnt since the last time. Only a sharded model needs all ranks for this."""
@@ -244,7 +251,6 @@ class GlobalModel(Exchanging):
             self._shift_K = receive(len(self._class_counts)).to(self._context.teachers.device)
 
     def _decide(self, member: Member, *, replaces: bool) -> tuple[_Orders, list[Tensor]]:
-        known = set(member.total.counted)
         changed = member.listen()
         is_held = member.must_wait(self._num_new_steps if self._has_begun else 0)
         if member.catch_up():
@@ -267,37 +273,46 @@ class GlobalModel(Exchanging):
             vectors.append(global_N - self._aligned_N)
             self._aligned_N = global_N.clone()
         if changed or orders.replaces:
-            before, self._far_ahead = self._far_ahead, member.far_ahead([*self._far_ahead, *self._gone])
-            orders.teaching_share = self._teaching_share(member)
-            taken_out = known - member.total.counted.keys()  # the teacher must not keep what they have taught
-            if orders.teaching_share and (
-                taken_out or changed.intersection(self._far_ahead) or {*self._far_ahead} - {*before}
-            ):
+            self._far_ahead = member.far_ahead([*self._far_ahead, *self._gone])
+            before, self._teaching = self._teaching, self._teachers_of(member)
+            orders.teaching_share = sum(self._teaching.values())
+            if changed.intersection(self._teaching) or self._teaching.keys() - before.keys():
                 orders.remembers = True
                 vectors.append(global_N)
-        if known != member.total.counted.keys():
+        notes = member.fellows.notes
+        pooled = [(name, note.history.stage, note.weight) for name, note in notes.items()]
+        if pooled != self._pooled:
+            self._pooled, weights = pooled, member.total.weights
             self._pool_buffers(member)
-        if self._class_counts is not None and known != member.total.counted.keys():
-            orders.shifts_labels = True
-            vectors.append(label_shift(self._class_counts, [member.own.note, *member.others.values()]))
+            if self._class_counts is not None:
+                orders.shifts_labels = True
+                told = [replace(note, weight=weights[name]) for name, note in notes.items()]
+                vectors.append(label_shift(self._class_counts, told))
         return orders, vectors
 
     def _pool_buffers(self, member: Member) -> None:
         """Let a model that scales its inputs by statistics of its data take those of all members, as that of `table` does.
         DistributedDataParallel passes its buffers on to the other ranks."""
         if (pool := getattr(self._part.module, "pool_buffers", None)) is not None:
+            weights = member.total.weights
             for warning in pool(
-                {name: (each.note.weight, each.buffers) for name, each in member.total.counted.items()}
+                {name: (weights[name], each.buffers) for name, each in member.total.counted.items()}
             ):
                 self._context.report(WorkerWarned(warning))
 
-    def _teaching_share(self, member: Member) -> float:
-        """The share of all weight that belongs to members far ahead; 0 if nothing is to be distilled."""
+    def _teachers_of(self, member: Member) -> dict[str, float]:
+        """The members that do not train along, each with its share of all weight. Of one that has left early, only the part
+        of its training that it has done counts: a model that has hardly begun to learn would hold the others back."""
         if not self._config.distillation_weight or self._context.gate.outputs.kind == "none":
-            return 0.0
-        others = member.others
-        absent = sum(others[name].weight for name in self._far_ahead)
-        return absent / (self._weight + sum(note.weight for note in others.values()))
+            return {}
+        notes, weights = member.others, member.total.weights
+        done = {
+            name: (notes[name].history.stage - 1 + notes[name].done_share) / self._config.stage
+            for name in member.absent
+            if name in notes
+        }
+        done |= dict.fromkeys(self._far_ahead, 1.0)
+        return {name: share * weights[name] / sum(weights.values()) for name, share in done.items() if share}
 
     def _repeat(self, numbers: Sequence[float]) -> list[float]:
         """The numbers of rank 0."""
@@ -325,9 +340,19 @@ class GlobalModel(Exchanging):
         harmful = {} if evaluate is unmeasured else self._find_harmful(evaluate, result)
         self._adopt(result)
         if self._ending is not None and result is not None:
-            self.result = replace(self._ending.describe(result), harmful=harmful)
+            self.result = replace(
+                self._ending.describe(result), harmful=harmful, has_unseen_data=self._has_unseen_data()
+            )
             self._context.report(self.result)
         return True
+
+    def _has_unseen_data(self) -> bool:
+        """Whether the site has other data than it has trained on, as far as their size and their digest show."""
+        member = self._member
+        if member is None or member.has_trained or not member.own.note.step:
+            return False
+        is_resized = self._config.weight is None and member.own.note.weight != self._weight
+        return is_resized or len({self._trained_digest, self._data_digest} - {""}) > 1
 
     def _adopt(self, result: Result | None, without_N: Tensor | None = None) -> None:
         """Give all ranks the `result` of rank 0, less what is `without_N`."""
@@ -341,7 +366,7 @@ class GlobalModel(Exchanging):
         self._weights.write(weights_N, buffers)
 
     def _find_harmful(self, evaluate: Evaluate, result: Result | None) -> dict[str, list[float]]:
-        suspects = {} if self._member is None else suspects_of(self._roster.site, self._member.total.counted)
+        suspects = {} if self._member is None else suspects_of(self._roster.site, self._member.total)
         num_suspects = int(self._repeat([len(suspects)])[0])
         if not num_suspects:
             return {}
@@ -361,17 +386,19 @@ class GlobalModel(Exchanging):
             "samples": self._samples.state_dict(),
             "own": self._saved,
             "gone": self._gone,
+            "data_digest": self._trained_digest,
         }
-        if self._member is not None:
-            own, others = self._member.own, self._member.others
+        if (member := self._member) is not None and member.has_greeted:
+            if self._has_begun and self._num_new_steps:
+                member.note_training()
+            if member.has_trained or self._num_new_steps:
+                state["data_digest"] = self._data_digest
+            others = member.others
             state["gone"] = sorted(
                 {*self._gone, *(name for name in self._far_ahead if name in others and others[name].is_final)}
             )
-            state["own"] = {
-                "amounts": own.amounts_N.half(),
-                **{key: getattr(own.note, key) for key in SAVED_FIELDS},
-                "unpublished": self._describe_unpublished(self._member),
-            }
+            saved = Saved(member.own, before=member.absences.before)
+            state["own"] = saved.state_dict() | {"unpublished": self._describe_unpublished(member)}
         return state
 
     def _describe_unpublished(self, member: Member) -> dict[str, Any] | None:
@@ -399,6 +426,7 @@ class GlobalModel(Exchanging):
         if self._is_lead and self._member is None:
             self._start_N, self._saved = state["start"].cpu(), state["own"]
             self._gone, self._has_saved_start = state.get("gone", []), True
+            self._trained_digest = state.get("data_digest", "")
             self._samples.load_state_dict(state["samples"])
 
     def restart(self, step: int, *, teacher: str | None) -> None:

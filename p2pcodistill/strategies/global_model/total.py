@@ -3,75 +3,83 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+import math
+import statistics
+from collections.abc import Collection, Mapping
 
 import torch
 from torch import Tensor
 
 from p2pcodistill.checkpoint.codec.reference import raw_bytes
-from p2pcodistill.strategies.global_model.contribution import Contribution, Note, rms
-from p2pcodistill.strategies.global_model.shares import (
-    MAX_PROGRESS_RATIO,
-    find_diverged,
-    largest_progress,
-    usual_progress,
-)
+from p2pcodistill.strategies.global_model.contribution import Contribution
+from p2pcodistill.strategies.global_model.shares import capped
+
+_PIECE = 1 << 16
 
 
 class Total:
-    """Follows the contributions of all members. Taking one is one pass over the weights, however many members there are."""
+    """Follows the contributions of all members. Without a cap, taking one is one pass over the weights, however many members
+    there are.
 
-    def __init__(self, start_N: Tensor) -> None:
-        self._start_N, self._start_rms = start_N, rms(start_N)
-        self.held: dict[str, Contribution] = {}
-        self._progress: dict[str, tuple[Note, float]] = {}
-        self.left_out: dict[str, str] = {}
-        """The members whose training has diverged, each with the evidence."""
+    With `max_share`, a contribution that is longer than that share of all is shortened to it. The `retired` are not held
+    to that, and do not set it for the others: theirs no longer grow.
+    """
+
+    def __init__(
+        self, start_N: Tensor, max_share: float | None = None, retired: Collection[str] = ()
+    ) -> None:
+        self._start_N, self._max_share, self._retired = start_N, max_share, retired
+        self._lengths: dict[str, float] = {}
         self.counted: dict[str, Contribution] = {}
         """The contributions that are part of the global model, in the order of the members' names."""
+        self.factors: dict[str, float] = {}
+        """What is left of those that the cap shortens."""
         self.weights_N = start_N.clone()
         """The global model. Its last bits depend on the order of arrivals; those of `exact` do not."""
 
-    def put(self, member: str, contribution: Contribution | None) -> bool:
-        """Replace what is held of `member`; None takes it out. Returns whether the global model has changed."""
-        before = self.counted
-        if contribution is None:
-            self.held.pop(member, None)
-            self._progress.pop(member, None)
-        else:
-            self.held[member] = contribution
-            self._progress[member] = contribution.note, largest_progress(contribution)
-        # Comparing each member with all others takes the square of their number, and is rarely needed.
-        moved = [largest for _, largest in self._progress.values() if largest > 0]
-        are_alike = not moved or max(moved) <= MAX_PROGRESS_RATIO * min(moved)
-        self.left_out = {} if are_alike else find_diverged(self._progress, start_rms=self._start_rms)
-        after = self.counted = {
-            name: self.held[name] for name in sorted(self.held) if name not in self.left_out
-        }
-        if before.keys() != after.keys():  # subtracting a huge contribution would leave its rounding errors
-            self.weights_N = self.exact()
-            return True
-        if member not in after or torch.equal(before[member].amounts_N, after[member].amounts_N):
+    def put(self, member: str, contribution: Contribution) -> bool:
+        """Take a newer version of the contribution of `member`. Returns whether the global model has changed."""
+        before, was_capped = self.counted.get(member), bool(self.factors)
+        self.counted = dict(sorted((self.counted | {member: contribution}).items()))
+        if before is not None and torch.equal(before.amounts_N, contribution.amounts_N):
             return False
-        self.weights_N += after[member].amounts_N.float() - before[member].amounts_N
+        if self._max_share is not None and member not in self._retired:
+            self._lengths[member] = _length(contribution.amounts_N)
+            lengths = self._lengths
+            least = statistics.median_high(lengths.values())  # so that most members are never held
+            kept = {name: max(least, length) for name, length in capped(lengths, self._max_share).items()}
+            self.factors = {
+                name: kept[name] / lengths[name] for name in lengths if kept[name] < lengths[name]
+            }
+        if before is None or was_capped or self.factors:
+            self.weights_N = self.exact()
+        else:
+            self.weights_N += contribution.amounts_N.float() - before.amounts_N
         return True
 
-    def usual_progress(self, member: str, num_exchanges: int) -> float:
-        """How far the members other than `member` move in an interval; infinite if that is not known."""
-        others = [known for name, known in self._progress.items() if name != member]
-        return usual_progress(others, num_exchanges=num_exchanges, start_rms=self._start_rms)
+    @property
+    def weights(self) -> dict[str, float]:
+        """How much each member counts by its size."""
+        return capped({name: each.note.weight for name, each in self.counted.items()}, self._max_share)
+
+    def amounts_of(self, member: str) -> Tensor:
+        """What `member` adds to the start."""
+        amounts_N = self.counted[member].amounts_N.float()
+        return amounts_N * self.factors[member] if member in self.factors else amounts_N
 
     def exact(self) -> Tensor:
         """The global model, added up in one fixed order, so that it has the same bits on every machine."""
         total_N = torch.zeros_like(self._start_N)
-        for contribution in self.counted.values():
-            total_N += contribution.amounts_N.float()
+        for member in self.counted:
+            total_N += self.amounts_of(member)
         return total_N + self._start_N
 
     def buffers(self) -> dict[str, Tensor]:
-        """The buffers of the global model: the members' mean by weight, or for whole numbers those of the first member."""
-        counted = [*self.counted.values()]
-        trained = [each for each in counted if each.note.num_exchanges] or counted
+        """The buffers of the global model: the members' mean by weight, or under a cap their median. Whole numbers are those
+        of the first member."""
+        trained = [each for each in self.counted.values() if each.note.num_exchanges] or [
+            *self.counted.values()
+        ]
         total_weight = sum(each.note.weight for each in trained)
         means = {}
         for name, first in trained[0].buffers.items() if trained else ():
@@ -79,12 +87,27 @@ class Total:
                 torch.equal(first, each.buffers[name]) for each in trained
             ):
                 means[name] = first
-                continue
-            mean = torch.zeros_like(first, dtype=torch.float64)
-            for each in trained:
-                mean += each.buffers[name].double() * (each.note.weight / total_weight)
-            means[name] = mean.to(first.dtype)
+            elif self._max_share is not None:
+                means[name] = torch.stack([each.buffers[name] for each in trained]).median(dim=0).values
+            else:
+                mean = torch.zeros_like(first, dtype=torch.float64)
+                for each in trained:
+                    mean += each.buffers[name].double() * (each.note.weight / total_weight)
+                means[name] = mean.to(first.dtype)
         return means
+
+
+def _length(amounts_N: Tensor) -> float:
+    """The Euclidean norm of what a frame carries, with the same bits on every machine: whole numbers add up in any order."""
+    largest = float(amounts_N.abs().max().half()) if amounts_N.numel() else 0.0
+    if not largest:
+        return 0.0
+    unit = math.ldexp(1.0, math.frexp(largest)[1] - 20)
+    squares = (
+        int((piece_P.half().double() / unit).round().long().square().sum())
+        for piece_P in torch.split(amounts_N, _PIECE)
+    )
+    return unit * math.isqrt(sum(squares))
 
 
 def digest_of(weights_N: Tensor, buffers: Mapping[str, Tensor]) -> str:

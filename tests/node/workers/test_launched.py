@@ -13,7 +13,7 @@ async def test_last_words_are_awaited_although_those_of_the_launch_before_came_l
     arrivals, sent, heard = asyncio.Queue(), asyncio.Queue(), []
     last_words = [ChainBroken("tokyo", 1, 50), Left()]
 
-    async def supervise(prepare, _ask_to_stop):
+    async def supervise(prepare, *_):
         await prepare()
         for message in (Left(), Joined("token")):  # a slow disk has kept the node from the first
             arrivals.put_nowait(message)
@@ -28,6 +28,7 @@ async def test_last_words_are_awaited_although_those_of_the_launch_before_came_l
         heard.append(message)
 
     monkeypatch.setattr(launched, "adopt_orphans", Mock())
+    monkeypatch.setattr(launched, "Attempts", Mock())
     monkeypatch.setattr(launched, "NodeLink", lambda _: Mock(receive=arrivals.get, send=sent.put))
     monkeypatch.setattr(launched, "Supervisor", lambda *_: Mock(run=supervise))
     stop = Mock(requested=asyncio.Event(), at_once=asyncio.Event())

@@ -26,7 +26,7 @@ from p2pcodistill.telemetry.log import EventLog, EventTail
 
 
 class Spec:
-    error_path = machine_error_path = Path("there-is-none")
+    error_path = machine_error_path = begin_again_path = Path("there-is-none")
 
 
 @pytest.fixture
@@ -281,3 +281,24 @@ def test_torchrun_leaves_nothing_in_the_temporary_folder(
 
     assert config.logs_specs.reify({0: {}, 1: {}}).error_files == {0: os.devnull, 1: os.devnull}
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("reasons", [("recovered", "revoked", "stage"), ("revoked", "revoked")])
+async def test_workers_that_begin_again_have_not_crashed_unless_they_come_back_with_the_same_checkpoint(
+    reasons, monkeypatch, events, tmp_path
+):
+    spec, told, begun = Spec(), iter(reasons), []
+    spec.begin_again_path = tmp_path / "again"
+
+    async def prepare_this() -> Spec:
+        spec.begin_again_path.write_text(next(told, ""))
+        return spec
+
+    supervisor = crashing(monkeypatch, events, num_crashes=len(reasons))
+    running = supervisor.run(prepare_this, prepare, lambda: begun.append(True))
+    if len({*reasons}) == len(reasons):
+        assert await running
+    else:
+        with pytest.raises(GroupError, match="revoked"):
+            await running
+    assert len(begun) == len(reasons)

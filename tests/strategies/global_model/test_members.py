@@ -17,11 +17,10 @@ from strategies.global_model.hospitals import (
 
 from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.errors import ConfigError, MalformedError, RefusedError, SchemaMismatchError
-from p2pcodistill.group.link_messages import TrustChanged
 from p2pcodistill.strategies.global_model.arrivals import Arrivals
 from p2pcodistill.strategies.global_model.contribution import Contribution
+from p2pcodistill.strategies.global_model.fellows import REPAIR_WAIT_S
 from p2pcodistill.strategies.global_model.harm import without_absent_classes
-from p2pcodistill.strategies.global_model.member import REPAIR_WAIT_S
 from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.training_events import (
     ContributionLeftOut,
@@ -247,7 +246,7 @@ def test_honest_members_with_other_classes_are_not_named_without_the_correction(
 
 
 def raise_the_rate(student: Student) -> None:
-    student.optimizer.param_groups[0]["lr"] = 1e-5 if student.num_updates < 20 else 0.01
+    student.optimizer.param_groups[0]["lr"] = 1e-5 if student.num_updates < 20 else 0.05
 
 
 def test_a_jump_of_the_learning_rate_at_all_members_costs_only_one_interval() -> None:
@@ -262,20 +261,14 @@ def test_inverted_labels_are_named_and_revoking_takes_them_out() -> None:
     sites = dict.fromkeys(NAMES, Site(ALL, num_rows=200)) | {
         "d": Site(ALL, num_rows=300, relabel=lambda labels: 7 - labels)
     }
-    named = train(sites=sites)
-    assert [[*ending(named, name).harmful] for name in "abc"] == [["d"]] * 3
-
-    run = prepare(
-        sites=sites, faults=[{"kind": "kill", "sites": ("d",), "at_s": 3.4}]
-    )  # as its peers shut it out
-    for name in "abc":
-        run.copies.network.clock.call_at(
-            3.5, run.copies.network.sites[name].ranks.obey, TrustChanged("d", False)
-        )
+    run = train(sites=sites)
+    assert [[*ending(run, name).harmful] for name in "abc"] == [["d"]] * 3
+    with_it = score(run)
+    run.copies.revoke("d")
     run.copies.run()
     assert (ending(run).left_out, [*ending(run).steps]) == ({"d": "it is revoked"}, ["a", "b", "c"])
     assert run.differ(["a", "b", "c"]) == []
-    assert score(run) > score(named) + 0.03
+    assert score(run) > with_it + 0.03
 
 
 def test_a_member_with_another_start_is_refused_with_the_cause() -> None:

@@ -1,0 +1,82 @@
+"""Training while other members are away, and making room for what they have learnt meanwhile.
+
+A site cannot tell a member that is gone from one behind a cut link. It goes on at full pace in both cases. If the other has
+done the same, both have learnt much the same, and their sum would overshoot. So when they meet again, each side gives back
+the other's share of what it has learnt in that time. All members of a side do so by the same factor, which takes the mean of
+the two sides' models, and takes no contribution apart from those that answer it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from torch import Tensor
+
+from p2pcodistill.strategies.global_model.contribution import Contribution, Note
+from p2pcodistill.strategies.global_model.history import Apart
+
+
+class Absences:
+    """Of the other members, as `site` sees them."""
+
+    def __init__(self, site: str, before: Mapping[str, Tensor]) -> None:
+        self._site = site
+        self.before = dict(before)
+        """For each member that is away: this site's amounts when it left."""
+
+    def count(self, own: Contribution, absent: Collection[str]) -> Note:
+        """The note of `own`, which is about to grow by an interval without the `absent`."""
+        apart = dict(own.note.history.apart)
+        if leaving := [name for name in absent if not apart.get(name, Apart()).num_open]:
+            amounts_N = own.amounts_N.half() if own.note.num_exchanges else own.amounts_N.new_zeros(())
+            self.before |= dict.fromkeys(leaving, amounts_N)
+        for name in {*absent, *apart}:
+            known = apart.get(name, Apart())
+            if name in absent:
+                apart[name] = known._replace(num_own=known.num_own + 1, num_open=known.num_open + 1)
+            else:
+                apart[name] = known._replace(num_open=0, num_met=0)
+                self.before.pop(name, None)
+        return own.note.with_history(apart=dict(sorted(apart.items())))
+
+    def meet(
+        self, own: Contribution, name: str, told: Note, weights: Mapping[str, float]
+    ) -> Contribution | None:
+        """`own`, once it has made room for what the member `name` has `told` to have learnt without this site; None if that
+        is nothing new. `weights` are those of all members."""
+        apart = {each: own.note.history.apart.get(each, Apart()) for each in weights}
+        known = apart[name]
+        num_new = told.history.apart.get(self._site, Apart()).num_own - known.num_settled
+        if num_new <= 0:
+            return None
+        amounts_N = own.amounts_N
+        if known.num_open:
+            ours = sum(
+                weight * (apart[each].num_met if apart[each].num_open else known.num_open)
+                for each, weight in weights.items()
+            )
+            kept_share = ours / (ours + weights[name] * num_new)
+            if name not in self.before:  # no training checkpoint has it, so take the growth to have been even
+                self.before[name] = amounts_N * max(0.0, 1 - known.num_open / own.note.num_exchanges)
+            before_N = self.before[name].float()
+            amounts_N = (before_N + kept_share * (amounts_N - before_N)).half().float()
+            known = known._replace(num_met=known.num_met + num_new)
+        known = known._replace(num_settled=known.num_settled + num_new)
+        note = own.note.with_history(apart=dict(sorted((own.note.history.apart | {name: known}).items())))
+        return replace(own, note=note, amounts_N=amounts_N)
+
+
+def unsettled(notes: Mapping[str, Note]) -> list[str]:
+    """The members that have finished, and have yet to make room for what another one has learnt apart from them."""
+    return [
+        name
+        for name, note in notes.items()
+        if note.is_final
+        and any(
+            known.num_open
+            and other in notes
+            and notes[other].history.apart.get(name, Apart()).num_own > known.num_settled
+            for other, known in note.history.apart.items()
+        )
+    ]

@@ -1,0 +1,144 @@
+"""The other members' contributions at one site: which of the versions that arrive count, and which are missing."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import replace
+
+from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.errors import RefusedError, SchemaMismatchError
+from p2pcodistill.strategies.global_model.arrivals import OtherStartError
+from p2pcodistill.strategies.global_model.contribution import Contribution, Note, rms
+from p2pcodistill.strategies.global_model.history import Roster, agreed_without, lacking, num_lacking
+from p2pcodistill.strategies.global_model.soundness import size_limit
+from p2pcodistill.strategies.global_model.total import Total
+
+REPAIR_WAIT_S = 30.0
+"""How long a member is still awaited once its model has been refused: the frames may be outdated, and newer ones fit."""
+MAX_LACKING_EXCHANGES = 2
+"""So much of a contribution may be on its way, or be made again after a crash, although others have trained on it."""
+
+
+class UnfitError(SchemaMismatchError):
+    """A version of a contribution does not fit those on which the members have trained."""
+
+    reason = "unfit"
+
+
+class Fellows:
+    """Judges what the members of `roster` send, and keeps the `total` of what counts. A version that is refused leaves the
+    one before it in place."""
+
+    def __init__(self, roster: Roster, config: GlobalModelConfig, total: Total, start_rms: float) -> None:
+        self._roster, self._config, self._total, self._start_rms = roster, config, total, start_rms
+        self.told: dict[str, Note] = {}
+        """The newest note of each member, whether it counts or not."""
+        self.refused: dict[str, str] = {}
+        """The members whose newest frames do not fit, each with the reason."""
+        self._refused_s: dict[str, float] = {}
+        self._num_discarded: Counter[str] = Counter()
+
+    @property
+    def notes(self) -> dict[str, Note]:
+        """Those of the contributions that count, this site's included."""
+        return {name: each.note for name, each in self._total.counted.items()}
+
+    def hear(self, name: str, arrived: Contribution | RefusedError) -> None:
+        """Remember what `name` tells, before it is judged."""
+        if isinstance(arrived, Contribution | OtherStartError):
+            self.told[name] = arrived.note
+
+    def without(self, own: Note, *also: Note) -> tuple[str, ...]:
+        """Without whom the site has to train, whose notes are `own` and those in its training checkpoint."""
+        history, roster = own.history, self._roster
+        owed = set().union(*map(self._owed_by, (own, *also)))
+        for note in self.told.values():
+            if note.history.without == history.without:
+                owed |= self._owed_by(note) - {*history.without}
+        return agreed_without(roster, history, owed, {name: note.history for name, note in self.told.items()})
+
+    def _owed_by(self, note: Note) -> set[str]:
+        return self._roster.withdrawn_in(note.history, has_trained=note.num_exchanges > 0)
+
+    def is_outdated(self, name: str, own: Note) -> bool:
+        """Whether `name` has yet to begin again, as this site has."""
+        note = self.told.get(name)
+        return note is not None and bool(
+            Counter(own.history.without) - Counter(note.history.without) or self._owed_by(note)
+        )
+
+    def judge(
+        self, name: str, arrived: Contribution | RefusedError, own: Note, now_s: float
+    ) -> Contribution | RefusedError:
+        """`arrived` as it counts beside this site's `own` note, or why it does not."""
+        if isinstance(arrived, Contribution) and (why := self._why_unfit(name, arrived, own)):
+            arrived = UnfitError(why)
+        if isinstance(arrived, RefusedError):
+            self.refused[name] = str(arrived)
+            if isinstance(
+                arrived, SchemaMismatchError
+            ):  # damaged frames are fetched again, however long that takes
+                self._refused_s.setdefault(name, now_s)
+            return arrived
+        self.refused.pop(name, None)
+        self._refused_s.pop(name, None)
+        if (held := self._total.counted.get(name)) is None or held.note.version != arrived.note.version:
+            self._num_discarded[name] = 0
+        elif arrived.note.step > held.note.step:
+            self._num_discarded[name] += 1
+        if arrived.note.history.stage < own.history.stage:  # it has not begun this one
+            return replace(arrived, note=replace(arrived.note, step=0, is_final=False, digest=""))
+        return arrived
+
+    def is_diverging(self, name: str) -> bool:
+        """Whether `name` has discarded its last intervals, and not just one."""
+        return self._num_discarded[name] > 1
+
+    def _why_unfit(self, name: str, arrived: Contribution, own: Note) -> str | None:
+        history, held = arrived.note.history, self._total.counted.get(name)
+        if names := Counter(history.without) - Counter(own.history.without):
+            return f"it has begun again without {', '.join(names)}: give all sites the same `revoked`"
+        if history.stage > own.history.stage:
+            return f"it has gone on to stage {history.stage} of the run: see `p2pcodistill continue --help`"
+        heard = (own.history.heard or {}).get(self._roster.alias(name))
+        if heard is not None and num_lacking(heard, arrived.note.version) > MAX_LACKING_EXCHANGES:
+            return "it has replaced the contribution on which this site has trained"
+        if held is None or rms(arrived.amounts_N) <= (limit := self._limit(name, arrived.note)):
+            return None
+        jump = rms(arrived.amounts_N.float() - held.amounts_N)
+        return (
+            "it has jumped farther than training goes: check that site, or revoke it"
+            if jump > limit
+            else None
+        )
+
+    def _limit(self, name: str, note: Note) -> float:
+        if self._config.max_share is not None:  # which holds any contribution to a fair size
+            return math.inf
+        others = [each for other, each in self.notes.items() if other != name]
+        return size_limit(note, others, start_rms=self._start_rms)
+
+    def oversized(self) -> list[str]:
+        """The members whose contributions are too large to be training. A first version has nothing to jump from."""
+        return [
+            name
+            for name, each in self._total.counted.items()
+            if name != self._roster.site and rms(each.amounts_N) > self._limit(name, each.note)
+        ]
+
+    def lacking(self) -> dict[str, int]:
+        """The members of whom more has been trained on than counts here, each with the number of exchanges."""
+        notes = self.notes
+        return lacking(
+            (note.history for note in notes.values()), {name: note.version for name, note in notes.items()}
+        )
+
+    def lost(self) -> list[str]:
+        """Those of them without whom the sum makes no sense."""
+        return sorted(name for name, count in self.lacking().items() if count > MAX_LACKING_EXCHANGES)
+
+    def worth_awaiting(self, members: Iterable[str], now_s: float) -> list[str]:
+        """These `members`, without those whose models have been refused for a while."""
+        return [name for name in members if self._refused_s.get(name, math.inf) > now_s - REPAIR_WAIT_S]

@@ -1,0 +1,151 @@
+"""What a contribution rests on. Members tell each other this in their notes.
+
+Each contribution answers the others, and large parts of them cancel. So none can be taken out of the sum, or replaced, once
+others have trained on it. These records show who has trained on what: when all have to begin again, and whether a sum is
+whole. Everything here is pure.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, NamedTuple
+
+from pydantic import Field, TypeAdapter, ValidationError
+
+from p2pcodistill.config.global_model import MAX_STAGE
+from p2pcodistill.errors import MalformedError
+
+MAX_COUNT = 1 << 48
+MAX_LINEAGE = 32
+"""Of more stages, the oldest are forgotten."""
+_MAX_NAMES = 1024
+
+_Count = Annotated[int, Field(ge=0, lt=MAX_COUNT)]
+_Word = Annotated[str, Field(max_length=400, pattern=r"^[\x21-\x7e]*$")]
+_Stage = Annotated[int, Field(ge=1, le=MAX_STAGE)]
+
+
+class Heard(NamedTuple):
+    """A version of a contribution: its `History.line`, and how often it had changed."""
+
+    line: _Word
+    num_exchanges: _Count
+
+
+class Apart(NamedTuple):
+    """The exchanges that two members have made without hearing of each other, as one of them counts them."""
+
+    num_own: _Count = 0
+    """All of its own."""
+    num_open: _Count = 0
+    """Those of its own since the two last trained together."""
+    num_settled: _Count = 0
+    """All of the other's that it knows of."""
+    num_met: _Count = 0
+    """Those of the other's for which it has made room since they last trained together."""
+
+
+class PastStage(NamedTuple):
+    """An earlier stage of the run, and the digest of the model with which it ended; empty if it never did."""
+
+    stage: _Stage
+    digest: _Word
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """Later versions may add fields, which this one ignores."""
+
+    stage: _Stage = 1
+    """Of the run. A contribution goes on growing from stage to stage, and its steps are counted anew."""
+    without: Annotated[tuple[_Word, ...], Field(max_length=_MAX_NAMES)] = ()
+    """Training has begun again without these members; sorted. Only contributions that agree in this add up."""
+    line: _Word = ""
+    """A digest of the contribution's first version, which tells it from another one that the member may have begun."""
+    heard: Annotated[dict[_Word, Heard], Field(max_length=_MAX_NAMES)] | None = None
+    """What it has been trained on, by `Roster.alias`. None: it is from a release that did not tell."""
+    apart: Annotated[dict[_Word, Apart], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
+    recipe: _Word = ""
+    """A digest of the versions that went into the model with which the member has ended."""
+    lineage: Annotated[tuple[PastStage, ...], Field(max_length=MAX_LINEAGE)] = ()
+
+    def encode(self) -> bytes:
+        """As JSON."""
+        return _ADAPTER.dump_json(self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> History:
+        """The inverse of `encode`, for untrusted bytes. Raises MalformedError."""
+        try:
+            return _ADAPTER.validate_json(data, strict=True)
+        except ValidationError:
+            raise MalformedError("the note of its contribution does not say what that rests on") from None
+
+
+_ADAPTER = TypeAdapter(History)
+
+
+@dataclass(frozen=True, slots=True)
+class Roster:
+    """The name of this `site`, and those of the `others` whose contributions count.
+
+    The `retired` among them add nothing more. `withdrawals` has a name for each revocation after which the model must owe
+    that member nothing; a name that has been admitted again is also among the `others`.
+    """
+
+    site: str
+    others: Sequence[str]
+    retired: Collection[str] = ()
+    withdrawals: Sequence[str] = ()
+
+    def alias(self, name: str) -> str:
+        """The name, with a prime for each revoked member that had it before."""
+        return name + "'" * self.withdrawals.count(name)
+
+    def withdrawn_in(self, history: History, *, has_trained: bool) -> set[str]:
+        """The revoked members to whom a contribution owes something."""
+        if history.heard is None:
+            return set(self.withdrawals) if has_trained else set()
+        return {name_of(alias) for alias in history.heard if len(alias) < len(self.alias(name_of(alias)))}
+
+
+def name_of(alias: str) -> str:
+    """The inverse of `Roster.alias`."""
+    return alias.rstrip("'")
+
+
+def agreed_without(
+    roster: Roster, own: History, owed: Collection[str], others: Mapping[str, History]
+) -> tuple[str, ...]:
+    """Without whom this site has to train. If that is not what its `own` history says, it has to begin again.
+
+    Some contribution is `owed` to these revoked members. Other members' word is only taken for a member that this site has
+    revoked too, or if most of them agree, as when a revoked member has been restored.
+    """
+    without = Counter(own.without) + Counter(owed)
+    told = Counter(history.without for history in others.values())
+    for names, num_members in told.items():
+        if 2 * num_members > len(roster.others) - len(roster.retired):
+            without |= Counter(names)
+        without |= Counter({*names} & {*roster.withdrawals})
+    return tuple(sorted(without.elements()))
+
+
+def lacking(histories: Iterable[History], held: Mapping[str, Heard]) -> dict[str, int]:
+    """The members of whom somebody has trained on more than is `held`, each with the number of missing exchanges."""
+    missing: dict[str, int] = {}
+    for history in histories:
+        for alias, heard in (history.heard or {}).items():
+            name = name_of(alias)
+            if (num_missing := num_lacking(heard, held.get(name))) > missing.get(name, 0):
+                missing[name] = num_missing
+    return missing
+
+
+def num_lacking(heard: Heard, held: Heard | None) -> int:
+    """How many exchanges of what was `heard` are not in the version that is `held`."""
+    if held is None or (held.line and heard.line and held.line != heard.line):
+        return heard.num_exchanges
+    return max(0, heard.num_exchanges - held.num_exchanges)
