@@ -4,11 +4,13 @@ next list."""
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from p2pcodistill.cli.accept import tell
+from p2pcodistill.cli.signed_commit import sign_new_commit
 from p2pcodistill.cli.signing import signing
 from p2pcodistill.config.site import run_folder_of
 from p2pcodistill.consortium.handover import Handover
@@ -129,18 +131,17 @@ def _consequences(run_file: RunFile, names: Sequence[str], *, keeps: bool) -> It
 def invite(options: argparse.Namespace) -> None:
     """The command."""
     with signing(options.file, options.key, is_edited=True) as lead:
-        try:
-            lead.run_file.signed.verify(lead.run_file.run)
-        except RefusedError:
-            pass
-        else:
-            tell(f"{lead.run_path} has not changed. Send it to the sites that you invite.")
-            return
         agreed = lead.config and lead.config.consortium and lead.config.consortium.agreed
-        number = lead.sign().statement.serial
+        if not sign_new_commit(lead):
+            with contextlib.suppress(RefusedError):  # it has been edited
+                lead.run_file.signed.verify(lead.run_file.run)
+                tell(f"{lead.run_path} has not changed. Send it to the sites that you invite.")
+                return
+            lead.sign()
+        number = lead.run_file.statement.serial
     if lead.config is None:
         tell(f"Signed list {number} in {lead.run_path}. Send it to all sites: each has to accept it again.")
-    elif lead.former.settings == agreed:
+    elif lead.run_file.listed.settings == agreed:
         tell(
             f"Signed list {number} in {lead.run_path}. The members get it from the node of {lead.config.name}."
         )

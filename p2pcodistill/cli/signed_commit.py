@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 from typing import Any
 
 from p2pcodistill.cli.accept import tell
-from p2pcodistill.errors import UserError
+from p2pcodistill.cli.signing import Signing
+from p2pcodistill.config.site import run_folder_of
+from p2pcodistill.consortium.site_file import set_key
+from p2pcodistill.errors import ConfigError, UserError
+from p2pcodistill.files.atomic import write_durably
 
 
 def commit_to_sign(settings: Mapping[str, Any]) -> str | None:
@@ -30,7 +35,43 @@ def commit_to_sign(settings: Mapping[str, Any]) -> str | None:
     except UserError as error:
         tell(f"Warning: {error}.")
         tell(
-            f"So each site will load whatever revision {revision} of {name} is at its first start. To have all load the "
-            "same, correct this and run `p2pcodistill invite` with the lead's file before you send the run's file."
+            f"So the commit of {name} is not confirmed, and each site loads what revision {revision} is at its first start. "
+            "Correct this, and run `p2pcodistill invite` with the lead's file before you send the run's file."
         )
         return None
+
+
+def sign_new_commit(lead: Signing) -> bool:
+    """Sign the next list, with the commit in place of a branch, unless that would disturb a run.
+
+    A run folder holds on to its revision, and members would have to accept again. So this is for a run that has not begun,
+    and that has no other member yet, or new settings anyway.
+
+    Args:
+        lead: At work on the run's file, as it has been edited.
+
+    Returns:
+        Whether a list has been signed.
+
+    Raises:
+        UserError: As `Signing.sign`.
+    """
+    config, settings = lead.config, lead.run_file.settings
+    has_begun = config is not None and run_folder_of(config, lead.path.parent).exists()
+    is_new = config is not None and config.consortium and config.consortium.agreed != lead.former.settings
+    if has_begun or not (is_new or len(lead.former.members) == 1):
+        return False
+    commit = commit_to_sign(settings)
+    if commit is None or commit == settings["task"].get("revision"):
+        return False
+    before = lead.run_path.read_bytes()
+    with contextlib.suppress(
+        ConfigError
+    ):  # signing keeps the comments of a file that has these settings already
+        set_key(lead.run_path, "task.revision", commit)
+    try:
+        lead.sign(settings={**settings, "task": settings["task"] | {"revision": commit}})
+    except UserError:
+        write_durably(lead.run_path, before)
+        raise
+    return True

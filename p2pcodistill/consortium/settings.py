@@ -39,6 +39,7 @@ _ROWS = ("shards", "num_shards")
 """Keys of `[task]` that choose among a site's rows. With them, some could be made shared examples."""
 _SEEDS = ("seed", "initialisation_seed")
 _HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
+_COMMIT = re.compile("[0-9a-f]{40}")
 _WORD = re.compile(r"\w*")
 
 
@@ -162,6 +163,14 @@ def merge_settings(
             f"{run_source} names the model {name!r} on the hub, but here that is also a path, which a run's file may not "
             "choose: move it away, or set task.pretrained at this site if it is a copy of that model"
         )
+    other = own_task.get("pretrained", name)
+    is_other_on_hub = isinstance(other, str) and other != name and not (base_folder / other).is_dir()
+    if (
+        is_other_on_hub
+        and task.exchanges_predictions
+        and _COMMIT.fullmatch(merged["task"].get("revision", ""))
+    ):
+        del merged["task"]["revision"]  # models may differ then, and the commit is one of the lead's
     return merged
 
 

@@ -19,6 +19,7 @@ from huggingface_hub import constants
 from tiny_models import CPU, run_card, save_encoder, spec_of
 
 from p2pcodistill.consortium.run_file import RunFile
+from p2pcodistill.consortium.settings import merge_settings
 from p2pcodistill.errors import ConfigError, MachineError, RunFolderError
 from p2pcodistill.tasks.base import load_task
 from p2pcodistill.tasks.fine_tuning.hub import COMMIT_FILE
@@ -150,6 +151,48 @@ def test_the_lead_signs_the_commit_and_a_site_loads_it_although_the_branch_has_m
     shutil.rmtree(constants.HF_HUB_CACHE)
     spec = spec_of(task | {"data": [desks.folder("berlin") / "notes.csv"]}, tmp_path)
     assert is_of(load_task(spec, rank=0, num_ranks=1, device=CPU).make_model(), hub.commits[OLD])
+
+
+@pytest.mark.parametrize("state", ["new", "has a member", "has a member and new settings", "has begun"])
+def test_a_file_without_a_commit_gets_one_unless_that_disturbs_its_run(
+    hub: Hub, tmp_path: Path, state: str
+) -> None:
+    desks = Desks(tmp_path / "desks")
+    hub.failures[""] = (503, "")
+    new = f"new . --lead berlin --address b.example --data notes.csv {TEXT_RUN.replace('some/model', NAME)}"
+    assert "is not confirmed" in desks.do("berlin", new).err
+    hub.failures.clear()
+    if "member" in state:
+        line = desks.do("tokyo", f"accept {desks.run_file} --name tokyo --data notes.csv").out.strip()
+        desks.do("berlin", f"admit berlin.toml {line}")
+    if state == "has begun":
+        (desks.folder("berlin") / "runs/trial-berlin").mkdir(parents=True)
+    text = "# Dear all\n" + desks.run_file.read_text()
+    desks.run_file.write_text(
+        text.replace("num_steps = 40", "num_steps = 50") if "settings" in state else text
+    )
+    desks.do("berlin", "invite berlin.toml")
+    expected = OLD if "new" in state else None
+    assert RunFile.read(desks.run_file).settings["task"].get("revision") == expected
+    assert desks.run_file.read_text().startswith("# Dear all")
+    assert "has not changed" in desks.do("berlin", "invite berlin.toml").err
+
+
+def test_the_commit_is_not_applied_to_another_model_that_only_shares_predictions(tmp_path: Path) -> None:
+    task = {
+        "name": "text-classification",
+        "pretrained": NAME,
+        "revision": OLD,
+        "classes": ["a", "b"],
+        "shared": {},
+    }
+
+    def merged(own: dict[str, Any]) -> dict[str, Any]:
+        places = {"base_folder": tmp_path, "source": "tokyo.toml", "run_source": "trial.run.toml"}
+        return merge_settings({"run": "trial", "task": task}, {"task": own}, **places)["task"]
+
+    assert "revision" not in merged({"pretrained": "clinic/other"})
+    assert merged({})["revision"] == merged({"pretrained": NAME})["revision"] == OLD
 
 
 def test_settings_that_the_cache_lacks_are_read_before_the_library_fetches_them(
