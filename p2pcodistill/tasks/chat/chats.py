@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -34,25 +34,32 @@ _FORMS: tuple[dict[str, str], ...] = (
     {"prompt": "instruction", "completion": "output"},
 )
 """The column of each part of a chat, in the tables that need no keys."""
-_LISTED_MESSAGES = re.compile(r"""\s*\[\s*\{\s*["'](role|content|from|value)["']\s*:""")
+_LISTED_MESSAGES = re.compile(
+    r"""\s*\[\s*\{\s*["'](role|content|from|value|name|reasoning_content|reasoning|thinking)["']\s*:"""
+)
+_READ_FIELDS = ("role", "content", "from", "value", "weight", "tool_calls", "function_call")
+_CONTEXT_COLUMNS = ("tools", "documents", "chat_template_kwargs")
+"""What TRL passes to the template beside the messages."""
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """`role` is `system`, `user` or `assistant`."""
+    """`role` is `system`, `user` or `assistant`. `fields` are any others, such as `reasoning_content`, for the template."""
 
     role: str
     content: str
     is_learnt: bool = False
+    fields: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class Chat:
-    """The messages of a row, and where that is."""
+    """The messages of a row, and where that is. `context` has further variables for the template, such as `documents`."""
 
     messages: Sequence[Message]
     place: str
     group: str = ""
+    context: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def key(self) -> int:
@@ -80,6 +87,9 @@ class ChatTable:
         self.columns = self.columns or _columns_of(table, needs_answers)
         if table.has("system") and "system" not in self.columns.values():
             self.columns["system"] = "system"
+        self.columns |= {
+            name: name for name in _CONTEXT_COLUMNS if table.has(name) and name not in self.columns.values()
+        }
         if needs_answers and config.group_column:
             self.columns["group"] = table.find(config.group_column, "task.group_column")
 
@@ -102,11 +112,42 @@ class ChatTable:
 
         messages = messages_in("messages" if "messages" in cells else "prompt", "user")
         if messages and text("input"):
-            messages[-1] = Message(messages[-1].role, f"{messages[-1].content}\n\n{text('input')}")
+            messages[-1] = replace(messages[-1], content=f"{messages[-1].content}\n\n{text('input')}")
         messages += messages_in("completion", "assistant")
         if messages and messages[0].role != "system" and (system := text("system") or self._system_prompt):
             messages.insert(0, Message("system", system))
-        return Chat(messages, place, text("group"))
+        return Chat(messages, place, text("group"), self._context_of(cells, place))
+
+    def _context_of(self, cells: Mapping[str, Any], place: str) -> dict[str, Any]:
+        context: dict[str, Any] = {}
+        for name in _CONTEXT_COLUMNS:
+            value = None if self.table.is_missing(cells.get(name)) else cells[name]
+            if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
+                try:
+                    value = json.loads(value)
+                except (ValueError, RecursionError):
+                    raise DataError(
+                        f"{place}: {name!r} is not JSON: write it with json.dumps, or rename the column"
+                    ) from None
+            if name == "chat_template_kwargs" and isinstance(value, dict):
+                context |= _given(value)
+            elif isinstance(value, list) and value:
+                context[name] = value
+        return context
+
+
+def _given(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Parquet gives every entry the keys of all, with None for those that it lacks."""
+    return {
+        key: _whole(value) if isinstance(value, str) else value
+        for key, value in fields.items()
+        if value is not None
+    }
+
+
+def _whole(text: str) -> str:
+    """JSON can spell half a character."""
+    return text.replace("\r\n", "\n").encode(errors="replace").decode()
 
 
 def _columns_of(table: Table, needs_answers: bool) -> dict[str, str]:
@@ -159,10 +200,10 @@ def _listed_messages(value: Any, place: str, *, is_learnt: bool) -> list[Message
             raise DataError(
                 f'{place}, message {number} needs a "role" (system, user or assistant) and text as its "content"'
             )
-        text = (content or "").replace("\r\n", "\n").strip()
-        text = text.encode(errors="replace").decode()  # JSON can spell half a character
+        text = _whole(content or "").strip()
         is_answer = role == "assistant" and bool(text) and entry.get("weight") != 0
-        messages.append(Message(role, text, is_learnt and is_answer))
+        fields = _given({key: value for key, value in entry.items() if key not in _READ_FIELDS})
+        messages.append(Message(role, text, is_learnt and is_answer, fields))
     return messages
 
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 from p2pcodistill.config.tasks import is_hub_source
 from p2pcodistill.config.tasks.chat import ChatConfig
 from p2pcodistill.tasks.chat.chats import read_chats
+from p2pcodistill.tasks.data_summary import noted_warnings
 
 
 def check_data(config: ChatConfig, *, batch_size: int, num_ranks: int) -> None:
     """Read the files as the workers will. Raises DataError."""
     for paths in filter(None, (config.data, config.held_out)):
         if not any(map(is_hub_source, paths)):
-            for _ in read_chats(paths, config):
-                pass
+            with noted_warnings():  # the workers give them
+                for _ in read_chats(paths, config):
+                    pass

@@ -94,7 +94,7 @@ class SavedChatModel:
                 "%s gets no answer, as it spells a special token of the model: remove that", chat.place
             )
             return []
-        text = template.render(chat.messages[: asked[-1] + 1], chat.place, asks=True)
+        text = template.render(chat.messages[: asked[-1] + 1], chat.place, asks=True, context=chat.context)
         tokens: list[int] = template.tokenizer(text, add_special_tokens=False)["input_ids"]
         if len(tokens) >= template.max_positions:
             _logger.warning(

@@ -7,12 +7,15 @@ writes to ask for it, and it includes what ends the assistant's turn, or the mod
 from __future__ import annotations
 
 import hashlib
+import inspect
 import logging
 import os.path
 from array import array
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from p2pcodistill.config.tasks.chat import ChatConfig
 from p2pcodistill.data.hub import first_line
@@ -29,6 +32,7 @@ PLAIN_TEMPLATE = (
 )
 """For models that have none. It needs no new tokens."""
 _PROBE = (Message("user", "A question"), Message("assistant", "An answer"))
+_REASONING = ("reasoning_content", "reasoning", "thinking")
 _MAX_TOKEN_CHARS = 64
 """Text past this many characters for each token is not tokenized, as it would be cut anyway."""
 _logger = logging.getLogger("p2pcodistill")
@@ -53,6 +57,16 @@ class ChatTemplate:
             raise ConfigError(
                 f"{name} has no tokenizer for chats: choose one such as HuggingFaceTB/SmolLM2-135M-Instruct"
             )
+        # A file may set variables of the template, but no arguments of the library, such as another template.
+        self._reserved = {
+            *inspect.signature(tokenizer.apply_chat_template).parameters,
+            "self",
+            "messages",
+            "conversations",
+        }
+        self._reserved = (self._reserved | {*tokenizer.special_tokens_map}) - {"tools", "documents"}
+        self.unrendered: dict[str, str] = {}
+        """What carries meaning but is left out by the template, with the place of the first chat that has it."""
         self._controls = [token.content for token in tokenizer.added_tokens_decoder.values() if token.special]
         _, found, rest = self.render(_PROBE, "task.chat_template").rpartition(_PROBE[1].content)
         ends = [(rest.index(token), token) for token in self._controls if token in rest]
@@ -72,11 +86,26 @@ class ChatTemplate:
         described = tokenizer_digest(tokenizer) + tokenizer.get_chat_template().strip()
         self.digest = hashlib.sha256(described.encode()).hexdigest()
 
-    def render(self, messages: Sequence[Message], place: str, *, asks: bool = False) -> str:
+    def render(
+        self,
+        messages: Sequence[Message],
+        place: str,
+        *,
+        asks: bool = False,
+        context: Mapping[str, Any] | None = None,
+    ) -> str:
         """The text of a chat; if it `asks`, with the beginning of an answer. Raises DataError if the template refuses it."""
-        listed = [{"role": message.role, "content": message.content} for message in messages]
+        listed = [
+            {**message.fields, "role": message.role, "content": message.content} for message in messages
+        ]
+        if reserved := self._reserved.intersection(context or ()):
+            raise DataError(f"{place}: chat_template_kwargs may not set {min(reserved)!r}: remove it")
         try:
-            return str(self.tokenizer.apply_chat_template(listed, tokenize=False, add_generation_prompt=asks))
+            return str(
+                self.tokenizer.apply_chat_template(
+                    listed, tokenize=False, add_generation_prompt=asks, **context or {}
+                )
+            )
         except Exception as error:  # a template can raise anything
             raise DataError(
                 f"{place}: the chat template fails ({first_line(error)}): change the messages, or task.chat_template"
@@ -84,13 +113,16 @@ class ChatTemplate:
 
     def has_controls(self, chat: Chat) -> bool:
         """Whether a message spells a special token, with which text could end a turn or speak in another role."""
-        texts = [message.content for message in chat.messages]
+        texts = [
+            *_texts_in([chat.context, *([message.content, message.fields] for message in chat.messages)])
+        ]
         spelt = [token for token in self._controls if any(token in text for text in texts)]
         return not self._control_ids.isdisjoint(self.tokenizer.convert_tokens_to_ids(spelt))
 
     def encode(self, chat: Chat) -> tuple[Labelled, bool]:
         """A chat's tokens, each token of an answer being the label of the one before, and whether it was cut."""
-        text = self.render(chat.messages, chat.place)
+        text = self.render(chat.messages, chat.place, context=chat.context)
+        self._note_unrendered(chat, text)
         read = text[: (self.max_tokens + 1) * _MAX_TOKEN_CHARS]
         encoded = self.tokenizer(read, add_special_tokens=False, return_offsets_mapping=True)
         tokens, offsets = (
@@ -107,13 +139,24 @@ class ChatTemplate:
         kept = tokens[: places[-1] + 1] if places else []
         return Labelled(kept, places, [tokens[place + 1] for place in places]), is_cut
 
+    def _note_unrendered(self, chat: Chat, text: str) -> None:
+        """Only the last reasoning counts: many templates leave out that of earlier turns on purpose."""
+        *earlier, last = chat.messages
+        for name in (*_REASONING, "tools", "documents"):
+            if name not in self.unrendered and (last.fields.get(name) or chat.context.get(name)):
+                fields, context = (
+                    {key: each[key] for key in each if key != name} for each in (last.fields, chat.context)
+                )
+                if self.render([*earlier, replace(last, fields=fields)], chat.place, context=context) == text:
+                    self.unrendered[name] = chat.place
+
     def _answers(self, chat: Chat, text: str, num_chars: int) -> Iterator[tuple[int, int]]:
         """Where the answers to learn begin and end in `text`, as far as they begin within `num_chars`."""
         end = 0
         for index, message in enumerate(chat.messages):
             if not (index and message.is_learnt):
                 continue
-            asking = self.render(chat.messages[:index], chat.place, asks=True)
+            asking = self.render(chat.messages[:index], chat.place, asks=True, context=chat.context)
             start = len(os.path.commonprefix([asking, text[: len(asking)]]))  # noqa: RUF071
             if start >= num_chars:
                 return
@@ -127,6 +170,19 @@ class ChatTemplate:
                 )
             end = closing + len(self._end)
             yield start, end
+
+
+def _texts_in(value: Any) -> Iterator[str]:
+    """All texts within lists and tables."""
+    waiting = [value]
+    while waiting:
+        each = waiting.pop()
+        if isinstance(each, str):
+            yield each
+        elif isinstance(each, Mapping):
+            waiting += [*each, *each.values()]
+        elif isinstance(each, list | tuple):
+            waiting += each
 
 
 class TokenizedChats:
@@ -161,6 +217,14 @@ class TokenizedChats:
 
     def finish(self, max_share: float) -> None:
         """Log how many chats were left out. Raises DataError if they are all, or more than `max_share`."""
+        while self._template.unrendered:
+            name, place = self._template.unrendered.popitem()
+            _logger.warning(
+                "left out: %r, the first in %s, as the chat template does not write it: name one that does in "
+                "task.chat_template",
+                name,
+                place,
+            )
         num_chats = self.num_kept + self._left_out.total()
         for why, count in self._left_out.most_common():
             what = f"{count} of {num_chats} chats, the first in {self._first[why]}, {why}"

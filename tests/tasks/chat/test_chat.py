@@ -128,6 +128,32 @@ def test_only_answers_and_their_ends_are_learnt(base: str, tmp_path: Path, kind:
     assert (template.digest == template_of(base, tmp_path).digest) == (kind == "own")
 
 
+def test_further_fields_reach_the_template(
+    base: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    text = (
+        "{% for each in documents or [] %}{{ each.text }}{% endfor %}{{ mood }}{% for m in messages %}{{ m.role }}:"
+        "{{ m.reasoning_content }}{{ m.content }}<|end|>{% endfor %}{% if add_generation_prompt %}assistant:{% endif %}"
+    )
+    row = {
+        "messages": [ASKED, ANSWERED | {"reasoning_content": "Hm. "}],
+        "documents": [{"text": "A letter. "}],
+    }
+    (chat,) = read(tmp_path, [row | {"chat_template_kwargs": '{"mood": "Calm. "}'}])
+    template = template_of(base, tmp_path, text)
+    sequence, _ = template.encode(chat)
+    assert template.tokenizer.decode(sequence.labels) == "Hm. So.<|end|>" and not template.unrendered
+    assert template.tokenizer.decode(sequence.tokens).startswith("A letter. Calm. user:")
+    assert template.has_controls(*read(tmp_path, [row | {"documents": [{"text": "<|end|>"}]}]))
+    with pytest.raises(DataError, match="may not set 'chat_template'"):
+        template.encode(*read(tmp_path, [row | {"chat_template_kwargs": {"chat_template": "x"}}]))
+
+    tokenized = TokenizedChats(template_of(base, tmp_path))
+    tokenized.encode([chat])
+    tokenized.finish(0)
+    assert "left out: 'reasoning_content', the first in" in caplog.text and "'documents'" in caplog.text
+
+
 def test_chats_that_teach_nothing_are_counted(
     base: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
