@@ -7,6 +7,8 @@
 #   kubectl create secret generic berlin-job --from-file=berlin.job
 #   kubectl apply -f volume.yaml -f job-node.yaml -f trainjob.yaml
 #
+# If the run has a lead, add the run's file to the first secret: --from-file=trial.run.toml.
+#
 # volume.yaml is the node's. The ranks need a claim "berlin-training" that all of them can write to (ReadWriteMany), for the
 # checkpoints from which the script resumes. If peers should connect to this site, add the Service at the end of site.yaml.
 #

@@ -4,6 +4,8 @@
 #   kubectl create secret generic berlin --from-file=berlin.toml --from-file=berlin.key
 #   kubectl apply -f volume.yaml -f site.yaml
 #
+# If the run has a lead, add the run's file to the secret: --from-file=trial.run.toml.
+#
 # If its machine is lost for good, release the pod with `kubectl delete pod --force`, so that another one can start.
 #
 # To stop it, run `kubectl delete job berlin`. To change this file, do the same and then apply it again. Never delete
