@@ -177,6 +177,10 @@ class SchemaMismatchError(RefusedError):
     reason = "wrong-schema"
 
 
+class OtherColumnsError(SchemaMismatchError):
+    """A model of a table reads other columns than this site's, which a person at one of the two has to correct."""
+
+
 class NonFiniteError(RefusedError):
     """A checkpoint holds NaN or infinity."""
 

@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.checkpoint.base_note import BaseNote
 from p2pcodistill.checkpoint.shards import is_sharded, own_part, whole
-from p2pcodistill.errors import ConfigError, SchemaMismatchError
+from p2pcodistill.errors import ConfigError, OtherColumnsError, SchemaMismatchError
 
 START = "p2pcodistill.start"
 """Name of the tensor that tells what the model started from (see `checkpoint.initial_weights`). It is no part of the
@@ -342,7 +342,7 @@ def column_mark(column: str, kind: Literal["numbers", "categories"]) -> str:
 
 
 def _check_columns(own: Schema, theirs: Schema) -> None:
-    """Raise SchemaMismatchError, naming the column, if both models have marks of their columns, and one differs."""
+    """Raise OtherColumnsError, naming the column, if both models have marks of their columns, and one differs."""
     here, there = (
         {found[2]: found[1] for found in map(_COLUMN_MARK.fullmatch, schema.tensors) if found}
         for schema in (own, theirs)
@@ -353,11 +353,11 @@ def _check_columns(own: Schema, theirs: Schema) -> None:
             f"has {kinds[name]}" if name in kinds else "is not used" for kinds in (there, here)
         )
         fix = (
-            "task.categories or task.scales"
+            "task.categories or task.scales, or map its values in task.format.values"
             if name in here and name in there
             else "task.ignored_columns, or add it"
         )
-        raise SchemaMismatchError(
+        raise OtherColumnsError(
             f"the column {unquote(name)[:_MAX_SHOWN_CHARS]!r} {is_there} there, but {is_here} here: all sites must have the "
             f"same columns, so list it in {fix}"
         )

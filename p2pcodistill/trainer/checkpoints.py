@@ -163,6 +163,19 @@ class TrainingCheckpoints:
             )
         return None
 
+    def set_aside(self, name: str) -> Path:
+        """Move all checkpoints into the folder `name` among them, in place of any that are there, and return its path."""
+        aside = self._folder / name
+        self._barrier()
+        if self._rank == 0:
+            shutil.rmtree(aside, ignore_errors=True)
+            aside.mkdir()
+            for step in self._steps():
+                (self._folder / _folder_name(step)).rename(aside / _folder_name(step))
+            sync(self._folder)
+        self._barrier()
+        return aside
+
     def _read(self, step: int) -> TrainingCheckpoint | None:
         try:
             try:

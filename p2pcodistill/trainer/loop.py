@@ -40,6 +40,7 @@ from p2pcodistill.telemetry.training_events import (
     TrainingStarted,
 )
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
+from p2pcodistill.trainer.corrected_data import load_fitting
 from p2pcodistill.trainer.ending import Ending
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.learner import Learner
@@ -104,7 +105,7 @@ class Training:
             kept_interval_steps=spec.training.kept_checkpoint_interval_steps,
             maps_files=device.type == "cuda",
         )
-        checkpoint = self._checkpoints.load()
+        checkpoint = load_fitting(self._checkpoints, self._model)
         if checkpoint is not None and spec.group.device == "auto":
             require_same_device(checkpoint.shared["device"], device)
         self._private = (

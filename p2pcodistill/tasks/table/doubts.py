@@ -178,7 +178,9 @@ def _gap_code(counts: Counter[float]) -> float | None:
             is_heaped = code >= 999 and count > 5 * max(counts[number] for number in rest)
             is_odd = is_above or is_heaped
         elif code < 0:
-            is_odd = (low >= 0 and (code < -1 or len(rest) >= _MIN_DISTINCT)) or code < 3 * low < -20
+            is_odd = (
+                low >= 0 and (code < -1 or (count > 1 and len(rest) >= _MIN_DISTINCT))
+            ) or code < 3 * low < -20
         else:
             is_odd = len(rest) >= 4 * _MIN_DISTINCT and low > statistics.median(rest) / 4 > 0
         if is_odd:

@@ -19,7 +19,7 @@ from p2pcodistill.config.table_format import simplified
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.tasks.table.encoding import ROW_BITS, num_embeddings
 from p2pcodistill.tasks.table.features import Features
-from p2pcodistill.tasks.table.statistics import Statistics, differences, mean_and_deviation
+from p2pcodistill.tasks.table.statistics import Statistics, changes_since, differences, mean_and_deviation
 
 _MAX_DEVIATIONS = 10.0
 """A value that is farther from the mean counts as this far, so that a typing error does not decide a prediction alone."""
@@ -96,6 +96,14 @@ class TableNetwork(nn.Module):
             for name in new
             for line in islice(differences(own, told[name][1], self._features, name), _MAX_WARNINGS)
         ]
+
+    def changes_since(self, saved: Mapping[str, Tensor]) -> list[str]:
+        """Warnings about columns that meant something else when the state of a model with the same columns was `saved`."""
+        then, now = (
+            Statistics(each["own_moments"].cpu(), each["own_frequent"].cpu())
+            for each in (saved, self.state_dict())
+        )
+        return list(islice(changes_since(then, now, self._features), _MAX_WARNINGS))
 
     def needed_state(self) -> dict[str, Tensor]:
         """What predictions depend on."""

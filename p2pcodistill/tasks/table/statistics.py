@@ -56,13 +56,18 @@ def measure(site: SiteRows, features: Features, config: TableConfig, gap_codes: 
     batch_rows = max(1, _BATCH_CELLS // max(1, sums_3M.shape[1]))
     for start in range(0, len(train), batch_rows):
         chosen = train[start : start + batch_rows]
-        values_BM = rows.numbers_ND[chosen].astype(np.float64)
+        values_BM = rows.numbers_ND.take(chosen, axis=0)
         if not config.classes:
             values_BM = np.column_stack([values_BM, rows.labels_N[chosen]])
+        values_MB = np.ascontiguousarray(
+            values_BM.T, np.float64
+        )  # along which sums are several times as fast
+        is_gap_MB = np.isnan(values_MB)
+        values_MB[is_gap_MB] = 0
         sums_3M += [
-            (~np.isnan(values_BM)).sum(axis=0),
-            np.nansum(values_BM, axis=0),
-            np.nansum(values_BM**2, axis=0),
+            len(chosen) - is_gap_MB.sum(axis=1),
+            values_MB.sum(axis=1),
+            np.square(values_MB).sum(axis=1),
         ]
     sums_3M *= (sums_3M[0] >= MIN_ROWS) / len(train)
     scales = {simplified(name): scale for name, scale in config.scales.items()}
@@ -113,6 +118,17 @@ def differences(own: Statistics, theirs: Statistics, features: Features, member:
             yield (
                 f"the column {name!r} has other categories here than at {member}: check that both sites spell them alike, "
                 "map them in task.format.values, or leave it out with task.ignored_columns"
+            )
+
+
+def changes_since(then: Statistics, now: Statistics, features: Features) -> Iterator[str]:
+    """A warning for each column of numbers that meant something else when a training checkpoint was written."""
+    before, after = ([Moments.of(*column) for column in each.moments_3M.T.tolist()] for each in (then, now))
+    for name, one, other in zip([*map(repr, features.numbers), "the label"], before, after, strict=False):
+        if one.share and other.share and (other_codes(one, other) or _seem_other_units(one, other)):
+            yield (
+                f"{name} is {other} now, but was {one} when training began, and the model keeps what it has learnt from "
+                "that: if it was wrong, start a new run at all sites"
             )
 
 
