@@ -1,7 +1,8 @@
 """How time and memory of the task `table` grow with its rows: `python -m benchmarks.table_rows [ROWS]`.
 
 A table of ROWS is compared with one of a tenth, for reading it to train on; and a million rows, if there are so many, with a
-hundred thousand, for `predict`. Each measurement has a process of its own. Without ROWS, there are ten million.
+hundred thousand, for `predict`. Reading that million is also compared with `pandas.read_csv`, which only parses. Each
+measurement has a process of its own. Without ROWS, there are ten million.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+import pandas as pd
 import torch
 
 from benchmarks.figure import print_figure
@@ -25,6 +27,7 @@ from p2pcodistill.trainer.model_file import save_model
 
 _BLOCK_ROWS = 10_000
 _MAX_PREDICTED_ROWS = 1_000_000
+_NUM_TURNS = 3
 
 
 def write_table(path: Path, num_rows: int) -> Path:
@@ -63,6 +66,26 @@ def predict(path: Path) -> None:
         )
 
 
+def read_with_pandas(path: Path) -> None:
+    pd.read_csv(path)
+
+
+def compare_with_pandas(path: Path, few: Path, num_rows: int) -> None:
+    """The best of a few turns each, since other work on the machine only ever adds time."""
+    turns = [
+        [measure(work, path, warm_up=few)[0] for work in (read, read_with_pandas)] for _ in range(_NUM_TURNS)
+    ]
+    own_s, pandas_s = map(min, zip(*turns, strict=True))
+    print_figure(
+        "table_read_against_pandas",
+        round(own_s / pandas_s, 1),
+        "times",
+        on=f"a CSV file of {num_rows:,} rows and 11 columns, one thread",
+        own_s=round(own_s, 2),
+        pandas_s=round(pandas_s, 2),
+    )
+
+
 def main(num_rows: int) -> None:
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:
@@ -83,6 +106,7 @@ def main(num_rows: int) -> None:
                     memory_mb=round(num_bytes / 1e6),
                     memory_ratio=round(num_bytes / path.stat().st_size, 2),
                 )
+        compare_with_pandas(path, few, rows)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.data.folders import unreadable
-from p2pcodistill.data.formats.delimited import has_columns
+from p2pcodistill.data.formats.records import has_columns
 from p2pcodistill.data.tables import MAYBE_DELIMITED, is_table, suffix_of
 from p2pcodistill.data.unpacking import opened
 from p2pcodistill.errors import DataError, NotTextError
@@ -25,6 +25,11 @@ _PIECE_BYTES = 1 << 20
 _OBJECTS = re.compile(r'\s*\[\s*\{\s*"|\s*\{\s*"[^"\n]*"\s*:[^\n]*\Z')
 # A list of objects under one of the first keys, or a column as pandas writes it.
 _WRAPPED = re.compile(r'\s*\{.{0,1000}?"\s*:\s*(?:\[\s*\{\s*"|\{\s*"0"\s*:)', re.DOTALL)
+# The layouts of pandas and R that are one object: by columns, by the ids of rows, `split`, and lists of values.
+_FRAME = re.compile(
+    r'\s*\{\s*(?:"[^"\n]*"\s*:\s*\{\s*"[^"\n\d]*\d[^"\n]*"\s*:|"[^"\n\d]*\d[^"\n]*"\s*:\s*\{\s*"|"columns"\s*:\s*\['
+    r'|"[^"\n]*"\s*:\s*\[(?:[^\[\]{},]*,){10})'
+)
 _MIN_OBJECT_LINES = 2
 
 IS_TABLE = "rows of a table; list tables alone to use"
@@ -52,7 +57,7 @@ def why_not_text(path: Path) -> str | None:
         return "empty"
     if is_table(path) and (suffix_of(path) != ".json" or _WRAPPED.match(text)):
         return IS_TABLE
-    return IS_TABLE if _has_objects(text, is_cut=len(sample) == _SAMPLE_BYTES) else None
+    return IS_TABLE if _FRAME.match(text) or _has_objects(text, is_cut=len(sample) == _SAMPLE_BYTES) else None
 
 
 def holds_rows(path: Path, format: TableFormat | None = None, *, is_named: bool = False) -> bool:

@@ -10,6 +10,7 @@ Rows are streamed where the format allows it. Importing this loads neither torch
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -18,15 +19,16 @@ from p2pcodistill.config.tasks import is_hub_source
 from p2pcodistill.data.columns import Columns
 from p2pcodistill.data.folders import files_in
 from p2pcodistill.data.formats.base import Table
-from p2pcodistill.data.formats.delimited import has_columns, open_delimited
+from p2pcodistill.data.formats.delimited import open_delimited
 from p2pcodistill.data.formats.hub_table import HubTable
 from p2pcodistill.data.formats.json_rows import JsonTable
 from p2pcodistill.data.formats.parquet import FeatherTable, ParquetTable
 from p2pcodistill.data.formats.r_frame import RTable
+from p2pcodistill.data.formats.records import has_columns
 from p2pcodistill.data.formats.statistical import READERS, StatisticalTable
 from p2pcodistill.data.formats.workbook import open_workbook
 from p2pcodistill.data.hub import HubSource
-from p2pcodistill.data.unpacking import content_name
+from p2pcodistill.data.unpacking import content_name, opened_table
 from p2pcodistill.errors import DataError
 
 __all__ = ["MAYBE_DELIMITED", "Table", "is_table", "open_table", "suffix_of", "table_files"]
@@ -50,6 +52,8 @@ _TABLES = (
     *_WORKBOOKS,
     *_OTHER_WORKBOOKS,
 )
+_JSON_START = re.compile(rb'(?:\xef\xbb\xbf)?\s*\[?\s*\{\s*"[^"\n]*"\s*:')
+_START_BYTES = 256
 _ENDINGS = ".csv, .tsv, .jsonl, .json, .parquet, .feather, .xlsx, .sav, .dta, .sas7bdat, .xpt, .rds"
 
 
@@ -89,11 +93,18 @@ def _open(path: Path, format: TableFormat, wanted: Columns) -> Table:
         raise DataError(
             f"{path} is a workbook of another kind than .xlsx: save it as .xlsx or as CSV (UTF-8)"
         )
+    if suffix in MAYBE_DELIMITED and format.separator is None and _begins_as_json(path):
+        return JsonTable(path, format, wanted, has_lines=False)
     if suffix in (*_DELIMITED, *MAYBE_DELIMITED) or format.separator is not None:
         return open_delimited(path, format, wanted)
     raise DataError(
         f"{path}: the format of a table follows from its name: rename it to {_ENDINGS}, or save it as one of these"
     )
+
+
+def _begins_as_json(path: Path) -> bool:
+    with opened_table(path) as file:
+        return _JSON_START.match(file.read(_START_BYTES)) is not None
 
 
 def is_table(path: Path) -> bool:

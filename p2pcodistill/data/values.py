@@ -195,7 +195,9 @@ def decimal_mark_of(cells: Iterable[object]) -> str | None:
     """The decimal mark of these cells; None if they have both, or only numbers like 1,234 that leave it open."""
     marks = set()
     for cell in cells:
-        if isinstance(cell, str) and ("," in cell or "." in cell):
+        if isinstance(cell, str) and (
+            "," in cell or ("." in cell and (marks != {"."} or cell.count(".") > 1))
+        ):
             possible = [mark for mark in ".," if parse_number(cell, mark) is not None]
             if len(possible) == 1:
                 marks.add(possible[0])

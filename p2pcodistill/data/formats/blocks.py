@@ -7,7 +7,7 @@ cells, and with quotes only around cells. At anything else it stops, and leaves 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TextIO
 
@@ -37,18 +37,20 @@ class Layout:
     decimal: str
     missing: Collection[str]
     odd_starts: Sequence[str]
+    may_hide_spills: bool
+    """Whether the reader looks for texts that were cut at a comma."""
 
 
 def read_blocks(
     text: TextIO, layout: Layout, first_row: int, numbers: Mapping[str, int], texts: Mapping[str, int]
-) -> Iterator[Block]:
+) -> Generator[Block, None, int]:
     """Yield blocks from `text` for as long as it is plain; none without pyarrow. `numbers` and `texts` have the places of
-    the wanted columns."""
+    the wanted columns. Returns the last row if that was the end of the text, and otherwise 0."""
     try:
         import pyarrow as pa
         from pyarrow import csv
     except ImportError:
-        return
+        return 0
     types = {str(place): pa.float64() for place in numbers.values()}
     types |= {str(place): pa.dictionary(pa.int32(), pa.string()) for place in texts.values()}
     options = {
@@ -64,46 +66,65 @@ def read_blocks(
             check_utf8=False,
         ),
     }
-    between, words = re.escape(layout.separator), "|".join(map(re.escape, layout.odd_starts))
-    odd_row = re.compile(rf'\n(?:[\s"{between}]+?\n|[ "]*+(?i:{words})[ ":]*+{between})')
+    lines = _PlainLines(layout)
     while piece := text.read(_PIECE_CHARS):
         rest = text.readline(_PIECE_CHARS)
-        piece = (piece + rest).rstrip("\r\n") + "\n" if not rest else piece + rest
-        data = piece.encode(errors="replace")
-        if len(rest) == _PIECE_CHARS or "\ufeff" in piece:
-            return
-        num_rows = _count_rows(data, ord(layout.separator))
-        if not num_rows or odd_row.search(f"\n{piece}\n" if piece[-1] != "\n" else f"\n{piece}"):
-            return
+        if len(rest) == _PIECE_CHARS or "\ufeff" in piece or "\ufeff" in rest:
+            return 0
+        data = (piece + rest).encode(errors="replace")
+        if (layout.may_hide_spills and b", " in data) or not (num_rows := lines.count(data)):
+            return 0
         try:
             parsed = csv.read_csv(pa.BufferReader(data), **options)
         except pa.ArrowInvalid:
-            return
+            return 0
         block = _block_of(parsed, range(first_row, first_row + num_rows), numbers, texts)
         if block is None:
-            return
+            return 0
         yield block
         first_row += num_rows
+    return first_row - 1
 
 
-def _count_rows(data: bytes, separator: int) -> int:
-    """The number of lines; 0 if a line ends with a lone CR, or a quote does not enclose a cell on one line."""
-    import numpy as np
+class _PlainLines:
+    """Tells whether each line of a text is an ordinary row."""
 
-    if b"\r" in data and data.count(b"\r") != data.count(b"\r\n"):
-        return 0
-    characters = np.frombuffer(b"\n" + data.removesuffix(b"\n") + b"\n", np.uint8)
-    if b'"' in data:
-        quotes = np.flatnonzero(characters == ord('"'))
-        is_border = np.zeros(256, bool)
-        is_border[[separator, *b'"\r\n']] = True
-        opening, closing = quotes[::2], quotes[1::2]
-        if (
-            len(quotes) % 2
-            or not (is_border[characters[opening - 1]] & is_border[characters[closing + 1]]).all()
-        ):
+    def __init__(self, layout: Layout) -> None:
+        import numpy as np
+
+        between, words = re.escape(layout.separator), "|".join(map(re.escape, layout.odd_starts))
+        self._odd_row = re.compile(rf'[\s"{between}]*+$|[\s"]*+(?i:{words})[\s":]*+{between}')
+        self._may_be_odd = np.zeros((256, 256), bool)
+        """By the first two bytes of a line, after any quote: only these lines are matched, which takes longer."""
+        self._may_be_odd[[*range(ord(" ") + 1), ord(layout.separator), *b'"\xc2\xe1\xe2\xe3']] = True
+        for start in (start.encode(errors="replace") for start in layout.odd_starts):
+            first, second = ([*part.lower(), *part.upper()] for part in (start[:1], start[1:2]))
+            self._may_be_odd[np.ix_(first, second or range(256))] = True
+        self._is_border = np.zeros(256, bool)
+        self._is_border[[ord(layout.separator), *b'"\r\n']] = True
+
+    def count(self, data: bytes) -> int:
+        """The number of lines; 0 if one is blank or odd, ends with a lone CR, or has a quote that encloses no cell."""
+        import numpy as np
+
+        characters = np.frombuffer(
+            b"".join([b"\n", data, b"\n" * (not data.endswith(b"\n")), b"\0\0"]), np.uint8
+        )
+        if b"\r" in data and (characters[np.flatnonzero(characters == ord("\r")) + 1] != ord("\n")).any():
             return 0
-    return int(np.count_nonzero(characters == ord("\n"))) - 1
+        if b'"' in data:
+            quotes = np.flatnonzero(characters == ord('"'))
+            around = np.concatenate([characters[quotes[::2] - 1], characters[quotes[1::2] + 1]])
+            if len(quotes) % 2 or not self._is_border[around].all():
+                return 0
+        ends = np.flatnonzero(characters == ord("\n"))
+        starts = ends[:-1] + 1
+        starts += characters[starts] == ord('"')
+        suspects = np.flatnonzero(self._may_be_odd[characters[starts], characters[starts + 1]])
+        for start, end in zip(ends[suspects].tolist(), ends[suspects + 1].tolist(), strict=True):
+            if self._odd_row.match(data[start:end].decode()):
+                return 0
+        return len(starts)
 
 
 def _block_of(parsed: Any, rows: range, numbers: Mapping[str, int], texts: Mapping[str, int]) -> Block | None:

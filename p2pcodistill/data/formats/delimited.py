@@ -7,94 +7,38 @@ commas. A cell is read whole, or its row is refused.
 from __future__ import annotations
 
 import csv
-import io
 import re
 from collections import Counter, deque
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
-from typing import TypeAlias
 
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.data.columns import Columns
-from p2pcodistill.data.formats.base import MAX_ROW_CHARS, Rows, too_long
+from p2pcodistill.data.formats.base import Rows, too_long
 from p2pcodistill.data.formats.blocks import Block, Layout, read_blocks
 from p2pcodistill.data.formats.grid import TOTALS, GridTable
-from p2pcodistill.data.formats.header import Header, Record, find_header, rows_with, top_of
+from p2pcodistill.data.formats.header import Header, Record, find_header, rows_with
+from p2pcodistill.data.formats.records import (
+    NAMED_SEPARATOR,
+    SEPARATORS,
+    Records,
+    has_row_names,
+    top_of_file,
+    with_spaces,
+)
 from p2pcodistill.data.formats.text import PIECE_CHARS, is_western, opened_text
-from p2pcodistill.data.unpacking import opened
 from p2pcodistill.errors import DataError, escaped
-from p2pcodistill.files.encoding import declared_encoding
 
-SEPARATORS = (",", ";", "\t", "|")
 _NO_SEPARATOR = "\x1f"
 """Occurs in no text: for tables with a single column, whose texts need no quotes."""
-_NAMED_SEPARATOR = re.compile(r'"?sep=(.)"?[;,\t]*(?:\r\n|\r|\n)', re.IGNORECASE)
-"""The first line of a file from Excel may say what follows."""
-_ESCAPED = re.compile(r'\\(["\\])')
-_QUOTED_NAMES = re.compile(r'"[^"]+"(?: "[^"]+")+')
-_Layout: TypeAlias = tuple[Header, str, list[Record]]
-"""A header, the separator with which it was found, and the first rows."""
 _DIGITS = re.compile(r"\d+")
 _MAX_SHAPE_CHARS = 40
 _MIN_BLOCK_BYTES = 1 << 18
 """A smaller file is read before pyarrow is imported."""
-_SAMPLE_BYTES, _HEADER_CHARS = 1 << 16, 1024
-csv.field_size_limit(max(csv.field_size_limit(), MAX_ROW_CHARS))  # the default refuses texts of 128 kB
-
-
-class _Records:
-    """Iterates over the records of a text, blank ones and the header included. After csv.Error, it can go on.
-
-    `number` counts records as a spreadsheet does, and `lines` has the last one as it stands in the file.
-    """
-
-    def __init__(self, text: io.TextIOBase, separator: str, quotes: str, *, is_strict: bool = True) -> None:
-        self.number = 0
-        self.lines: list[str] = []
-        self.is_too_long = False
-        lines: Iterable[str] = self._read(text)
-        if quotes == "backslash":
-            lines = (_ESCAPED.sub(lambda found: '""' if found[1] == '"' else "\\", line) for line in lines)
-        self._reader = csv.reader(
-            lines,
-            delimiter=separator,
-            quoting=csv.QUOTE_NONE if quotes == "none" else csv.QUOTE_MINIMAL,
-            skipinitialspace=True,
-            strict=is_strict,
-        )
-
-    def _read(self, text: io.TextIOBase) -> Iterator[str]:
-        lines, num_chars = self.lines, 0
-        line = text.readline(MAX_ROW_CHARS + 1)
-        if _NAMED_SEPARATOR.match(line):
-            line = text.readline(MAX_ROW_CHARS + 1)
-        while line:
-            num_chars = num_chars + len(line) if lines else len(line)
-            lines.append(line)
-            if num_chars > MAX_ROW_CHARS:
-                self.is_too_long = True
-                raise csv.Error
-            yield line
-            line = text.readline(MAX_ROW_CHARS + 1)
-
-    def skip(self, num_records: int) -> None:
-        """Read over the header and what is above it, where quotes may be anywhere."""
-        while self.number < num_records:
-            with suppress(csv.Error):
-                if next(iter(self), None) is None:
-                    return
-
-    def __iter__(self) -> Iterator[Record]:
-        self.lines.clear()
-        self.number += 1
-        for cells in self._reader:
-            yield self.number, cells
-            self.lines.clear()
-            self.number += 1
 
 
 def open_delimited(path: Path, format: TableFormat, wanted: Columns) -> DelimitedTable:
@@ -103,17 +47,17 @@ def open_delimited(path: Path, format: TableFormat, wanted: Columns) -> Delimite
     if is_encoding_guessed:
         format = format.model_copy(update={"encoding": "cp1252"})
     with opened_text(path, format.encoding) as text:
-        named = _NAMED_SEPARATOR.match(text.readline(100))
+        named = NAMED_SEPARATOR.match(text.readline(100))
     given = format.separator or (named and named[1])
     layouts = []
     for separator in (given,) if given else SEPARATORS:
-        if top := _top_of_file(path, format, separator):
+        if top := top_of_file(path, format, separator):
             layouts.append((find_header(top, wanted, format, path), separator, top))
     if (
         layouts
         and not given
         and not format.columns
-        and (spaced := _with_spaces(path, format, wanted, layouts))
+        and (spaced := with_spaces(path, format, wanted, layouts))
     ):
         layouts = [spaced]
     if not layouts and format.header_row:
@@ -152,71 +96,6 @@ def open_delimited(path: Path, format: TableFormat, wanted: Columns) -> Delimite
     )
 
 
-def _with_spaces(
-    path: Path, format: TableFormat, wanted: Columns, others: Sequence[_Layout]
-) -> _Layout | None:
-    """The layout with spaces between cells, as R's `write.table` has it, if it fits where no other separator does."""
-    if any(header.has_wanted or (not wanted and len(header.names) > 1) for header, _, _ in others):
-        return None
-    top = _top_of_file(path, format, " ")
-    header = find_header(top, wanted, format, path) if top else None
-    widths = {len(cells) for _, cells in top[1:]}
-    if (
-        header is None
-        or header.row != top[0][0]
-        or header.is_data
-        or len(header.names) < 2
-        or len(widths) != 1
-    ):
-        return None
-    fits = header.has_wanted
-    if not wanted:
-        with opened_text(path, format.encoding) as text:
-            fits = _QUOTED_NAMES.fullmatch(text.readline(MAX_ROW_CHARS).strip()) is not None
-    return (header, " ", top) if fits and widths.pop() - len(header.names) in (0, 1) else None
-
-
-def has_columns(path: Path) -> bool:
-    """Whether a file that may as well be prose is a table: below a row of names, its rows have as many cells; or they all
-    have the same number of tabs. Raises DataError if it cannot be read."""
-    with opened(path) as file:
-        head = file.read(_SAMPLE_BYTES)
-    mark, encoding = declared_encoding(head)
-    text, format = head[len(mark) :].decode(encoding, errors="replace"), TableFormat()
-    if _QUOTED_NAMES.fullmatch(text.partition("\n")[0].strip()):
-        return True
-    for separator in SEPARATORS:
-        if separator not in text[:_HEADER_CHARS] or "\0" in text:
-            continue
-        top = top_of(_Records(io.StringIO(text, newline=""), separator, "doubled", is_strict=False), format)
-        header = find_header(top, {}, format, path) if len(top) > 1 else None
-        if header is None or not header.num_alike or sum(map(bool, header.names)) < 2:
-            continue
-        cells, *below = (cells for number, cells in top if number >= header.row)
-        is_regular = sum(len(row) != len(cells) for row in below[:-1]) <= len(below) // 10
-        if separator == "\t":
-            is_table = not header.is_data or (len(below) > 3 and all(row[0] for row in below))
-        else:  # prose has a space after its commas
-            is_table = not header.is_data and separator.join(cells) in text.replace('"', "")
-        if is_regular and is_table and below:
-            return True
-    return False
-
-
-def _top_of_file(path: Path, format: TableFormat, separator: str) -> list[Record]:
-    with opened_text(path, format.encoding) as text:
-        records = _Records(text, separator, format.quotes or "doubled", is_strict=False)
-
-        def within_limit() -> Iterator[Record]:
-            try:
-                yield from records
-            except csv.Error:
-                if len(records.lines) == 1:  # otherwise, a quote is open, perhaps only with this separator
-                    raise too_long(f"{path}, row {records.number},") from None
-
-        return top_of(within_limit(), format)
-
-
 class DelimitedTable(GridTable):
     """A file of text with a separator between its cells. `top` are the first rows below the header."""
 
@@ -234,11 +113,13 @@ class DelimitedTable(GridTable):
         widths = Counter(len(cells) for _, cells in top)
         self._is_separator_guessed, self._is_encoding_guessed = is_separator_guessed, is_encoding_guessed
         self._suggests_decimal_comma = separator == ";"
-        self._has_row_names = _has_row_names(path, format, header, separator, top)
+        self._has_row_names = has_row_names(path, format, header, separator, top)
         if self._has_row_names:
             header = replace(header, names=["", *header.names], unnamed=())
         super().__init__(path, format, header)
         self._path = path
+        self._last_row = 0
+        """Known once `blocks` has come to the end."""
         self._separator = separator if len(header.names) > 1 else _NO_SEPARATOR
         self._num_named = max((index for index, name in enumerate(header.names, 1) if name), default=0)
         self._usual_width = max(len(header.names), *(width for width, _ in widths.most_common(1)), 0)
@@ -273,7 +154,7 @@ class DelimitedTable(GridTable):
     def blocks(self, numbers: Sequence[str], texts: Sequence[str]) -> Generator[Block, None, None]:
         """See `Table`."""
         header, separator = self._header, self._separator
-        is_plain = separator in SEPARATORS and header.units_row is None and not self._may_hide_spills
+        is_plain = separator in SEPARATORS and header.units_row is None
         if not is_plain or self._path.stat().st_size < _MIN_BLOCK_BYTES:
             return
         with suppress(DataError):  # `saved_rows` raises it in its turn
@@ -291,12 +172,14 @@ class DelimitedTable(GridTable):
             # With an index, the header begins with an empty cell, and is known by its second.
             first = header.names[0] or f'"{separator}"{header.names[1]}'
             starts = [*TOTALS, first, first.replace('"', "")]
-            layout = Layout(separator, len(header.names), decimal, self._missing, starts)
+            layout = Layout(
+                separator, len(header.names), decimal, self._missing, starts, self._may_hide_spills
+            )
             self._note_encoding()
             with opened_text(self._path, self.format.encoding) as text:
                 if header.row:
-                    _Records(text, separator, self._quotes).skip(header.row)
-                yield from read_blocks(text, layout, header.row + 1, parsed, others)
+                    Records(text, separator, self._quotes).skip(header.row)
+                self._last_row = yield from read_blocks(text, layout, header.row + 1, parsed, others)
 
     def _note_encoding(self) -> None:
         if self._is_encoding_guessed:
@@ -312,13 +195,15 @@ class DelimitedTable(GridTable):
         return f"{fix}; it has one column, unless task.format.separator names another than , ; | and tab"
 
     def _whole_rows(self, after: int = 0) -> Rows:
+        if after and after == self._last_row:
+            return
         self._note_encoding()
         width, header = self._num_named, self._header
         quotes, first_name, may_hide_spills = self._quotes, header.names[0], self._may_hide_spills
         lone_rows: list[int] = []  # with a single cell: a footer, unless more rows follow
         short = (0, 0)  # the number and the cells of the last row that had too few
         with opened_text(self._path, self.format.encoding) as text:
-            records = _Records(text, self._separator, quotes)
+            records = Records(text, self._separator, quotes)
             records.skip(header.row)
             if after:  # in blocks, each row is a line
                 deque(islice(text, after - header.row), maxlen=0)
@@ -361,7 +246,7 @@ class DelimitedTable(GridTable):
                 f"left out: {len(lone_rows)} row(s) with a single cell at the end, from {self.place(lone_rows[0])}"
             )
 
-    def _badly_quoted(self, records: _Records, error: csv.Error) -> DataError:
+    def _badly_quoted(self, records: Records, error: csv.Error) -> DataError:
         place = self.place(records.number)
         if records.is_too_long and len(records.lines) == 1:
             return too_long(f"{place},")
@@ -378,7 +263,7 @@ class DelimitedTable(GridTable):
             "breaks in double quotes, or add the cells that are missing"
         )
 
-    def _require_no_spill(self, records: _Records, cells: Sequence[str]) -> None:
+    def _require_no_spill(self, records: Records, cells: Sequence[str]) -> None:
         """Raise DataError if a text has spilt into further columns, be it that it only pushed an empty cell out."""
         has_pushed = (
             len(cells) > self._usual_width
@@ -392,7 +277,7 @@ class DelimitedTable(GridTable):
                 f"that contain {self._separator!r} in double quotes, or name every column"
             )
 
-    def _require_one_row(self, records: _Records, cells: Sequence[str]) -> None:
+    def _require_one_row(self, records: Records, cells: Sequence[str]) -> None:
         if self._are_rows(records.lines, cells):
             raise DataError(
                 f"{self.place(records.number)}: a quote seems to join {len(records.lines)} rows into one: write a quote "
@@ -427,7 +312,10 @@ class DelimitedTable(GridTable):
         with opened_text(self._path, self.format.encoding) as text:
             last = ""
             while not has_escapes and (piece := text.read(PIECE_CHARS)):
-                has_quotes, has_escapes = has_quotes or '"' in piece, '\\"' in last + piece
+                has_quotes, has_escapes = (
+                    has_quotes or '"' in piece,
+                    ("\\" in piece or last == "\\") and '\\"' in last + piece,
+                )
                 last = piece[-1]
         if not has_escapes and not (has_quotes and self._separator == "\t"):
             return "doubled"
@@ -440,7 +328,7 @@ class DelimitedTable(GridTable):
         """How many rows show that `quotes` enclose cells, and how many cannot be read so."""
         num_for = num_against = 0
         with opened_text(self._path, self.format.encoding) as text:
-            records = _Records(text, self._separator, quotes)
+            records = Records(text, self._separator, quotes)
             records.skip(self._header.row)
             while True:
                 try:
@@ -470,19 +358,3 @@ def _has_doubled_quotes(line: str, cells: Sequence[str]) -> bool:
 def _shape(cell: str) -> str:
     """A cell apart from its digits: ids such as P001 and P002 have one shape."""
     return _DIGITS.sub("0", cell[:_MAX_SHAPE_CHARS].strip())
-
-
-def _has_row_names(
-    path: Path, format: TableFormat, header: Header, separator: str, top: Sequence[Record]
-) -> bool:
-    """Whether the first column has no cell in the header, as R's `write.table` leaves it: all names are in quotes, or the
-    rows are numbered. With commas, the further cell could be the decimals of a number."""
-    if not top or header.row != 1 or any(len(cells) != len(header.names) + 1 for _, cells in top):
-        return False
-    with opened_text(path, format.encoding) as text:
-        first, second = text.readline(MAX_ROW_CHARS), text.readline(MAX_ROW_CHARS)
-    names = [cells[0] for _, cells in top]
-    is_quoted = first.rstrip("\r\n") == separator.join(f'"{name}"' for name in header.names)
-    is_quoted &= second.startswith(f'"{names[0]}"{separator}')
-    is_numbered = separator != "," and len(names) > 2 and all(map(str.isdecimal, names))
-    return (is_quoted or is_numbered) and len({*names}) == len(top) and any(cells[-1] for _, cells in top)
