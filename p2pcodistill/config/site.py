@@ -15,7 +15,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, PrivateAttr, model_validator
 
 from p2pcodistill.config.cards import FIGURES, CardsConfig
-from p2pcodistill.config.consortium import ConsortiumConfig
+from p2pcodistill.config.consortium import ConsortiumConfig, PublicIdentityText
 from p2pcodistill.config.departures import Departures
 from p2pcodistill.config.global_model import MAX_MEMBERS, GlobalModelConfig
 from p2pcodistill.config.privacy import PrivacyConfig, PrivacySpec, fit_to_privacy
@@ -347,6 +347,9 @@ class NodeConfig(StrictModel):
     retired: tuple[SiteName, ...] = ()
     """Members that have left as friends, or lost their keys: they are refused, and nobody waits for them, but what they have
     contributed stays in the model. Takes effect on reload."""
+    former_keys: dict[SiteName, tuple[PublicIdentityText, ...]] = Field(default_factory=dict)
+    """The public identities of lost keys, such as `{ tokyo = ["p2p1-..."] }`, also this site's own. They cannot connect, but
+    what they have signed stays in a global model. Never list a key that was stolen."""
     last_day: date | None = None
     """When this day has ended (UTC), such as `2027-03-31`, the node stops and does not start again; none: no limit. In a run
     with a lead, a site can only bring the run's own forward."""
@@ -499,6 +502,12 @@ class NodeConfig(StrictModel):
         return config
 
     @property
+    def vouching_keys(self) -> dict[str, tuple[PublicIdentity, ...]]:
+        """For each member, the former keys whose frames still count: those in the file, or in the lead's list."""
+        own = {name: tuple(map(PublicIdentity.parse, keys)) for name, keys in self.former_keys.items()}
+        return own | dict(self._departures.former_keys)
+
+    @property
     def withdrawals(self) -> tuple[str, ...]:
         """One token for each revocation whose contribution has to go, sorted: `NAME` for the file's own `revoked`, and
         `NAME/FINGERPRINT` for the lead's."""
@@ -535,6 +544,10 @@ class NodeConfig(StrictModel):
                     raise ConfigError(
                         f"the {key} member {name!r} is not one of this site's peers ({', '.join(names) or 'it has none'})"
                     )
+        if unknown := [name for name in self.former_keys if name not in (self.name, *names)]:
+            raise ConfigError(
+                f"former_keys lists {unknown[0]!r}, which is neither this site nor one of its peers"
+            )
         if both := [name for name in self.retired if name in self.revoked]:
             raise ConfigError(
                 f"{both[0]!r} is both revoked and retired: leave it under `retired` if its contribution may stay, "

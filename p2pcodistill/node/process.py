@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 from p2pcodistill.checkpoint.store.store import DEFAULT_MAX_STORE_BYTES, FrameStore
-from p2pcodistill.config.site import RETIRED_WHY, NodeConfig
+from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.consortium import last_day
 from p2pcodistill.consortium.standing import Standing
 from p2pcodistill.consortium.statement_store import StatementStore
@@ -38,17 +38,16 @@ from p2pcodistill.group.link_messages import (
     FrameReady,
     Left,
     ReferenceReady,
-    TrustChanged,
     Welcome,
 )
 from p2pcodistill.node.cards import CardKeeper
 from p2pcodistill.node.former_keys import FormerKeys
 from p2pcodistill.node.http_server import MetricsServer, open_metrics
 from p2pcodistill.node.linger import linger, wait_until_told
-from p2pcodistill.node.members import MemberWatch, declare_revoked
+from p2pcodistill.node.members import MemberWatch
 from p2pcodistill.node.plan import SitePlan
-from p2pcodistill.node.reload import Reload, compare
 from p2pcodistill.node.site import TICK_S, Site
+from p2pcodistill.node.trust import Trust
 from p2pcodistill.node.workers import NodeHooks, RankNews, Workers, workers_of
 from p2pcodistill.node.workers.absent import NoWorkers
 from p2pcodistill.node.workers.supervise import StopSwitch, first_of
@@ -58,8 +57,6 @@ from p2pcodistill.sums.asking import SumAsked
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import (
     AdmissionAwaited,
-    ConfigReloaded,
-    MembersChanged,
     NodeStarted,
     NodeStopped,
     Refused,
@@ -108,7 +105,7 @@ class Node:
         standing = None if config.consortium is None else Standing(config, base_folder)
         config = config if standing is None else standing.among_members(config)
         self._subscriber, self._has_trained = subscriber, has_trained
-        self._config, self._base_folder, self._withdrawals = config, base_folder, config.withdrawals
+        self._config = config  # as at the start: `_trust` has the one in force
         self._plan = plan = SitePlan(config, base_folder=base_folder)
         self._transport = ZeroMQTransport(
             plan.identity,
@@ -127,7 +124,7 @@ class Node:
             site=config.name,
             keys=plan.keys,
             max_bytes=max(DEFAULT_MAX_STORE_BYTES, room_bytes),
-            former_keys=config.departures.former_keys,
+            former_keys=config.vouching_keys,
         )
         self.state = read_state(self._folder.events)
         """What the events of this site say of it, across restarts of the node; always up to date."""
@@ -139,7 +136,7 @@ class Node:
         )
         self._stop = StopSwitch(self._events)
         hooks = NodeHooks(self._begin_launch, self._welcome, self._hear)
-        self._members = None if standing is None else MemberWatch(standing, self._events.write)
+        members = None if standing is None else MemberWatch(standing, self._events.write)
         self._awaited = None if standing is None else standing.awaited
         self._workers: Workers
         if self._awaited is not None or has_trained:
@@ -165,8 +162,8 @@ class Node:
             model_digest=plan.model_digest,
             neighbours_of=flooded_neighbours(plan.topology) if plan.teachers else None,
         )
-        report = self._events.write if self._members is None else self._members.report
-        former = config.departures.former_keys
+        report = self._events.write if members is None else members.report
+        former = config.vouching_keys
         keys = FormerKeys(
             plan.keys, former, [one.signed for name in former for one in self._store.frames(name)]
         )
@@ -181,8 +178,19 @@ class Node:
             self._transport.serve_as_relay(role.caps, self._site.uploads.is_asked)
         self._cards = CardKeeper(config, tuple(plan.keys), self.state, self._site)
         self._metrics: MetricsServer | None = None
-        self._reload, self._restarts = reload, False
-        self._reload_requested = asyncio.Event()
+        self._trust = Trust(
+            config=config,
+            base_folder=base_folder,
+            plan=plan,
+            site=self._site,
+            transport=self._transport,
+            store=self._store,
+            ranks=self._workers,
+            report=self._events.write,
+            members=members,
+            reload=reload,
+            stop=self._stop.requested,
+        )
 
     # --- lifecycle -------------------------------------------------------------------------------------------------
 
@@ -198,13 +206,13 @@ class Node:
 
     def successor(self) -> Node:
         """The node that goes on after this one has ended with RESTARTING. Raises UserError."""
-        config = self._config if self._members is None else self._members.standing.among_members(self._config)
-        is_void = config.global_model is not None and config.withdrawals != self._withdrawals
+        config = self._trust.next_config()
+        is_void = config.global_model is not None and config.withdrawals != self._config.withdrawals
         return Node(
-            self._config,
-            base_folder=self._base_folder,
+            config,
+            base_folder=self._trust.base_folder,
             subscriber=self._subscriber,
-            reload=self._reload,
+            reload=self._trust.reload,
             # The reference loop finds that it has finished, and takes in what new members bring. A script might begin anew.
             has_trained=self._has_trained and config.has_own_training and not is_void,
         )
@@ -218,7 +226,7 @@ class Node:
         open_files.raise_limit()
         keep_freed_buffers()
         outcome = Outcome("failed", 1)
-        with self._stop.on_signals(self._reload_requested.set if self._reload else None):
+        with self._stop.on_signals(self._trust.reload_requested.set if self._trust.reload else None):
             try:
                 await self._transport.open()
                 self._metrics = open_metrics(self._config, self.state, self._folder.path, self._cards.page)
@@ -239,9 +247,7 @@ class Node:
                 )
                 if self._awaited is not None:
                     self._events.write(AdmissionAwaited(self._awaited))
-                await declare_revoked(self._site, self._config, self._plan)
-                for name, why in self._config.distrusted.items():
-                    await self._site.feed(gossip.MemberRevoked(name, why, why == RETIRED_WHY))
+                await self._trust.begin()
                 outcome = await self._run_tasks()
             except (OSError, BaseExceptionGroup) as error:
                 raise self._explain(_first_leaf(error)) from error
@@ -265,9 +271,9 @@ class Node:
                 for pump in (
                     self._pump_transport,
                     self._pump_ticks,
-                    self._pump_reloads,
-                    self._pump_members,
-                    self._stop_after_last_day,
+                    self._trust.follow_reloads,
+                    self._trust.follow_lists,
+                    self._trust.await_last_day,
                     self._cards.run,
                     self._site.signer.run,
                     self._pump_uploads,
@@ -314,18 +320,14 @@ class Node:
         self._folder.job_finished.unlink(missing_ok=True)  # the next start is meant for another job
         if self._stop.is_pressed:
             return Outcome("stopped", 128 + self._stop.signal)
-        if self._restarts:
-            last_day.require_not_over(self._config)
-            if self._members is not None:
-                self._members.standing.among_members(
-                    self._config
-                )  # it raises ConfigError if this site was revoked
+        if self._trust.has_stopped:
+            self._trust.next_config()  # which raises ConfigError if there can be no successor
             return RESTARTING
         return Outcome("finished", UserError.exit_status if ending_of(self.state).is_fault else 0)
 
     def _is_needed_as_relay(self) -> bool:
         """Until all sites have finished and left, also before a restart of this node."""
-        gone = (*self._config.revoked, *self._config.retired)
+        gone = (*self._trust.config.revoked, *self._trust.config.retired)
         return not self.state.finished_peers.union(gone).issuperset(self._plan.neighbours)
 
     async def _begin_launch(self) -> None:
@@ -334,7 +336,8 @@ class Node:
             leftover.unlink()
 
     def _welcome(self) -> Welcome:
-        void = tuple(name for name in self._config.distrusted if name not in self._config.retired)
+        config = self._trust.config
+        void = tuple(name for name in config.distrusted if name not in config.retired)
         return Welcome(self._site.offers.newest(), self._site.offers.known(), void)
 
     async def _hear(self, message: RankNews) -> None:
@@ -376,95 +379,6 @@ class Node:
         for name, why in self._plan.out_of_reach.items():
             if name not in self.state.known_peers and self._awaited is None:
                 self._events.write(Refused(name, UnansweredError.reason, why))
-
-    async def _pump_reloads(self) -> None:
-        """Read the configuration again when asked to. If it is not valid, report this and keep the one in force."""
-        while True:
-            await self._reload_requested.wait()
-            self._reload_requested.clear()
-            assert self._reload is not None, "or nobody could have asked for it"
-            try:
-                config = self._reload()
-                self._plan.check_identities(config)
-                found = compare(self._config, config)
-            except UserError as error:
-                self._events.write(Refused(None, "configuration", f"not reloaded: {error}"))
-                continue
-            await self._adopt(found)
-            if found.needs_restart:
-                why = f"changes to these keys need a restart: {', '.join(found.needs_restart)}"
-                try:
-                    SitePlan(config, base_folder=self._base_folder).check_run_folder()
-                except (UserError, OSError) as error:
-                    why = f"the node would not start again with this file: {error}"
-                self._events.write(Refused(None, "configuration", why))
-            if found.restarts:
-                self._restart()
-
-    async def _pump_members(self) -> None:
-        """Follow the lead's list: addresses and revocations count at once, and other members after a restart."""
-        while self._members is not None:
-            standing = self._members.standing
-            former = await self._members.next_list(self._site)
-            listed = standing.listed
-            restarts = (
-                listed.digest != former.digest or listed.revoked != former.revoked or standing.is_revoked
-            )
-            if not restarts:
-                found = compare(self._config, standing.among_members(self._config))
-                restarts = bool(found.needs_restart) or found.restarts
-            revoked = listed.revocations_since(former)
-            self._events.write(
-                MembersChanged(standing.newest.number, listed.without(former), [*revoked], restarts)
-            )
-            for name in revoked.keys() & self._plan.endpoints.keys():
-                await self._distrust(
-                    name, RETIRED_WHY if revoked[name] else f"{listed.lead_name} has revoked it"
-                )
-            if restarts:
-                self._restart()
-                return
-            await self._adopt(found)
-
-    async def _stop_after_last_day(self) -> None:
-        while not last_day.is_over(self._config):  # noqa: ASYNC110 - the clock may be set meanwhile
-            await asyncio.sleep(TICK_S)
-        for name in self._plan.endpoints:  # at once, however long the workers take to stop
-            self._transport.deny(name)
-        self._restart()  # which is refused
-
-    def _restart(self) -> None:
-        self._restarts = True
-        self._stop.requested.set()
-
-    async def _distrust(self, name: str, why: str) -> None:
-        is_retired = why == RETIRED_WHY
-        await self._site.feed(gossip.MemberRevoked(name, why, is_retired))
-        self._transport.deny(name)  # after the last messages of gossip to it
-        if not is_retired or self._site.offers.has(name):
-            await self._workers.send(TrustChanged(name, is_trusted=is_retired))
-
-    async def _adopt(self, found: Reload) -> None:
-        self._config = found.config
-        await declare_revoked(self._site, self._config, self._plan)
-        for name, why in found.revoked.items():
-            await self._distrust(name, why)
-        for name, public in found.identities.items():
-            await self._site.feed(gossip.MemberRekeyed(name, public))
-            self._transport.rekey(name, public)
-        if found.identities:
-            self._plan.keys.update(found.identities)
-            await asyncio.to_thread(self._store.save_keys, self._plan.keys)
-        for name in found.restored:
-            await self._site.feed(gossip.MemberRestored(name))
-            self._transport.admit(name)
-            # Otherwise it has a new key, and what the old one signed no longer teaches.
-            if self._site.offers.has(name):
-                await self._workers.send(TrustChanged(name, is_trusted=True))
-        for name, address in found.addresses.items():
-            if name in self._plan.dialled:
-                self._transport.move(name, address)
-        self._events.write(ConfigReloaded(list(found.changed), list(found.needs_restart)))
 
 
 def on_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:

@@ -49,7 +49,7 @@ def compare(old: NodeConfig, new: NodeConfig) -> Reload:
     """Compare `old`, the configuration in force, with `new`. Raises ConfigError or AddressError if `new` is not valid."""
     _ = new.ordered_members
     listed = {peer.name: peer for peer in new.peers}
-    peers = tuple(_take_over(peer, listed.get(peer.name)) for peer in old.peers)
+    peers = tuple(_take_over(peer, listed.get(peer.name), new) for peer in old.peers)
     changes = [(before, peer) for before, peer in zip(old.peers, peers, strict=True) if peer != before]
     addresses = {peer.name: peer.address for before, peer in changes if peer.address != before.address}
     for address in addresses.values():
@@ -101,8 +101,10 @@ def _changed_keys(name: str, old: object, new: object) -> list[str]:
     ]
 
 
-def _take_over(peer: PeerConfig, listed: PeerConfig | None) -> PeerConfig:
-    """`peer` with those changes from `listed`, its entry in the new file, that take effect at once."""
-    if listed is None:
+def _take_over(peer: PeerConfig, listed: PeerConfig | None, new: NodeConfig) -> PeerConfig:
+    """`peer` with those changes from `listed`, its entry in the `new` file, that take effect at once.
+
+    A key that goes to `former_keys` waits for the restart: replacing it now would void what it has signed."""
+    if listed is None or peer.public_identity in new.former_keys.get(peer.name, ()):
         return peer
     return peer.model_copy(update={key: getattr(listed, key) for key in _AT_ONCE})

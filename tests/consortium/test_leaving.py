@@ -17,10 +17,11 @@ from p2pcodistill.config.site import RETIRED_WHY
 from p2pcodistill.consortium.last_day import is_over
 from p2pcodistill.consortium.members import NEWER, fingerprint
 from p2pcodistill.consortium.run_file import RunFile
-from p2pcodistill.errors import ReplayedError, SignatureError
+from p2pcodistill.errors import ConfigError, ReplayedError, SignatureError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.former_keys import FormerKeys
 from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.node.process import Node
 
 pytestmark = pytest.mark.usefixtures("nobody_answers")
 LEAD = f"{TEXT_RUN} --data notes.csv --address 127.0.0.1:1"
@@ -254,3 +255,15 @@ def test_a_run_ends_with_its_last_day_which_a_site_can_only_bring_forward(
         said = desks.type("tokyo", command)
         assert said.status == 2 and "the last day of the run trial was 2090-03-31" in said.err
     assert "last_day" in desks.refuse("berlin", f"new second --lead berlin {LEAD} --last-day 31.3.2091")
+
+
+async def test_a_running_node_stops_when_the_last_day_has_ended(
+    desks: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    desks.lead(f"{LEAD} --listen tcp://127.0.0.1:0 --last-day 2090-03-31")
+    node = Node(config_of(desks, "berlin"), base_folder=desks.folder("berlin"))
+    later_s = datetime(2090, 4, 1, tzinfo=UTC).timestamp()
+    monkeypatch.setattr("p2pcodistill.consortium.last_day.time", type("Clock", (), {"time": lambda: later_s}))
+
+    with pytest.raises(ConfigError, match="the last day of the run trial was 2090-03-31"):
+        await node.run()

@@ -119,3 +119,15 @@ def test_a_retired_member_can_be_revoked_which_restarts_a_node_with_a_global_mod
     assert found.restarts == (global_model is not None) and not compare(old, old).restarts
     with pytest.raises(ConfigError, match="both revoked and retired"):
         compare(old, old.model_copy(update={"revoked": ("oslo",)}))
+
+
+def test_a_lost_key_whose_contribution_stays_is_only_replaced_at_a_restart():
+    heir = TOKYO.model_copy(update={"public_identity": PARIS.public_identity})
+    new = OLD.model_copy(update={"peers": (heir, OSLO), "former_keys": {"tokyo": (TOKYO.public_identity,)}})
+
+    found = compare(OLD, new)
+
+    assert not found.identities and set(found.needs_restart) == {"former_keys", "peers"}
+    assert new.vouching_keys == {"tokyo": (TOKYO.identity,)}
+    with pytest.raises(ConfigError, match="former_keys lists 'rome'"):
+        compare(OLD, OLD.model_copy(update={"former_keys": {"rome": ()}}))
