@@ -8,7 +8,23 @@ theme:
   name: material
   font: false # the site loads nothing from elsewhere
   features: [content.code.copy, navigation.sections, search.highlight]
-plugins: [search]
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            allow_inspection: false # the source is parsed: importing it would take torch, transformers and Lightning
+            docstring_section_style: list
+            docstring_options: {warn_missing_types: false, returns_multiple_items: false, returns_named_value: false}
+            filters: ["!^_"]
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_root_heading: true
+            show_source: false
 
 markdown_extensions:
   - tables
@@ -69,6 +85,7 @@ nav:
       - reference/glossary.md
       - reference/configuration.md
       - reference/commands.md
+      - reference/python.md
       - reference/data-files.md
       - reference/run-folder.md
       - reference/scenarios.md

@@ -65,25 +65,32 @@ class Codistiller:
 
     Every rank of a group has one, and calls `step` after every update and `load_state_dict` at the same points.
 
-    `exchange` is None for a student on its own. `teachers` is a schedule: one table for each exchange interval, used in
-    turn, that maps each neighbour that teaches this student then to its (positive) weight. It has a single table if the
-    graph never changes, and none without teachers. `num_students` neighbours learn from this student; if there are none, it
-    publishes nothing.
-
-    `forward` runs the model for stateful teachers (see `teachers.bank.Forward`). `criterion(logits, targets)` is the loss by
-    which the gate compares teachers with the student, by default the usual one for the `outputs`, which
-    with `class_axis` say what the model predicts (see `teachers.outputs`). `clock` is monotonic, in
-    seconds, and measures the age of teachers and the time of steps. `process_group` is a gloo group of all ranks; by
-    default, one is created if torch.distributed is initialised with more than one rank. With `snapshots_on_device`, what is
-    published stays on the model's device (see `config.FramesConfig.device`). `run` is the name of the run that the teachers'
-    versions belong to. With `published="trained"`, only what needs a gradient travels; with `shared`, only predictions on
-    shared examples. `teacher_models` has a model of its own kind for each teacher whose definition differs from the
-    student's. `make_teacher` builds a model like the student's, if that cannot be copied. `strategies` are called after
-    those that `config` and `shared` select. Without `sleep`, as in virtual time, nothing here waits: the caller
-    has to `poll` while the student `is_held`.
-
     Memory: one copy of the model per teacher, smaller with a lower `teacher_precision`; with `published_average_decay`, one
     for the average on rank 0. On the host, the exchange also keeps the fp16 reference of each chain.
+
+    Args:
+        model: The student, or the part of it that travels.
+        config: When and how it learns from its teachers.
+        exchange: The connection to the node; None for a student on its own.
+        teachers: A table for each exchange interval, used in turn, that maps each neighbour that teaches then to its
+            positive weight. There is a single table if the graph never changes, and none without teachers.
+        num_students: The neighbours that learn from this student. If there are none, it publishes nothing.
+        forward: As for `join`.
+        criterion: As for `join`.
+        outputs: As for `join`.
+        class_axis: As for `join`.
+        clock: Monotonic seconds, for the age of teachers and the time of steps.
+        process_group: A gloo group of all ranks. By default, one is created if there is more than one rank.
+        snapshots_on_device: Whether what is published stays on the model's device, as with `frames.device`.
+        run: The name of the run that the teachers' versions belong to.
+        published: As for `join`.
+        shared: The predictions on shared examples, if these travel in place of weights.
+        teacher_models: As for `join`.
+        make_teacher: As for `join`.
+        strategies: Called after those that `config` and `shared` select.
+        sleep: None if nothing here may wait, as in virtual time: the caller has to `poll` while the student `is_held`.
+        own_model_share: That key of `[global_model]`.
+        sums: What masked sums need; None without the table `[sums]`.
     """
 
     def __init__(
@@ -208,7 +215,13 @@ class Codistiller:
     ) -> None:
         """Say what `join` takes under these names, if that is only known at the first batch. Call it before `loss`.
 
-        Raises ConfigError if no way of learning is left with such outputs.
+        Args:
+            outputs: What the model predicts.
+            class_axis: The axis of the logits that has the classes.
+            criterion: The gate's loss; None keeps the present one.
+
+        Raises:
+            ConfigError: No way of learning is left with such outputs.
         """
         said = Outputs.of(outputs, class_axis)
         if not self._exchanges_weights:
@@ -319,23 +332,24 @@ class Codistiller:
     def loss(self, logits: Tensor, inputs: Any, targets: Any = None, *, mask: Tensor | None = None) -> Tensor:
         """The term to add to the loss of this batch: weight * psi (Anil et al. 2018, Algorithm 1), a float32 scalar.
 
-        The terms of strategies that were given to `join` are added to it.
+        The teachers run here, under the current autocast. The first call also tries one out on the batch. With shared
+        examples, the student runs on some of these here, and is compared with its teachers there instead.
 
-        `logits` are the student's outputs, as `join` was told of them; `inputs` are what `forward` takes. The teachers run
-        here, under the current autocast. The term is 0 during burn-in and while there is no teacher. All positions count
-        equally, unless a `mask` (the shape of `logits` without the classes) selects those where it is True or 1: use it to
-        leave out padding. Labels and numbers may also be masked one by one.
+        Args:
+            logits: The student's outputs, as `join` was told of them.
+            inputs: What `forward` takes.
+            targets: What the criterion takes. With them, the gate compares each teacher's loss on this batch with the
+                student's. Without them, a teacher is only kept out if its predictions are not finite.
+            mask: True or 1 at the positions that count, in the shape of `logits` without the classes: use it to leave out
+                padding. Labels and numbers may also be masked one by one. Without it, all count equally.
 
-        With `targets`, which are what the criterion takes, the gate compares each teacher's loss on this batch with the
-        student's. Without them, a teacher is only kept out if its predictions are not finite.
+        Returns:
+            The term, to which those of the `strategies` of `join` are added. The teachers' part is 0 during burn-in and
+            while there is no teacher. While gradients are disabled, as in an evaluation, nothing runs, and all of it is 0.
 
-        While gradients are disabled, as in an evaluation, no teacher runs, and the term is 0.
-
-        With shared examples, the student and its teachers are compared on some of these instead of this batch: the student
-        runs on them here.
-
-        The first call also tries out a teacher on the batch (see `strategies.dry_run`). Raises ConfigError if that
-        fails, and ValueError if the mask has the wrong shape.
+        Raises:
+            ConfigError: `logits` is no tensor, or a teacher cannot be run on the batch or compared with the student.
+            ValueError: The mask has the wrong shape.
         """
         if not isinstance(logits, Tensor):
             raise ConfigError(
@@ -355,6 +369,15 @@ class Codistiller:
         """The logits for the loss on labels, corrected for label shift if `join` was given `class_counts`.
 
         The global model then predicts for the class frequencies of all members. Give `loss` the logits as they were.
+
+        Args:
+            logits: The student's outputs.
+
+        Returns:
+            Logits of the same shape; those given if there is nothing to correct.
+
+        Raises:
+            ConfigError: They have another number of classes than `class_counts`.
         """
         shift_K = self.logit_shift
         if shift_K is None:
@@ -371,7 +394,12 @@ class Codistiller:
         """Call this after every update, on every rank. When it is time, it publishes a snapshot, votes, and swaps
         teachers.
 
-        With an `averaging_share`, `is_last` saves `publish` a checkpoint that only tells that this update was the last.
+        Args:
+            is_last: Whether this update was the last. With an `averaging_share`, that saves `publish` a checkpoint that
+                only tells so.
+
+        Raises:
+            ConfigError: The model has been wrapped with Opacus.
         """
         if not self._has_stepped:  # a script may wrap its model after it has joined
             refuse_opacus(self._model)
@@ -427,7 +455,11 @@ class Codistiller:
 
     def skip_published_steps(self) -> int:
         """After a restart, on every rank: `wait`, and count on from the last step that this site has contributed to the
-        global model, if that is later than its training checkpoint. Returns `num_steps`."""
+        global model, if that is later than its training checkpoint.
+
+        Returns:
+            `num_steps`, from which the loop should go on.
+        """
         if self.is_held:
             self.wait()
         if self._exchanging is not None and self._exchanging.published_steps > self._num_steps:
@@ -438,8 +470,11 @@ class Codistiller:
         """After the last update, on every rank: publish, wait for the other members, and leave the global model in the
         model. Save it afterwards. Does not wait if training was stopped early.
 
-        `evaluate` returns the validation loss of the model as it is then. With it, members that make the global model much
-        worse at this site are named. Without `[global_model]`, this publishes and, given `evaluate`, does `try_final_mean`.
+        Without `[global_model]`, this publishes and, given `evaluate`, does `try_final_mean`.
+
+        Args:
+            evaluate: Returns the validation loss of the model as it is then. With it, members that make the global model
+                much worse at this site are named.
         """
         self.publish()
         if self._exchanging is not None or evaluate is not unmeasured:
@@ -450,9 +485,17 @@ class Codistiller:
         """Before the first update, on every rank: give the student the weights of a teacher's newest checkpoint; of several
         teachers, the one in the middle by steps.
 
-        Returns the checkpoint's step (at most `last_step`), from which this student's steps count on. Returns None if no
-        checkpoint has arrived yet; then try again, unless `stop_requested`. Does not wait. The caller has to take care of
-        the optimizer, and of anything else that depends on the weights.
+        It does not wait. The caller has to take care of the optimizer, and of anything else that depends on the weights.
+
+        Args:
+            last_step: The latest step to count on from.
+
+        Returns:
+            The checkpoint's step, at most `last_step`, from which this student's steps count on. None if no checkpoint has
+            arrived yet: then try again, unless `stop_requested`.
+
+        Raises:
+            ConfigError: The sites exchange predictions on shared examples, and no weights.
         """
         if not self._exchanges_weights:
             raise ConfigError(
@@ -474,6 +517,9 @@ class Codistiller:
 
         It counts on rank 0. Without it, teachers of classes only have to be better than guessing, because the student may
         know its own batches by heart.
+
+        Args:
+            loss: A number or a scalar tensor. One that is not finite is passed over.
         """
         if self._exchanger is not None and math.isfinite(number := to_float(loss)):
             self._exchanger.rounds.held_out_loss = number
@@ -485,11 +531,13 @@ class Codistiller:
             self._bank.forget_state(name)
 
     def publish(self, *, has_changed: bool = False) -> None:
-        """At the end of training, publish the student as it is now (or its average), unless `step` has just done so. With
-        `has_changed`, do so in any case: the model has other weights since then, such as the best ones.
+        """At the end of training, publish the student as it is now (or its average), unless `step` has just done so.
 
         Does nothing if training was stopped during burn-in: what the student has learned by then would harm its own
         students. If the model is sharded, every rank has to call it.
+
+        Args:
+            has_changed: Publish in any case, because the model has other weights since then, such as the best ones.
         """
         if self._exchanger is not None:
             self.exchange_s += self._exchanger.publish(self._num_steps, has_changed=has_changed)
@@ -505,10 +553,15 @@ class Codistiller:
         """After the last update and `publish`, on every rank: give the student the mean of its own and its teachers' last
         weights, if it is better on held-out data.
 
-        Returns None while those may still come: then call it again a moment later. Otherwise, it returns whether the student
-        has changed: it has the mean, a harmful mean of the last steps was undone, or a strategy of your own has changed it.
-        Does nothing without an `averaging_share` or such a strategy, or if training was stopped early. `evaluate` returns
-        the held-out loss of the model as it is then; the value on rank 0 counts.
+        Does nothing without an `averaging_share` or a strategy with an ending, or if training was stopped early.
+
+        Args:
+            evaluate: Returns the held-out loss of the model as it is then; the value on rank 0 counts.
+
+        Returns:
+            None while the teachers' last weights may still come: then call it again a moment later. Otherwise, whether the
+            student has changed: it has the mean, a harmful mean of the last steps was undone, or a strategy of your own has
+            changed it.
         """
         while self.may_take_final_mean:
             has_changed = self._unfinished[0].finish(evaluate, self._num_steps)
@@ -520,11 +573,19 @@ class Codistiller:
         return has_changed
 
     def hears_stop(self) -> bool:
-        """Once training is over: whether the node has asked this rank to stop. This also counts as a sign of life."""
+        """Once training is over: look for the node's request to stop. This also counts as a sign of life.
+
+        Returns:
+            Whether the node has asked this rank to stop.
+        """
         return self._exchange is not None and self._exchange.inbox().stop_requested
 
     def report(self, event: Event) -> None:
-        """Add an event to the site's log. Does nothing on ranks other than 0 and without a node."""
+        """Add an event to the site's log. Does nothing on ranks other than 0 and without a node.
+
+        Args:
+            event: One of `telemetry.training_events`.
+        """
         if self._exchange is not None:
             self._exchange.report(event)
 
@@ -532,11 +593,17 @@ class Codistiller:
         """Show the losses of your own training loop in the node's live view and in reports. Call it after any update, as
         often as you like.
 
-        `loss` is the training loss since the last call that had one, `val_loss` the loss on held-out data, and `metrics` are
-        other measurements on the same held-out data, by name. Only the values on rank 0 count, and only if there is a node.
-        Unless `join` was given a criterion, the gate takes `val_loss` into account, too (see `note_held_out_loss`): it
-        should be the mean cross-entropy per prediction in nats, or for numbers the mean squared error.
-        Raises ValueError for metrics without `val_loss`.
+        Only the values on rank 0 count, and only if there is a node.
+
+        Args:
+            loss: The training loss since the last call that had one.
+            val_loss: The loss on held-out data. Unless `join` was given a criterion, the gate takes it into account, too
+                (see `note_held_out_loss`): it should be the mean cross-entropy per prediction in nats, or for numbers the
+                mean squared error.
+            **metrics: Other measurements on the same held-out data, by name.
+
+        Raises:
+            ValueError: There are metrics without `val_loss`.
         """
         if metrics and val_loss is None:
             raise ValueError(
@@ -558,8 +625,9 @@ class Codistiller:
         """This rank's part of a training checkpoint: the steps, the teachers' versions, carried states and ages, which of
         them are gated, the average, and the states of the strategies.
 
-        It is plain data and tensors, some of which are still in use. The teachers' weights are not included: the node's
-        store has them.
+        Returns:
+            Plain data and tensors, some of which are still in use. The teachers' weights are not included: the node's store
+            has them.
         """
         return {
             "run": self._run,
@@ -580,9 +648,12 @@ class Codistiller:
         """Continue from `state`. Call it on every rank at the same time; it waits until the checkpoints that the node holds
         are loaded.
 
-        Raises GroupError if the ranks' states are from different steps: at the end, some ranks would wait for the others for
-        ever. Raises ValueError if a later step has already been published: students accept nothing older than what they
-        have.
+        Args:
+            state: What `state_dict` returned on this rank.
+
+        Raises:
+            GroupError: The ranks' states are from different steps: at the end, some would wait for the others for ever.
+            ValueError: A later step has already been published: students accept nothing older than what they have.
         """
         published_step = 0 if self._exchanger is None else self._exchanger.published_step
         check_resumed_steps(*self._agreement.range_of(state["num_steps"]), published_step=published_step)

@@ -63,7 +63,19 @@ class OwnModel:
         """For code that expects one: its `loss` is that of this class, and it corrects no logits."""
 
     def loss(self, logits: Tensor, inputs: Any, *, mask: Tensor | None = None) -> Tensor:
-        """The term to add to the loss on labels, a float32 scalar. Arguments and errors are those of `Codistiller.loss`."""
+        """The term to add to the loss on labels, a float32 scalar.
+
+        Args:
+            logits: The model's outputs.
+            inputs: What `forward` takes.
+            mask: The positions that count, as for `Codistiller.loss`.
+
+        Returns:
+            The loss of distillation from the global model, weighted.
+
+        Raises:
+            ConfigError: `logits` is no tensor.
+        """
         return self.codistiller.loss(logits, inputs, mask=mask)
 
     @property
@@ -77,7 +89,15 @@ class OwnModel:
 
     @staticmethod
     def rate_factor(step: int, num_steps: int) -> float:
-        """What the run's peak learning rate is multiplied by for the update after `step` of `num_steps`."""
+        """What the run's peak learning rate is multiplied by for the update after `step` of `num_steps`.
+
+        Args:
+            step: The completed updates of the own model.
+            num_steps: All its updates.
+
+        Returns:
+            A factor that rises briefly, and then falls to 0.
+        """
         return (
             RATE_SHARE * min(1.0, (step + 1) / max(1.0, _WARMUP_SHARE * num_steps)) * (1 - step / num_steps)
         )

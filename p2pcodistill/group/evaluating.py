@@ -44,10 +44,19 @@ def evaluate_teachers(
 ) -> None:
     """Publish what this site's teachers predict on `shared` examples, whenever a newer checkpoint of one has arrived.
 
-    `model` is an instance of the teachers' model, whose weights do not matter; the other arguments are those of
-    `group.joining.join`. Returns when all teachers have finished and their last checkpoints have been evaluated, `quiet_s`
-    seconds after the last new checkpoint, when the node is asked to stop, or at once if no node has started the script.
-    Raises GroupError if there are several ranks.
+    It returns when all teachers have finished and their last checkpoints have been evaluated, after `quiet_s`, when the
+    node is asked to stop, or at once if no node has started the script.
+
+    Args:
+        model: An instance of the teachers' model, whose weights do not matter.
+        shared: The examples that the teachers run on.
+        forward: Runs a teacher, as for `join`.
+        published: What the teachers publish, as for `join`.
+        teacher_models: An instance of each model that differs from `model`, by the teacher's name.
+        quiet_s: The seconds without a new checkpoint after which it gives up waiting.
+
+    Raises:
+        GroupError: There are several ranks.
     """
     launch = read_group_spec()
     if launch is None and not is_in_job():

@@ -71,47 +71,66 @@ def join(
 ) -> Codistiller:
     """Create this rank's `Codistiller` for the model that it trains. Call it once, on every rank, at the same point.
 
-    If there is more than one rank, call it after `torch.distributed.init_process_group`. The model has to be on its device,
-    and may be wrapped before or after. `forward(model, inputs, state) -> (logits, state)` runs the model as a teacher; the
-    default is `model(inputs)`, or `model(*inputs)` for a tuple. If you pass targets to `Codistiller.loss`,
-    `criterion(logits, targets)`, a scalar, is the loss by which the gate compares teachers with the student; the default is
-    the usual one for the `outputs`.
+    If there is more than one rank, call it after `torch.distributed.init_process_group`. A script that you launch
+    yourself attaches to the node that P2PCODISTILL_NODE names, with the key in the file P2PCODISTILL_JOB_KEY. Without
+    these, and if no node has started it, it runs alone: the same loop, without teachers.
 
-    `outputs` says what the model predicts: `"classes"` (logits of a softmax over `class_axis`), `"multi-label"` (a sigmoid
-    for each logit, even a single one), `"numbers"`, or `"none"` if sites only learn from weights. Without it, outputs are
-    taken for classes on the last axis, and refused if the first batches speak against that.
+    `optimizer`, `weight`, `class_counts` and `num_steps` are for a site whose file has the table `[global_model]`. With
+    `[privacy]`, the last three are not used.
 
-    With `published="trained"`, only the parameters that need a gradient travel, and the buffers that belong to them: for
-    fine-tuning with adapters or frozen layers. Teachers share the frozen weights with `model`, and a site with others is
-    refused. It has to be the same at all sites.
+    Args:
+        model: The student, on its device. It may be wrapped, as by DDP, before or after. A sharded model has to be sharded
+            before it joins.
+        outputs: What the model predicts: `"classes"` (logits of a softmax over `class_axis`), `"multi-label"` (a sigmoid
+            for each logit, even a single one), `"numbers"`, or `"none"` if sites only learn from weights. Without it,
+            outputs are taken for classes on the last axis, and refused if the first batches speak against that.
+        class_axis: The axis of the logits that has the classes.
+        forward: `forward(model, inputs, state) -> (logits, state)` runs a model as a teacher. The default is
+            `model(inputs)`, or `model(*inputs)` for a tuple.
+        criterion: `criterion(logits, targets)`, a scalar, is the loss by which the gate compares teachers with the student,
+            if you pass targets to `Codistiller.loss`. The default is the usual one for the `outputs`.
+        published: What travels; the same at all sites. With `"trained"`, that is only the parameters that need a gradient,
+            and the buffers that belong to them: for fine-tuning with adapters or frozen layers. Teachers then share the
+            frozen weights with `model`, and a site with others is refused.
+        shared: Examples that all sites know. Sites then exchange what their models predict on these, and nothing else. The
+            models may differ, and need to be classifiers.
+        teacher_models: For each teacher whose architecture differs from that of `model`, an instance of it, by the
+            teacher's name. It must take the same inputs and know the same classes; its weights do not matter. `forward`
+            also gets these models.
+        make_teacher: Builds and parallelises an untrained model like this one, for models that cannot be copied, such as
+            those with tensor parallelism.
+        classes: The names of the classes. Weights are only taken from sites that were given the same.
+        vocabulary: A tokenizer's `get_vocab()`. Weights are only taken from sites that were given the same.
+        strategies: Ways of learning of your own (see `Strategy`), besides those that the site's file selects.
+        optimizer: Its second moments say which weights matter to this site. Without them, shares go by `weight` alone. It
+            is required with `private`.
+        weight: The site's number of training examples, unless `[global_model]` gives one.
+        class_counts: The training examples of each class, for `Codistiller.correct`.
+        num_steps: The updates that the site will make. Give it if sites make different numbers of them.
+        private: The site's private rows. Pass it if the site's file has the table `[privacy]`, and only then.
 
-    With `shared`, sites exchange what their models predict on these examples, and nothing else. The models may then differ.
-    They need to be classifiers.
+    Returns:
+        The codistiller, whose `loss` and `step` the training loop calls.
 
-    If a teacher's architecture differs from that of `model`, `teacher_models` has an instance of it, by the teacher's name.
-    It must take the same inputs and know the same classes; its weights do not matter. `forward` also gets these models.
+    Raises:
+        MachineError: The node does not answer.
+        IdentityError: The node does not take the job's key.
+        GroupError: The node has another job, or this is called twice, or before `init_process_group`.
+        ConfigError: The node's instructions cannot be read, or the arguments do not fit the model or the site's file.
 
-    `make_teacher` builds and parallelises an untrained model like this one, for models that cannot be copied, such as those
-    with tensor parallelism. A sharded model has to be sharded before it joins.
-
-    Given the names of the `classes`, or a tokenizer's `vocabulary` (its `get_vocab()`), weights are only taken from sites
-    that were given the same.
-
-    `strategies` are ways of learning of your own (see `Strategy`), besides those that the site's file selects.
-
-    The next four keywords only count if the site's file has the table `[global_model]`. `weight` is the site's number of
-    training examples, unless that table gives one. The second moments of the `optimizer` say which weights matter to this
-    site; without them, shares go by `weight` alone. `class_counts` has the training examples of each class, for
-    `Codistiller.correct`. Give `num_steps`, the updates that the site will make, if sites make different numbers of them.
-
-    With the table `[privacy]`, and only then, pass `private` and the `optimizer`. `weight`, `class_counts` and `num_steps`
-    are then not used.
-
-    A script that you launch yourself attaches to the node that P2PCODISTILL_NODE names, with the key in the file
-    P2PCODISTILL_JOB_KEY. Without these, and if no node has started it, it runs alone: the same loop, without teachers.
-
-    Raises MachineError if the node does not answer, IdentityError if it does not take the key, GroupError if it has another
-    job, or if called before `init_process_group` or twice, and ConfigError if the node's instructions cannot be read.
+    Examples:
+        ```python
+        codistiller = p2pcodistill.join(model)
+        for inputs, targets in batches:
+            logits = model(inputs)
+            loss = criterion(logits, targets) + codistiller.loss(logits, inputs, targets)
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            codistiller.step()
+        codistiller.finish()
+        codistiller.close()
+        ```
     """
     refuse_opacus(model)
     options: dict[str, Any] = {

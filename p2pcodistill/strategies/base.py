@@ -166,30 +166,71 @@ class Strategy:
         return type(self).__name__
 
     def setup(self, context: Context) -> None:
-        """Called once, before anything else."""
+        """Called once, before anything else.
+
+        Args:
+            context: The student, its teachers and the ranks. Keep what you need of it.
+        """
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
-        """A scalar to add to the loss of this batch, or None. Not called while gradients are disabled."""
+        """A scalar to add to the loss of this batch, or None. Not called while gradients are disabled.
+
+        Args:
+            batch: What the training loop has passed to `Codistiller.loss`.
+            step: The number of completed updates.
+
+        Returns:
+            A scalar that needs a gradient, or None to add nothing.
+        """
         return None
 
     def after_update(self, step: int) -> None:
-        """Called after each update, before anything is loaded or published."""
+        """Called after each update, before anything is loaded or published.
+
+        Args:
+            step: The number of completed updates.
+        """
 
     def before_publish(self, step: int) -> bool:
-        """Called when an exchange is due, also if nobody learns from this site. Return False to skip it."""
+        """Called when an exchange is due, also if nobody learns from this site.
+
+        Args:
+            step: The number of completed updates.
+
+        Returns:
+            False to skip this exchange.
+        """
         return True
 
     def before_last_publish(self, step: int) -> None:
-        """Called before the student is published at the end of training, perhaps on rank 0 alone."""
+        """Called before the student is published at the end of training, perhaps on rank 0 alone.
+
+        Args:
+            step: The number of completed updates.
+        """
 
     def after_load(self, teacher: str, step: int) -> None:
-        """A newer checkpoint of `teacher` has just been loaded. The gate has not judged it yet."""
+        """A newer checkpoint of `teacher` has just been loaded. The gate has not judged it yet.
+
+        Args:
+            teacher: The site whose checkpoint it is.
+            step: The number of completed updates.
+        """
 
     def after_sync(self, step: int) -> None:
-        """The ranks have agreed on which teachers are loaded, gated and expired. This happens every few steps."""
+        """The ranks have agreed on which teachers are loaded, gated and expired. This happens every few steps.
+
+        Args:
+            step: The number of completed updates.
+        """
 
     def restart(self, step: int, *, teacher: str | None) -> None:
-        """Training goes on from `step`: with the weights of `teacher` or, if that is None, from a training checkpoint."""
+        """Called when training goes on from other weights than those of the last update.
+
+        Args:
+            step: The number of updates that count as completed.
+            teacher: The site whose weights the student now has; None if they are from a training checkpoint.
+        """
 
     @property
     def has_ending(self) -> bool:
@@ -197,18 +238,31 @@ class Strategy:
         return type(self).finish is not Strategy.finish
 
     def finish(self, evaluate: Evaluate, step: int) -> bool | None:
-        """After the last update and publication: return whether this has changed the student, or None to be called again.
+        """Called after the last update and publication.
 
-        `evaluate` returns the student's loss on validation data as it is then; the value on rank 0 counts.
+        Args:
+            evaluate: Returns the student's loss on validation data as it is then; the value on rank 0 counts.
+            step: The number of completed updates.
+
+        Returns:
+            Whether this has changed the student, or None to be called again.
         """
         return False
 
     def state_dict(self) -> dict[str, Any] | None:
-        """Plain data and tensors for this rank's training checkpoint; None if there is nothing to save."""
+        """What this rank's training checkpoint keeps of the strategy.
+
+        Returns:
+            Plain data and tensors; None if there is nothing to save.
+        """
         return None
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from what `state_dict` returned. Teachers are loaded afterwards."""
+        """Continue from a training checkpoint. Teachers are loaded afterwards.
+
+        Args:
+            state: What `state_dict` returned.
+        """
 
 
 class Teaching(Strategy):

@@ -42,13 +42,27 @@ _LOWEST_LOGIT = -1000.0
 class Shared:
     """Examples that all sites know, in the same order.
 
-    `inputs` are what the model takes for all of them: a tensor, or tensors in tuples, lists and dicts, each with the
-    examples on its first axis. `labels` are classes, with -100 for examples without one. They stay at home, and only help
-    to judge the neighbours' predictions. Each step learns from `batch_size` of the examples.
+    Sites tell by a digest whether they have the same examples. It is that of `made_from` or else of `inputs`, and of the
+    `classes`.
 
-    Sites tell by a digest whether they have the same examples: of `inputs`, or of what they were made from (`made_from`, a
-    text or bytes for each), if sites prepare them differently, such as with tokenizers of their own. Then, `inputs` may also
-    be a function that is given row numbers. The digest includes the names of the `classes`, if you give them.
+    Args:
+        inputs: What the model takes for all examples: a tensor, or tensors in tuples, lists and dicts, each with the
+            examples on its first axis. With `made_from`, it may also be a function that is given row numbers.
+        labels: The class of each example, with -100 for those without one. They stay at home, and only help to judge the
+            neighbours' predictions.
+        batch_size: The examples that each step learns from.
+        classes: The names of the classes.
+        made_from: A text or bytes for each example, if sites prepare them differently, such as with tokenizers of their
+            own.
+
+    Raises:
+        ConfigError: There are fewer than two examples, the arguments differ in their number, the labels are not integers,
+            or `batch_size` is below 1.
+
+    Examples:
+        ```python
+        codistiller = p2pcodistill.join(model, shared=p2pcodistill.Shared(public_inputs))
+        ```
     """
 
     def __init__(
