@@ -58,6 +58,7 @@ nav:
       - how-to/training-loop.md
       - how-to/outputs.md
       - how-to/global-model.md
+      - how-to/sums.md
       - how-to/shared-examples.md
       - how-to/differential-privacy.md
       - how-to/deploying.md

@@ -16,6 +16,7 @@ from p2pcodistill.cli.accept import OWN_FLAGS, agreement_with, check_new_site, f
 from p2pcodistill.cli.signed_commit import commit_to_sign
 from p2pcodistill.config.site import NodeConfig, identity_file_of
 from p2pcodistill.config.strict import override, parse_model
+from p2pcodistill.config.sums import is_of_use
 from p2pcodistill.config.tasks import TASKS
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import MemberList, fingerprint, short_digest
@@ -59,6 +60,8 @@ classes = ["negative", "positive"]  # as in the table, in quotes (["0", "1"]); i
 num_steps = 300                     # of 16 texts each; raise it if you have more than a few thousand texts
 
 [global_model]                      # all sites end with the same model; remove it at all sites to keep one each
+
+[sums]                              # consent to masked sums, from which the classifier gets a good start
 """,
     "language-model": """
 [task]
@@ -112,6 +115,8 @@ def _write_run(options: argparse.Namespace) -> None:
     is_suited = "task" in table and config.task.starts_alike and not config.task.exchanges_predictions
     if is_suited and not options.no_global_model:
         table.setdefault("global_model", {})
+        if is_of_use(config.task):
+            table.setdefault("sums", {})
     default_members(config.topology)  # which refuses a name that no topology has
     settings, own = split_settings(table, config.task)
     settings = tomllib.loads(tomli_w.dumps(settings))

@@ -30,7 +30,7 @@ from p2pcodistill.config.strict import (
     parse_model,
     read_by,
 )
-from p2pcodistill.config.sums import SumsConfig
+from p2pcodistill.config.sums import SumsConfig, check_sums
 from p2pcodistill.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.errors import ConfigError, IdentityError
 from p2pcodistill.identity import PublicIdentity, check_site_name, tidy_address
@@ -138,8 +138,8 @@ class FramesConfig(StrictModel):
 class TrainingConfig(StrictModel):
     """The reference training loop."""
 
-    num_steps: PositiveInt = 2000
-    """Length of the run in optimizer steps."""
+    num_steps: NonNegativeInt = 2000
+    """Length of the run in optimizer steps. With 0 and `[sums]`, a pretrained classifier only gets its head from sums."""
     batch_size: PositiveInt = 32
     """Examples (documents, for the language model) per step and rank."""
     optimizer: Literal["adam", "sgd", "adagrad"] = "adam"
@@ -382,6 +382,7 @@ class NodeConfig(StrictModel):
     _departures: Departures = PrivateAttr(Departures())
 
     _take_suggestions = model_validator(mode="after")(take_suggestions)
+    _check_sums = model_validator(mode="after")(check_sums)
     _fit_to_privacy = model_validator(mode="after")(fit_to_privacy)
 
     @model_validator(mode="after")
@@ -405,12 +406,6 @@ class NodeConfig(StrictModel):
                     f"{key} is for sites that keep models of their own, but with [global_model], all have the same: remove "
                     "one of the two"
                 )
-        return self
-
-    @model_validator(mode="after")
-    def _check_sums(self) -> Self:
-        if self.sums is not None and len(self.peers) >= MAX_MEMBERS:
-            raise ConfigError(f"a sum can have at most {MAX_MEMBERS} members: remove [sums]")
         return self
 
     @model_validator(mode="after")

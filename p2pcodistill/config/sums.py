@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field
 
 from p2pcodistill.config.global_model import MAX_MEMBERS
 from p2pcodistill.config.strict import PositiveInt, StrictModel
+from p2pcodistill.config.tasks import DataSource
+from p2pcodistill.errors import ConfigError
+
+if TYPE_CHECKING:
+    from p2pcodistill.config.site import NodeConfig
 
 
 class SumsConfig(StrictModel):
@@ -20,3 +25,39 @@ class SumsConfig(StrictModel):
     min_members: Annotated[int, Field(ge=2, le=MAX_MEMBERS)] = 2
     """The site only adds its part to a sum of at least this many members. Masks hide nothing from the other one of two, so
     raise this if there are more."""
+
+
+def takes_head(task: DataSource) -> bool:
+    """Whether `[sums]` gives this task's model its last layer: that of a pretrained classifier of texts or pictures."""
+    is_pretrained = task.name in ("text-classification", "images") and getattr(task, "pretrained", None)
+    return bool(is_pretrained) and not task.exchanges_predictions
+
+
+def is_of_use(task: DataSource) -> bool:
+    """Whether this task makes anything of `[sums]`."""
+    return takes_head(task) or (task.name == "table" and not getattr(task, "hidden_sizes", ()))
+
+
+def has_head(config: NodeConfig) -> bool:
+    """Whether the reference loop computes a head from sums at this site."""
+    return config.sums is not None and config.uses_task and takes_head(config.task)
+
+
+def check_sums(config: NodeConfig) -> NodeConfig:
+    """Raise ConfigError if the rest of a site's file does not go with `[sums]`, or needs that table."""
+    if config.sums is not None and len(config.peers) >= MAX_MEMBERS:
+        raise ConfigError(f"a sum can have at most {MAX_MEMBERS} members: remove [sums]")
+    if has_head(config) and any(peer.task is not None for peer in config.peers):
+        raise ConfigError(
+            "a head from sums needs the same model at all sites: remove [sums], or the task of a peer"
+        )
+    if config.uses_task and not config.training.num_steps:
+        if not has_head(config):
+            raise ConfigError(
+                "training.num_steps = 0 is for a pretrained classifier of texts or pictures, whose head comes from sums: "
+                + ("add the table [sums]" if takes_head(config.task) else "raise it")
+            )
+        if config.privacy is not None or config.codistillation.start == "teacher":
+            other = "[privacy]" if config.privacy else 'codistillation.start = "teacher"'
+            raise ConfigError(f"with {other}, a site adds nothing to sums: raise training.num_steps")
+    return config

@@ -17,7 +17,7 @@ from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.topology.build import files_of
 
-TABLES = ("task", "training", "codistillation", "global_model", "frames")
+TABLES = ("task", "training", "codistillation", "global_model", "sums", "frames")
 """Those that the run's file may have."""
 SUPPLIED = "supplied_by_each_site"
 """The key that lists the keys of `[task]` for which each site needs its own copy of a file, such as `pretrained`."""
@@ -32,6 +32,7 @@ _OWN = {
     },
     "codistillation": {"teacher_precision", "gate_margin", "final_average_wait_s"},
     "global_model": {"weight", "wait_s", "corrects_label_shift", "own_model_share"},
+    "sums": {"min_rows", "min_members"},
     "frames": {"device"},
 }
 """What a site may set whatever the run's file says: it depends on its machine, or on what it is willing to tell."""
@@ -181,7 +182,7 @@ def _is_open(settings: Mapping[str, Any], task: TaskConfig, table: str, key: str
         if key == "shared" or (key in _FILES_OF_THE_MODEL and key not in task.local_keys):
             return is_named  # the site only says where its own copy is
         return key in task.not_of_the_model or key not in type(task).model_fields
-    if table == "global_model" and table not in settings:
+    if table in ("global_model", "sums") and table not in settings:
         return False
     return key in _OWN[table] or (key not in settings.get(table, {}) and key not in _SEEDS)
 

@@ -10,6 +10,7 @@ from p2pcodistill.config.cards import FIELDS, FIGURES
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.consortium.members import fingerprint
 from p2pcodistill.consortium.run_file import RunFile
+from p2pcodistill.consortium.sum_terms import what_is_summed
 from p2pcodistill.runfolder import flatten
 
 
@@ -53,6 +54,7 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
     else:
         yield "runs", "its own training code, and none of the lead's"
     yield from _under("sends", _what_leaves(config))
+    yield from _under("sums", what_is_summed(config))
     yield from _under("card", _on_its_card(config))
     yield (
         "to",
@@ -91,6 +93,9 @@ def _on_its_card(config: NodeConfig) -> Iterator[str]:
 def _what_leaves(config: NodeConfig) -> Iterator[str]:
     if config.uses_task and config.task.exchanges_predictions:
         yield "its predictions on the shared examples, and no weights"
+        return
+    if config.uses_task and not config.training.num_steps:
+        yield "nothing but its parts of the sums below"
         return
     if (privacy := config.privacy) is not None:
         yield f"the weights that it trains, with differential privacy at epsilon = {privacy.epsilon:g}"

@@ -66,6 +66,7 @@ class Codistillation(Callback):  # type: ignore[misc]
             **self._options,
         }  # the real one follows when training begins
         pl_module.codistiller = self._codistiller = join(pl_module, **options)
+        self._codistiller.sums.num_rows = self._options.get("weight")
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._begin(trainer, pl_module.codistiller)

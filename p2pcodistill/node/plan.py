@@ -22,6 +22,7 @@ from p2pcodistill.config.site import (
     run_folder_of,
 )
 from p2pcodistill.config.strict import StrictModel, defaults_of, parse_model
+from p2pcodistill.config.sums import has_head
 from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.identity import Identity, PublicIdentity
@@ -71,6 +72,8 @@ class RunDescription(StrictModel):
     """Likewise. The ledger holds what may not change."""
     stage: int = 1
     """Of the global model. In a later one, so may the members, the data and the training."""
+    head_from_sums: bool = False
+    """Whether `[sums]` gives the model its start."""
     task: TaskConfig
     training: TrainingConfig
     codistillation: CodistillationConfig
@@ -239,7 +242,7 @@ class SitePlan:
         of_a_stage += [f"task.{key}" for key in self.task.not_of_the_model]
         return {
             "defaults": {table: defaults_of(getattr(self._config, table)) for table in tables}
-            | {"global_model": False, "privacy": False, "stage": 1},
+            | {"global_model": False, "privacy": False, "stage": 1, "head_from_sums": False},
             "may_change": [
                 *(("members", "topology") if self._config.consortium else ()),
                 "codistillation",
@@ -258,6 +261,7 @@ class SitePlan:
             global_model=config.global_model is not None,
             privacy=config.privacy is not None,
             stage=self._stage,
+            head_from_sums=has_head(config),
             task=config.task,
             training=config.training,
             codistillation=config.codistillation,

@@ -331,6 +331,8 @@ class Node:
         return not self.state.finished_peers.union(gone).issuperset(self._plan.neighbours)
 
     async def _begin_launch(self) -> None:
+        if self._site.sums is not None:
+            self._site.sums.withdrawals = self._config.withdrawals
         await self._site.begin_launch()
         for leftover in self._folder.outbox.iterdir():
             leftover.unlink()

@@ -399,7 +399,12 @@ class _TrainingRanks:
         self._random_states = random_states(self._device)
         if codistiller is not None and not codistiller.is_held:
             self._last_reason = ""
-        if not self._has_updated_last or (codistiller is not None and codistiller.is_held):
+        is_held = (
+            codistiller is not None
+            and codistiller.is_held
+            and not getattr(self.student, "is_preparing", False)
+        )
+        if not self._has_updated_last or is_held:
             self._wait()
             return
         if codistiller is not None:

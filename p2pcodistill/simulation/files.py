@@ -306,7 +306,7 @@ def _node_config(
         codistillation=scenario.codistillation.model_copy(update={"start": _start_of(site, job, scenario)}),
         frames=scenario.frames,
         global_model=scenario.global_model,
-        sums=scenario.sums,
+        sums=scenario.sums if job.arm.of_kind.module is None else None,
     )
 
 

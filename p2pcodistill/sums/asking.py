@@ -43,6 +43,7 @@ class SumAnswered:
     number: int
     members: str = ""
     private: str = ""
+    has_own_part: bool = False
     has_changed: bool = False
     error: str = ""
     data: bytes = b""

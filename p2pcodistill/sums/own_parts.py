@@ -93,9 +93,13 @@ class OwnParts:
         self._publish(sum_id, tally, best, asked.form)
         parts = tally.parts_for(best.rank)
         sizes = Counter(body.num_bytes for body in parts.values())
-        size = parts[self.name].num_bytes if self.name in parts else max(sizes, key=sizes.__getitem__, default=0)
+        size = (
+            parts[self.name].num_bytes if self.name in parts else max(sizes, key=sizes.__getitem__, default=0)
+        )
         missing = {
-            name for name in best.members if name not in parts or not self.bodies.has(parts[name]) or parts[name].num_bytes != size
+            name
+            for name in best.members
+            if name not in parts or not self.bodies.has(parts[name]) or parts[name].num_bytes != size
         }
         if not missing:
             pieces = masks.add([self.bodies.held[body.id] for body in parts.values()])
@@ -120,7 +124,9 @@ class OwnParts:
         proposal = tally.propose(entered - self.given_up)
         is_futile = len(entered) > 1 and not any(tally.entries[name].min_members for name in entered)
         if proposal is None and missing and not is_futile:
-            if tally.told is not None:  # the wait begins when there are enough, so that those who come together stay so
+            if (
+                tally.told is not None
+            ):  # the wait begins when there are enough, so that those who come together stay so
                 tally.since_s = now_s
             return self._wait(sum_id, tally, missing, now_s, is_endless=True)
         if (awaited := missing - self.given_up) and not self.is_overdue(tally, now_s):

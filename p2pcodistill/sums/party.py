@@ -9,26 +9,23 @@ that knows the total answers with that.
 
 from __future__ import annotations
 
-import os
-from collections import Counter, deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, TypeAlias
 
 from blake3 import blake3
 
 from p2pcodistill.errors import OversizedError, RefusedError, SignatureError
-from p2pcodistill.identity import KEY_BYTES, Identity, PublicIdentity
+from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.sums import masks
 from p2pcodistill.sums.asking import SumAnswered, SumAsked
 from p2pcodistill.sums.own_parts import OwnParts, changed_form, other_form
 from p2pcodistill.sums.records import (
-    MAX_NUMBER,
     MAX_PART_BYTES,
     Body,
     Entry,
     Part,
-    Proposal,
     Record,
     Seat,
     SumId,
@@ -195,13 +192,22 @@ class Party:
 
     def ask(self, asked: SumAsked, now_s: float) -> None:
         """The site's ranks ask for a sum, perhaps not for the first time."""
-        sum_id = SumId(scope_of(1 if asked.is_lasting else self._rules.stage, self._withdrawals), asked.name, asked.number)
+        sum_id = SumId(
+            scope_of(1 if asked.is_lasting else self._rules.stage, self._withdrawals),
+            asked.name,
+            asked.number,
+        )
         if (closed := self._find_closed(sum_id)) is not None:
             self._answer(asked, closed)
         elif self._members == {self._name}:  # nobody may see this total, which is the site's own part
             members, private = self._name * bool(asked.data), self._name * asked.is_private
-            self._actions.append(SumAnswered(asked.name, asked.number, members, private, data=asked.data))
-        elif sum_id not in self._open and sum(bool(each.asked) for each in self._open.values()) >= MAX_OPEN_SUMS:
+            self._actions.append(
+                SumAnswered(asked.name, asked.number, members, private, bool(members), data=asked.data)
+            )
+        elif (
+            sum_id not in self._open
+            and sum(bool(each.asked) for each in self._open.values()) >= MAX_OPEN_SUMS
+        ):
             self._fail(asked, f"at most {MAX_OPEN_SUMS} sums can be under way at a time: wait for some first")
         else:
             tally = self._open.setdefault(sum_id, Tally(now_s))
@@ -330,9 +336,13 @@ class Party:
                 self._fail(asked, why)
             case SumAwaited() as wait:
                 elsewhere = [
-                    its.entries for key, its in self._open.items() if key.name == sum_id.name and key.scope != sum_id.scope
+                    its.entries
+                    for key, its in self._open.items()
+                    if key.name == sum_id.name and key.scope != sum_id.scope
                 ]
-                wait = replace(wait, elsewhere=[name for name in wait.members if any(name in each for each in elsewhere)])
+                wait = replace(
+                    wait, elsewhere=[name for name in wait.members if any(name in each for each in elsewhere)]
+                )
                 if wait != tally.told and (tally.told is None or not tally.parts):
                     tally.told = wait
                     self._actions.append(wait)
@@ -397,12 +407,22 @@ class Party:
         if closed.own_digest is None:
             self._keep(closed, asked.data)
             if self._name in total.absent:  # so that all wait for it again
-                entry = Entry(Seat(self._name, 0, self._identity.public.curve_key), asked.form, 0, asked.is_private)
+                entry = Entry(
+                    Seat(self._name, 0, self._identity.public.curve_key), asked.form, 0, asked.is_private
+                )
                 self._tell(self._peers, [self._sign(sum_id, entry)])
         has_changed = self._name in total.members and closed.own_digest != blake3(asked.data).digest()
         numbers = b"".join(self._bodies.held[total.body.id])
         self._actions.append(
-            SumAnswered(asked.name, asked.number, " ".join(total.members), " ".join(total.private), has_changed, data=numbers)
+            SumAnswered(
+                asked.name,
+                asked.number,
+                " ".join(total.members),
+                " ".join(total.private),
+                self._name in total.members,
+                has_changed,
+                data=numbers,
+            )
         )
 
     def _fail(self, asked: SumAsked, why: str) -> None:

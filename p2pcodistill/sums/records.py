@@ -220,7 +220,12 @@ def read_record(header: object, signature: object) -> Record:
     says: Entry | Part | Total
     match _unpack(header):
         case [0, scope, name, number, signer, serial, key, form, least, is_private]:
-            says = Entry(_seat([signer, serial, key]), _text(form), _number(least, MAX_MEMBERS), _exactly(is_private, bool))
+            says = Entry(
+                _seat([signer, serial, key]),
+                _text(form),
+                _number(least, MAX_MEMBERS),
+                _exactly(is_private, bool),
+            )
         case [1, scope, name, number, signer, round_, list(seats), num_bytes, hashes]:
             proposal = Proposal(_number(round_), tuple(map(_seat, seats)))
             if signer not in _names(list(proposal.members)):

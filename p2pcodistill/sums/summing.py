@@ -35,6 +35,8 @@ class Total:
     members: tuple[str, ...]
     private: tuple[str, ...] = ()
     """The members that have added nothing because of `[privacy]`."""
+    has_own_part: bool = False
+    """Whether this site is among the `members`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +79,8 @@ class Sums:
         self._setup, self.ranks, self._hears_stop, self._sleep = setup, ranks, hears_stop, sleep
         self._counts: dict[str, int] = {}
         self._has_warned = False
+        self.num_rows = None if setup is None else setup.num_rows
+        """The site's rows, for sums that do not say how many they come from; None: not known."""
         self.stop_requested = False
         """Whether the node has asked the ranks to stop while they waited for a total."""
 
@@ -145,7 +149,7 @@ class Sums:
             self.ranks.add_up(part)
         if self._hears_stop is None:
             self.ranks.repeat(part)
-            return _at_once(Total(part.to(tensor.device), ("",)))
+            return _at_once(Total(part.to(tensor.device), ("",), has_own_part=True))
         if among is not None and not among:
             return _at_once(Total(torch.zeros_like(part, device=tensor.device), ()))
         form, is_private = fixed_point.form_of(part), self._setup is not None and self._setup.is_private
@@ -171,12 +175,23 @@ class Sums:
                 )
             self._sleep(POLL_S)
 
+    def hears_stop(self) -> bool:
+        """During long work on a part: whether the node has asked this rank to stop. This counts as a sign of life."""
+        return self._hears_stop is not None and self._hears_stop()
+
+    def pause_if_stopped(self) -> Steps[None]:
+        """After such work, on every rank: yield for ever if it was cut short, so that half a part is never added."""
+        (stop,) = self._repeat([self.hears_stop()])
+        self.stop_requested |= bool(stop)
+        while self.stop_requested:
+            yield
+
     def _ask(self, asked: SumAsked, part: Tensor, num_rows: float | None) -> SumAnswered | None:
         """On rank 0, ask the node. Returns an answer if that fails, so that all ranks raise the error."""
         setup = self._setup
         if setup is None or setup.link is None:
             return None
-        num_rows = setup.num_rows if num_rows is None else num_rows
+        num_rows = self.num_rows if num_rows is None else num_rows
         adds = not setup.is_private and (num_rows is None or num_rows >= setup.config.min_rows)
         try:
             data = fixed_point.encode(asked.name, part) if adds else b""
@@ -195,12 +210,18 @@ class Sums:
             if link is not None:
                 answer = answer or link.answer(asked.name, asked.number)
                 news = [self._hears_stop(), *(self._read(asked, answer, part) if answer else (None, "", ""))]
-            stop, members, private, error = self._repeat(news)
+                news.append(answer is not None and answer.has_own_part)
+            stop, members, private, error, has_own_part = self._repeat(news)
             if error:
                 raise ConfigError(str(error))
             if members is not None:
                 self.ranks.repeat(part)
-                return Total(part.to(device), tuple(str(members).split()), tuple(str(private).split()))
+                return Total(
+                    part.to(device),
+                    tuple(str(members).split()),
+                    tuple(str(private).split()),
+                    bool(has_own_part),
+                )
             self.stop_requested |= bool(stop)
             yield
 

@@ -21,13 +21,16 @@ from torch.nn.parallel import DistributedDataParallel
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.ema import MovingAverage
 from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.config.sums import takes_head
 from p2pcodistill.config.tasks import CustomTaskConfig
 from p2pcodistill.data.digest import digest_of_data
-from p2pcodistill.errors import GroupError
+from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.group.device import require_same_device
 from p2pcodistill.group.joining import Join as Join
 from p2pcodistill.group.joining import join
 from p2pcodistill.runfolder import CONFIG_FILE
+from p2pcodistill.sums.head import Head
+from p2pcodistill.sums.summing import Steps
 from p2pcodistill.tasks.base import Evaluation, Predictions
 from p2pcodistill.teachers.bank import State, map_tensors
 from p2pcodistill.telemetry.event import Event
@@ -42,6 +45,7 @@ from p2pcodistill.telemetry.training_events import (
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 from p2pcodistill.trainer.corrected_data import load_fitting
 from p2pcodistill.trainer.ending import Ending
+from p2pcodistill.trainer.head import HeadStart
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.learner import Learner
 from p2pcodistill.trainer.meter import Meter
@@ -88,6 +92,7 @@ class Training:
         reader, num_readers = share or (self._rank, self._num_ranks)
         self.learner = learner = Learner(spec, device, reader=reader, num_readers=num_readers)
         self._task, self._offers, self._model = learner.task, learner.offers, learner.model
+        head = HeadStart(learner) if spec.sums is not None and takes_head(spec.task) else None
         self._optimizer = make_optimizer(config, self._model)
         self._smoothing = LabelSmoothing(config)
         self._average: MovingAverage | None = None
@@ -141,6 +146,10 @@ class Training:
         """Whether training is over but for a mean with the teachers' last weights."""
         self.seeks_members = self._codistiller.has_global_model
         """Whether training still waits for the other members of the global model, and for their contributions."""
+        is_fresh = checkpoint is None and not self.seeks_start
+        self._fitting = head.take(self._codistiller) if head is not None and is_fresh else None
+        if not config.num_steps:  # nothing but sums leaves the site
+            self.seeks_members, self._codistiller.own_model_share = False, 0.0
         self._ending = Ending(learner, self._codistiller, is_lead=self.is_lead)
         self.saves_model = True
         """Whether the final model is written; if not, the caller chooses what to keep."""
@@ -163,7 +172,7 @@ class Training:
             self.begin()
             while self.is_under_way:
                 self.advance()
-                if self.seeks_start or self.seeks_mean or self.seeks_members:
+                if self.seeks_head or self.seeks_start or self.seeks_mean or self.seeks_members:
                     time.sleep(SEEK_INTERVAL_S)
             self.end()
             if afterwards is not None and not self._codistiller.stop_requested:
@@ -210,14 +219,19 @@ class Training:
         self._meter.add(loss, None)
 
     @property
+    def seeks_head(self) -> bool:
+        """Whether training still waits for the sums from which the model's last layer is computed."""
+        return self._fitting is not None
+
+    @property
     def is_under_way(self) -> bool:
         """Whether `advance` has more to do: training has not ended, and the ranks have not agreed to stop."""
         is_over = self._step >= self._config.num_steps and not (self.seeks_mean or self.seeks_members)
-        return not is_over and not self._codistiller.stop_requested
+        return (self.seeks_head or not is_over) and not self._codistiller.stop_requested
 
     def begin(self) -> None:
         """Do what comes before the first update. `run` is this, then `advance` while training `is_under_way`, then `end`."""
-        if self.seeks_members:
+        if self.seeks_head or self.seeks_members:
             self._report_start()
             return
         if self._step >= self._config.num_steps:
@@ -243,6 +257,9 @@ class Training:
         While training waits for a teacher's checkpoint to start from, or after the last update for their last ones, this
         looks for these instead.
         """
+        if self._fitting is not None:
+            self._seek_head(self._fitting)
+            return
         if self.seeks_members and not self._seek_members():
             return
         if self.seeks_mean:
@@ -254,6 +271,23 @@ class Training:
         self.compute_gradient()
         self.update()
         self.conclude_step()
+
+    def _seek_head(self, fitting: Steps[Head]) -> None:
+        try:
+            next(fitting)
+            return
+        except StopIteration as end:
+            head: Head = end.value
+        self._fitting = None
+        if not head.members and not self._config.num_steps:
+            raise ConfigError(f"without a step, there is no model: {head.in_words}")
+        assert self._offers.fine_tuning is not None, "the model is pretrained"
+        self.report(TaskDescribed([*self._offers.fine_tuning.description, head.in_words]))
+        self.note_replacement()
+        self._evaluate()
+        self._meter = Meter(self._clock, self._codistiller.exchange_s)
+        if not self._config.num_steps:
+            self._ending.save_results(self.kept_model)
 
     def _seek_members(self) -> bool:
         """Look for the other members of the global model. Returns whether training can begin."""
@@ -338,7 +372,7 @@ class Training:
         """Do what comes after the last update of this process."""
         self._save_checkpoint()
         lacks_model = self._codistiller.has_global_model and (self.seeks_mean or self.seeks_members)
-        finished = self._step >= self._config.num_steps and not lacks_model
+        finished = self._step >= self._config.num_steps and not (lacks_model or self.seeks_head)
         exchange_s = self._codistiller.exchange_s
         self.report(TrainingEnded(self._step, finished, exchange_s, self._duration_s))
 

@@ -33,13 +33,16 @@ from p2pcodistill.teachers.part import Published
 from p2pcodistill.transformers.checkpoints import STATE_FILE, choose_checkpoint, load_state, lock
 from p2pcodistill.transformers.comparison import Comparison, Step, answer
 from p2pcodistill.transformers.ending import end_training
+from p2pcodistill.transformers.head import TrainerHead
 from p2pcodistill.transformers.label_shift import correction, count_classes, has_plain_loss, is_classifier
 from p2pcodistill.transformers.logits import depends_on, fit_to_copy, observed, own_model
 
 _logger = logging.getLogger("p2pcodistill")
 
 
-def codistil(trainer: Trainer, *, published: Published = "trained", **options: Any) -> None:
+def codistil(
+    trainer: Trainer, *, published: Published = "trained", head_from_sums: bool = False, **options: Any
+) -> None:
     """Let `trainer` learn from this site's teachers, and publish its model. Call it once, before `trainer.train()`.
 
     By default, only weights that need a gradient now are `published`. Choose "all" if others change later, as with gradual
@@ -53,6 +56,9 @@ def codistil(trainer: Trainer, *, published: Published = "trained", **options: A
     If the site's file has the table `[global_model]`, the model is the global one when `trainer.train()` returns. The
     trainer counts its examples and their classes, and corrects a classifier's loss for label shift. It then codistils the
     site's own model, which it saves as `own-model` in the `output_dir`, beside a `recommendation.json`.
+
+    With `head_from_sums`, a classifier's last layer is computed from masked sums of all members before the first step, and
+    dropout on its inputs is switched off. That needs the table `[sums]` and the same model at all sites.
 
     Under a node, `trainer.train()` resumes by itself from the newest complete checkpoint that this site has written in this
     run. Without a node, it trains alone, as before. The trainer takes care of `trainer.codistiller`, which with
@@ -80,6 +86,7 @@ def codistil(trainer: Trainer, *, published: Published = "trained", **options: A
     trainer.model_init = None  # it would only make the same model again, from the same seed
     if (trainer.args.fp16_full_eval or trainer.args.bf16_full_eval) and not trainer.is_fsdp_enabled:
         trainer.model.to(trainer.args.device)  # otherwise, it is moved when training begins
+    head = TrainerHead(trainer) if head_from_sums else None
     comparison = Comparison(trainer.model, options)
     if "forward" in vars(own_model(trainer.model)) or trainer.args.use_liger_kernel:
         comparison.student.keep_hidden()
@@ -87,7 +94,7 @@ def codistil(trainer: Trainer, *, published: Published = "trained", **options: A
     codistiller = None if trainer.is_fsdp_enabled else _join(trainer, options)
     kind, is_plain = type(trainer), is_classifier(trainer) and has_plain_loss(trainer)
     trainer.__class__ = type(kind.__name__, (_CodistillingTrainer, kind), {"__module__": kind.__module__})
-    trainer.begin_codistillation(codistiller, options, comparison, site, has_plain_loss=is_plain)
+    trainer.begin_codistillation(codistiller, options, comparison, site, has_plain_loss=is_plain, head=head)
 
 
 def _join(trainer: Trainer, options: Mapping[str, Any]) -> Codistiller:
@@ -99,7 +106,10 @@ def _join(trainer: Trainer, options: Mapping[str, Any]) -> Codistiller:
     # The real weight follows when training begins.
     known: dict[str, Any] = {"forward": answer, "classes": classes, "vocabulary": vocabulary, "weight": 1.0}
     with fit_to_copy(model):
-        return join(model, **known | {name: value for name, value in options.items() if value is not None})
+        joined = join(model, **known | {name: value for name, value in options.items() if value is not None})
+    rows = trainer.train_dataset
+    joined.sums.num_rows = options.get("weight") or (len(rows) if isinstance(rows, Sized) else None)
+    return joined
 
 
 class _CodistillingTrainer(Trainer):  # type: ignore[misc]
@@ -113,10 +123,11 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         site: str | None,
         *,
         has_plain_loss: bool,
+        head: TrainerHead | None,
     ) -> None:
         """`site` names the run and the site; None without a node."""
         self._codistiller, self._join_options = codistiller, options
-        self.codistillation_site = site
+        self.codistillation_site, self._head = site, head
         self._comparison, self._has_plain_loss = comparison, has_plain_loss
         self._checkpoint: Path | None = None
         self._has_trained = self.is_trying_weights = False
@@ -151,6 +162,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         )
         self._checkpoint = Path(checkpoint) if isinstance(checkpoint, str) else None
         try:
+            if self._head is not None and self._checkpoint is None and not self.state.global_step:
+                self._head.fit(self.codistiller)
             output = super().train(checkpoint, *args, **kwargs)
             end_training(self)
         finally:

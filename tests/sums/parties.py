@@ -57,7 +57,9 @@ class Parties:
                     (self.up[a].open if is_open else self.up[a].close)(b)
                     self.act(a)
 
-    def ask(self, name, tensor, title="x", *, number=0, adds=True, among="", is_lasting=False, is_private=False):
+    def ask(
+        self, name, tensor, title="x", *, number=0, adds=True, among="", is_lasting=False, is_private=False
+    ):
         data = numbers.encode(title, tensor) if adds else b""
         self.up[name].ask(
             SumAsked(title, number, numbers.form_of(tensor), among, is_lasting, is_private, data), self.now_s

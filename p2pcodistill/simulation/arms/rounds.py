@@ -5,11 +5,16 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
+import torch
 from torch import nn
 
+from p2pcodistill.config.sums import SumsConfig, takes_head
 from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.weights import put, weights_of
+from p2pcodistill.sums.head import Rows
+from p2pcodistill.sums.summing import Sums, SumSetup
+from p2pcodistill.trainer.head import HeadStart, rows_of
 
 
 def start_learners(arm: ArmRun) -> list[Learner]:
@@ -17,7 +22,25 @@ def start_learners(arm: ArmRun) -> list[Learner]:
     learners = [arm.learner(site) for site in arm.sites]
     for learner in learners:
         learner.training.begin()
+    if arm.scenario.sums is not None and takes_head(arm.scenario.task) and arm.config.of_kind.starts_alike:
+        _give_pooled_head(learners, arm.scenario.sums)
     return learners
+
+
+def _give_pooled_head(learners: Sequence[Learner], config: SumsConfig) -> None:
+    """The head that the sites would get from sums, so that all arms have the same start. This counts no traffic."""
+    first, *others = (HeadStart(learner.training.learner) for learner in learners)
+    parts = [rows_of(learner.training.learner, first.layer.model) for learner in learners]
+    rows = Rows(
+        torch.cat([part.labels_N for part in parts]),
+        lambda: (batch for part in parts for batch in part.batches()),
+    )
+    sums = Sums(SumSetup(config, None), learners[0].training.codistiller.sums.ranks, None, None)
+    sums.wait(first.fit(sums, rows))
+    for other in others:
+        other.layer.linear.load_state_dict(first.layer.linear.state_dict())
+    for learner in learners:
+        learner.training.note_replacement()
 
 
 def train_in_rounds(

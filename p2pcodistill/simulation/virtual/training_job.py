@@ -37,11 +37,17 @@ class ReferenceStudent:
         self._training = Training(spec, device, None, join=join, clock=clock)
         self._stale = StaleGradients(self._training, staleness_steps) if staleness_steps else None
         self._training.begin()
+        self._has_steps = spec.training.num_steps > 0
+
+    @property
+    def is_preparing(self) -> bool:
+        """See `copies.Copies`. Without steps, the site never begins with the global model."""
+        return self._training.seeks_head or not self._has_steps
 
     def update(self) -> bool:
         """See `copies.Student`."""
         if self._training.is_under_way:
-            if self._stale is None or self._training.seeks_start:
+            if self._stale is None or self._training.seeks_start or self._training.seeks_head:
                 self._training.advance()
             else:
                 self._stale.advance()

@@ -74,7 +74,8 @@ class ImagesTask:
             raise ConfigError("training.batch_size is 1, but batch norm needs at least 2 images: raise it")
         else:
             self._images = load_site_images(spec.task)
-        self.num_examples = len(self._images.train.labels_N)
+        self.labels_N = self._images.train.labels_N
+        self.num_examples = len(self.labels_N)
         self.num_held_out, self.groups = len(self._images.held_out.labels_N), self._images.train.groups
         if spec.privacy is not None:
             self._decode_all()

@@ -67,7 +67,7 @@ class TextClassificationTask:
         self._data = ClassificationData(spec.task, self._tokenizer, max_tokens=max_tokens)
         self.num_examples, self.groups = len(self._data.train), self._data.train_groups
         self.num_held_out = len(self._data.held_out)
-        self.lengths_N = self._data.train.lengths_N
+        self.lengths_N, self.labels_N = self._data.train.lengths_N, self._data.train_labels_N
         self.outputs = "multi-label" if spec.task.multi_label else "classes"
         if not spec.task.multi_label:
             self.class_counts = self._data.train_labels_N.bincount(minlength=len(spec.task.classes)).tolist()

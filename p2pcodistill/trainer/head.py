@@ -1,0 +1,64 @@
+"""The reference loop's head from sums: for pretrained classifiers of texts and pictures, at sites with `[sums]`."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.sums.head import Batch, Head, LastLayer, Rows, fit_head
+from p2pcodistill.sums.summing import Steps, Sums
+from p2pcodistill.trainer.learner import Learner
+
+
+class HeadStart:
+    """Switches off the dropout before the head of `learner`. Raises ConfigError if its model has no such head."""
+
+    def __init__(self, learner: Learner) -> None:
+        self._learner = learner
+        self.layer = LastLayer(
+            learner.model, functools.partial(_logits, learner, learner.model, torch.tensor([0]))
+        )
+        self.layer.remove_dropout()
+
+    def take(self, codistiller: Codistiller) -> Steps[Head]:
+        """On every rank: compute the head with the other members, and make it the start of the global model."""
+        rows = rows_of(self._learner, self._learner.model, *codistiller.sums.ranks.place)
+        head = yield from self.fit(codistiller.sums, rows)
+        if codistiller.exchanging is not None:
+            codistiller.exchanging.take_start()
+        return head
+
+    def fit(self, sums: Sums, rows: Rows) -> Steps[Head]:
+        """Give the model the head that follows from `rows` and `sums`. Without steps, each stage has a new one."""
+        spec = self._learner.spec
+        balances = getattr(spec.task, "balances_classes", False)
+        return fit_head(
+            sums, self.layer, rows, is_lasting=spec.training.num_steps > 0, balances_classes=balances
+        )
+
+
+def rows_of(learner: Learner, model: nn.Module, rank: int = 0, num_ranks: int = 1) -> Rows:
+    """A rank's share of the training rows of `learner`, as `model` sees them."""
+    task: Any = learner.task
+    lengths_N = getattr(task, "lengths_N", None)  # batches of like lengths need little padding
+    order_N = torch.arange(len(task.labels_N)) if lengths_N is None else lengths_N.argsort(stable=True)
+    own_N = order_N[rank::num_ranks]
+
+    def batches() -> Iterator[Batch]:
+        # Without gradients, twice as many rows fit as in a step.
+        for indices_B in own_N.split(2 * learner.spec.training.batch_size) if len(own_N) else ():
+            yield functools.partial(_logits, learner, model, indices_B), task.labels_N[indices_B]
+
+    return Rows(task.labels_N[own_N], batches)
+
+
+def _logits(learner: Learner, model: nn.Module, indices_B: Tensor) -> Tensor:
+    """In float32 at all sites, whatever precision they train in."""
+    task: Any = learner.task
+    logits_BK: Tensor = task.forward(model, task.read_batch(indices_B)[0], None)[0]
+    return logits_BK

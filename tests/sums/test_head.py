@@ -1,0 +1,213 @@
+"""The head from sums: against scikit-learn, for any dealing of the rows, and in the reference loop."""
+
+import json
+import random
+
+import pytest
+import torch
+from lone_sites import spec_of
+from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
+from tiny_models import save_causal_model, save_encoder, save_image_model, write_rows
+from torch import nn
+from torch.nn import functional
+
+from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.config.sums import SumsConfig
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.simulation.scenario.faults import FaultConfig
+from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
+from p2pcodistill.sums.discriminant import Moments, OneOfClasses, SeveralLabels
+from p2pcodistill.sums.head import LastLayer, Rows, fit_head
+from p2pcodistill.telemetry.node_events import FramePublished
+from p2pcodistill.telemetry.sum_events import SumTaken
+from p2pcodistill.telemetry.training_events import GlobalModelFinished, TaskDescribed
+from p2pcodistill.topology.build import build_topology
+from p2pcodistill.trainer.loop import Training
+
+
+def blobs(num_rows, num_classes=4, num_features=12, distance=0.6):
+    labels_N = torch.arange(num_rows) % num_classes
+    mixing_DD = torch.randn(num_features, num_features)
+    means_KD = distance * torch.randn(num_classes, num_features)
+    return ((means_KD[labels_N] + torch.randn(num_rows, num_features)) @ mixing_DD + 3).double(), labels_N
+
+
+def moments_of(features_ND, targets_NK):
+    moments = Moments.zeros(targets_NK.shape[1], features_ND.shape[1])
+    moments.add(features_ND, targets_NK.double())
+    return moments.unpacked(moments.packed())
+
+
+def test_the_discriminant_is_that_of_scikit_learn():
+    features_ND, labels_N = blobs(2000)
+    fit = OneOfClasses(moments_of(features_ND, functional.one_hot(labels_N)), torch.zeros(4))
+    weight_KD, bias_K = fit.layer(fit.grid.index((1.0,)), has_bias=True)
+    theirs = LinearDiscriminantAnalysis(solver="lsqr", shrinkage=0.05).fit(features_ND, labels_N)
+    expected_NK = torch.from_numpy(theirs.predict_proba(features_ND))
+    torch.testing.assert_close(
+        (features_ND @ weight_KD.T + bias_K).softmax(1), expected_NK, atol=1e-8, rtol=0
+    )
+
+
+@pytest.mark.parametrize("kind", [OneOfClasses, SeveralLabels])
+def test_the_temperature_is_chosen_by_losses_like_those_of_new_rows(kind):
+    features_ND, labels_N = blobs(4400, num_features=60, distance=0.25)
+    targets_NK = functional.one_hot(labels_N).double()
+    fit = kind(moments_of(features_ND[:400], targets_NK[:400]), torch.full((4,), -1.1))
+    loss = functional.cross_entropy if kind is OneOfClasses else functional.binary_cross_entropy_with_logits
+    layers = [fit.layer(setting, has_bias=True) for setting in range(len(fit.grid))]
+    new_G, seen_G = (
+        torch.stack(
+            [loss(functional.linear(features_ND[rows], *layer), targets_NK[rows]) for layer in layers]
+        )
+        for rows in (slice(400, None), slice(400))
+    )
+    left_out_G = fit.losses(features_ND[:400], targets_NK[:400]) / 400
+    assert new_G[left_out_G.argmin()] < 1.1 * new_G.min()
+    assert abs(left_out_G.min() - new_G.min()) < abs(seen_G.min() - new_G.min())
+
+
+class Site:
+    """A linear model on given features, of which only the head is computed."""
+
+    is_preparing = True
+
+    def __init__(self, join, features_ND, labels_N):
+        self.model = nn.Sequential(nn.Dropout(0.5), nn.Linear(features_ND.shape[1], 5))
+        self.codistiller, inputs_ND = join(self.model), features_ND.float()
+        layer = LastLayer(self.model, lambda: self.model(inputs_ND[:1]))
+        layer.remove_dropout()
+        rows = Rows(labels_N, lambda: [(lambda: self.model(inputs_ND), labels_N)])
+        self._steps = fit_head(self.codistiller.sums, layer, rows)
+
+    def update(self):
+        try:
+            return next(self._steps) is None
+        except StopIteration as end:
+            self.head = end.value
+            return False
+
+
+@pytest.mark.parametrize("has_several", [False, True])
+def test_the_head_is_the_pooled_one_for_any_dealing_and_rare_classes_are_not_summed(has_several):
+    features_ND, classes_N = blobs(603)
+    classes_N[600:], features_ND[600:] = 4, 1e6 * (not has_several) + features_ND[600:]
+    labels_N = functional.one_hot(classes_N) if has_several else classes_N
+    pooled = Site(
+        lambda model: Codistiller(model, CodistillationConfig(), exchange=None, teachers=[]),
+        features_ND,
+        labels_N,
+    )
+    assert not pooled.update() and pooled.head.rare_classes == (4,) and pooled.model[0].p == 0
+    predicted_N = pooled.model(features_ND[:600].float()).argmax(1)
+    theirs = LinearDiscriminantAnalysis(solver="lsqr", shrinkage=0.05).fit(features_ND[:600], classes_N[:600])
+    expected = theirs.score(features_ND[:600], classes_N[:600])
+    assert (predicted_N == classes_N[:600]).float().mean() > expected - 0.03 and 4 not in predicted_N
+
+    for owners_N in (classes_N % 3, (torch.arange(603) > 20).long() + (torch.arange(603) > 500)):
+        copies = Copies(
+            build_topology("ring", ["0", "1", "2"]),
+            lambda name, join, of=owners_N: Site(
+                join, features_ND[of == int(name)], labels_N[of == int(name)]
+            ),
+            sums=SumsConfig(),
+        )
+        copies.run()
+        first, *others = (site.model.state_dict() for site in copies.students.values())
+        torch.testing.assert_close(first, pooled.model.state_dict(), rtol=1e-3, atol=1e-3)
+        assert all(torch.equal(first[key], other[key]) for other in others for key in first)
+
+
+def test_a_model_without_a_linear_head_is_refused():
+    model = nn.Sequential(nn.Linear(3, 2), nn.Tanh())
+    with pytest.raises(ConfigError, match="logits come from one linear layer"):
+        LastLayer(model, lambda: model(torch.ones(2, 3)))
+
+
+WORDS = {"x": "a b c", "y": "d e f", "z": "g h i"}
+
+
+def text_task(folder, name, labels, pretrained, **keys):
+    chance = random.Random(name)
+    rows = [
+        {"text": " ".join(chance.choices(WORDS[label].split(), k=6)), "label": label} for label in labels * 60
+    ]
+    data = [str(write_rows(folder / f"{name}.jsonl", rows))]
+    return {
+        "name": "text-classification",
+        "pretrained": str(pretrained),
+        "classes": [*WORDS],
+        "data": data,
+        **keys,
+    }
+
+
+def spec_with_sums(task, folder, num_steps, **tables):
+    spec = spec_of(task, folder, precision="float32", initialisation_seed=0, checkpoint_interval_steps=2)
+    spec.training_folder.mkdir(parents=True, exist_ok=True)
+    training = spec.training.model_copy(update={"num_steps": num_steps})
+    return spec.model_copy(update={"sums": SumsConfig(), "training": training, **tables})
+
+
+@pytest.mark.parametrize("num_steps", [0, 6])
+def test_sites_that_lack_classes_are_killed_or_come_late_end_with_one_model(tmp_path, num_steps):
+    encoder, table = save_encoder(tmp_path / "encoder"), GlobalModelConfig(wait_s=30, own_model_share=0)
+    specs = {
+        name: spec_with_sums(
+            text_task(tmp_path, name, labels, encoder), tmp_path / name, num_steps, global_model=table
+        )
+        for name, labels in {"a": "xy", "b": "z", "late": "x"}.items()
+    }
+    events = []
+    faults = [("kill", "b", 31.5), ("restart", "b", 35.0), ("join", "late", 50.0)]
+    copies = Copies(
+        build_topology("full", list(specs)),
+        lambda name, join: ReferenceStudent(specs[name], join, clock=lambda: 0.0),
+        global_model=table,
+        sums=SumsConfig(),
+        step_time_s=1.0,
+        faults=[FaultConfig(kind=kind, sites=(site,), at_s=at_s) for kind, site, at_s in faults],
+        on_event=lambda _time_s, _site, event: events.append(event),
+    )
+    copies.run()
+    assert {tuple(event.members) for event in events if isinstance(event, SumTaken)} == {("a", "b")}
+    assert (
+        len({(tmp_path / name / "model" / "adapter_model.safetensors").read_bytes() for name in specs}) == 1
+    )
+    assert any(isinstance(event, TaskDescribed) and "rows of 2 sites" in event.facts[-1] for event in events)
+    assert any(isinstance(event, FramePublished) for event in events) == bool(num_steps)
+    ends = [set(event.steps) for event in events if isinstance(event, GlobalModelFinished)]
+    assert ends == [set(specs)] * 3 * bool(num_steps)
+    training = copies.students["late"]._training
+    assert training.evaluate(training.model).metrics["accuracy"] > 0.9
+
+
+@pytest.mark.parametrize("kind", ["causal", "all weights", "several labels", "pictures"])
+def test_other_classifiers_are_good_without_a_step(tmp_path, kind):
+    if kind == "pictures":
+        from PIL import Image
+
+        for index in range(90):
+            (folder := tmp_path / "pictures" / str(index % 3)).mkdir(parents=True, exist_ok=True)
+            colour = [
+                random.Random(index).randrange(60) + 150 * (channel == index % 3) for channel in range(3)
+            ]
+            Image.new("RGB", (32, 32), tuple(colour)).save(folder / f"{index}.png")
+        model = str(save_image_model(tmp_path / "base"))
+        task = {
+            "name": "images",
+            "pretrained": model,
+            "data": [str(tmp_path / "pictures")],
+            "classes": [*"012"],
+        }
+    else:
+        base = (save_causal_model if kind == "causal" else save_encoder)(tmp_path / "base")
+        keys = {"all weights": {"adapter_rank": 0}, "several labels": {"multi_label": True}}.get(kind, {})
+        task = text_task(tmp_path, "a", "xyz", base, **keys)
+    training = Training(spec_with_sums(task, tmp_path / "run", 0), torch.device("cpu"), None)
+    training.run()
+    assert training.evaluate(training.model).metrics["accuracy"] > 0.9
+    assert json.loads((tmp_path / "run" / "model" / "config.json").read_text())["id2label"]
