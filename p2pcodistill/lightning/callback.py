@@ -27,17 +27,29 @@ from p2pcodistill.teachers.part import Published
 class Codistillation(Callback):  # type: ignore[misc]
     """Gives the module a `codistiller` while it is fitted, and takes care of it.
 
-    `options` are the keywords of `p2pcodistill.join`, such as `outputs`; by default, teachers are called like the module
-    itself. What the module logs as `train_loss`, `val_loss` and `val_...` also reaches the node. The distillation loss and
-    the teachers' lag are logged beside it. By default, only weights that need a gradient when training begins are
-    `published`; choose "all" if others change, such as those of a momentum encoder.
-
     If the site's file has the table `[global_model]`, the module is the global model when `fit` returns, and so is
     `last.ckpt`. To correct for label shift, pass `class_counts`, and compute the loss from `codistiller.correct(logits)`.
     The site's own model is then codistilled from it, and saved as `own-model.ckpt`, beside a `recommendation.json`.
 
     Asked to stop, the trainer writes `last.ckpt` and ends, from which `fit(ckpt_path="last")` resumes. The trial steps of
     Lightning's `Tuner` have no teachers.
+
+    What the module logs as `train_loss`, `val_loss` and `val_...` also reaches the node. The distillation loss and the
+    teachers' lag are logged beside it.
+
+    Args:
+        published: What travels. By default, only weights that need a gradient when training begins; choose `"all"` if
+            others change, such as those of a momentum encoder.
+        **options: The other keywords of `p2pcodistill.join`, such as `outputs`. By default, teachers are called like the
+            module itself.
+
+    Raises:
+        TypeError: An option is no keyword of `join`.
+
+    Examples:
+        ```python
+        trainer = lightning.Trainer(callbacks=[p2pcodistill.lightning.Codistillation()])
+        ```
     """
 
     def __init__(self, *, published: Published = "trained", **options: Any) -> None:
