@@ -45,14 +45,6 @@ def codistil(
 ) -> None:
     """Let `trainer` learn from this site's teachers, and publish its model. Call it once, before `trainer.train()`.
 
-    By default, only weights that need a gradient now are `published`. Choose "all" if others change later, as with gradual
-    unfreezing.
-
-    `options` are the other keywords of `p2pcodistill.join`. The model is asked for its `outputs`, `classes` and
-    `vocabulary`, unless they are given. A `forward` gets the batch as a dict, and also runs for the student. A `criterion`
-    gets the logits and the batch's labels; of classes, only the positions that have one. `shared` inputs are a dict of the
-    model's keywords.
-
     If the site's file has the table `[global_model]`, the model is the global one when `trainer.train()` returns. The
     trainer counts its examples and their classes, and corrects a classifier's loss for label shift. It then codistils the
     site's own model, which it saves as `own-model` in the `output_dir`, beside a `recommendation.json`.
@@ -64,7 +56,25 @@ def codistil(
     run. Without a node, it trains alone, as before. The trainer takes care of `trainer.codistiller`, which with
     FSDP2 it only has once training begins.
 
-    Raises ConfigError for what is not supported, or if another site is training in the same `output_dir`.
+    Args:
+        trainer: A `Trainer` of transformers or TRL, which is changed in place.
+        published: What travels. By default, only weights that need a gradient now; choose `"all"` if others change later,
+            as with gradual unfreezing.
+        **options: The other keywords of `p2pcodistill.join`. The model is asked for its `outputs`, `classes` and
+            `vocabulary`, unless they are given. A `forward` gets the batch as a dict, and also runs for the student. A
+            `criterion` gets the logits and the batch's labels; of classes, only the positions that have one. `shared`
+            inputs are a dict of the model's keywords.
+
+    Raises:
+        ConfigError: The trainer's settings are not supported, or another site is training in the same `output_dir`.
+        GroupError: It has been called for this trainer before.
+        TypeError: An option is no keyword of `join`.
+
+    Examples:
+        ```python
+        p2pcodistill.transformers.codistil(trainer)
+        trainer.train()
+        ```
     """
     check_options(options, "codistil")
     options["published"] = published
