@@ -183,6 +183,11 @@ def _parser() -> argparse.ArgumentParser:
         help="also try the link with each peer for some seconds, and list what to fix, in order",
     )
     node.add_argument(
+        "--describe",
+        action="store_true",
+        help="train nothing: together with the other members, describe the pooled rows of a table (Table 1); needs [sums]",
+    )
+    node.add_argument(
         "--job-key",
         metavar="KEY",
         type=Path,
@@ -286,6 +291,7 @@ def _node(options: argparse.Namespace) -> int:
     with _importing_quickly():
         import asyncio
 
+        from p2pcodistill.cli.describe import describing, print_table_one, require_describable
         from p2pcodistill.node import Node
         from p2pcodistill.node.process import RESTARTING
         from p2pcodistill.report.terminal.live import make_view
@@ -298,6 +304,8 @@ def _node(options: argparse.Namespace) -> int:
     config, base_folder = _node_config(options)
     if options.job_key is not None:
         return _write_job_key(config, base_folder, options.job_key)
+    if options.describe:
+        require_describable(config)
     if config.uses_task:
         require_own_data(config, base_folder)
         for warning in overview_of(config.task.located_in(base_folder)).warnings:
@@ -318,6 +326,8 @@ def _node(options: argparse.Namespace) -> int:
         if outcome.reason == "finished":
             for told in tell_endings(config.name, node.state):
                 print(f"p2pcodistill: {told}", file=sys.stderr)
+            if options.describe:
+                print_table_one(node.run_folder)
         folder, here = node.run_folder, Path.cwd()
         folder = folder.relative_to(here) if folder.is_relative_to(here) else folder
         hint = (
@@ -330,7 +340,8 @@ def _node(options: argparse.Namespace) -> int:
             _drop_output()
         return outcome.exit_status
 
-    return asyncio.run(run())
+    with describing(options.describe):
+        return asyncio.run(run())
 
 
 @contextlib.contextmanager

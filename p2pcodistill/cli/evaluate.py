@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from p2pcodistill.cli.parsing import Commands
+from p2pcodistill.cli.threshold import add_threshold, apply_threshold
 from p2pcodistill.cli.using import add_arguments, data_of, load_model, progress_bar
 from p2pcodistill.errors import escaped
 
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 _MAX_MATRIX_CLASSES = 12
 _MAX_CONFUSIONS = 10
 _NAMES = {"auc": "AUC", "f1": "F1", "micro_f1": "micro F1", "rmse": "RMSE", "mae": "MAE", "r2": "R²"}
+_NAMES |= {"c_index": "C-index", "poisson_deviance": "Poisson deviance"}
 _EPILOG = """\
 examples:
   p2pcodistill evaluate runs/trial-berlin test.csv
@@ -36,6 +38,7 @@ def add_evaluate(commands: Commands) -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add_arguments(parser)
+    add_threshold(parser)
     parser.add_argument("--json", action="store_true", help="print one JSON object instead of text")
     parser.set_defaults(call=_evaluate)
 
@@ -44,11 +47,12 @@ def _evaluate(options: argparse.Namespace) -> int:
     from p2pcodistill.tasks.data_summary import noted_warnings
 
     data, model = data_of(options), load_model(options)
+    threshold, told = apply_threshold(options, model)
     with noted_warnings() as warnings, progress_bar("evaluating", data) as advance:
         scores = model.evaluate(data, advance)
-    scores = replace(scores, notes=(*scores.notes, *warnings))
+    scores = replace(scores, notes=(*scores.notes, *told, *warnings))
     if options.json:
-        print(json.dumps(scores.as_json()))
+        print(json.dumps(scores.as_json() | ({} if threshold is None else {"threshold": threshold})))
     else:
         print("\n".join(map(escaped, describe_scores(scores))))
     return 0

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pcodistill.cli.parsing import Commands
+from p2pcodistill.cli.threshold import add_threshold, apply_threshold
 from p2pcodistill.cli.using import add_arguments, data_of, load_model, progress_bar
 from p2pcodistill.errors import ConfigError, DataError, escaped
 
@@ -34,6 +35,7 @@ def add_predict(commands: Commands) -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add_arguments(parser)
+    add_threshold(parser)
     parser.add_argument(
         "--out",
         metavar="FILE",
@@ -54,6 +56,7 @@ def _predict(options: argparse.Namespace) -> int:
         if path.resolve() in (out.resolve(), *out.resolve().parents):
             raise ConfigError(f"--out {out} would be among the data ({path}): name a file elsewhere")
     model, num_rows = load_model(options), 0
+    _, told = apply_threshold(options, model)
     with noted_warnings() as warnings, progress_bar("predicting", data) as advance:
 
         def count(num_more: int) -> None:
@@ -64,6 +67,8 @@ def _predict(options: argparse.Namespace) -> int:
         write_table(out, _joined(model.predict(data), ", ".join(map(str, data)), count))
     for warning in warnings:
         print(f"p2pcodistill: {escaped(warning)}", file=sys.stderr)
+    for line in told:
+        print(escaped(line))
     print(escaped(f"wrote {num_rows:,} row{'s' * (num_rows != 1)} to {out}"))
     return 0
 

@@ -167,7 +167,7 @@ class Overview:
         end = state.global_model.finished if state.global_model else None
         steps, weights = (end.steps, end.weights) if end else ({}, {})
         total = sum(weights.values()) or 1.0
-        contributions = [Contribution(name, steps[name], weights.get(name, 0.0) / total) for name in steps]
+        contributions = [Contribution(name, steps[name], weights.get(name, 0.0) / total) for name in weights]
         return cls(
             run, state.site, members, tuple(contributions), tuple(_problems(state, members)), Advice.of(state)
         )

@@ -16,16 +16,19 @@ from p2pcodistill.metrics.auc import estimate_auc
 from p2pcodistill.metrics.calibration import calibration_bins, estimate_calibration_error
 from p2pcodistill.metrics.intervals import Array, bootstrap_groups, groups_of, mean_of
 from p2pcodistill.metrics.scores import Estimate, Scores, proportion
+from p2pcodistill.metrics.thresholds import chosen_classes
 
 _MIN_PROBABILITY = 1e-7
 _MAX_NAMED = 5
 
 
-def score_classes(probabilities_NK: ArrayLike, labels_N: ArrayLike, classes: Sequence[str]) -> Scores:
-    """The metrics of a model that predicts the most probable class. Of two classes, the second is the positive one; of more,
+def score_classes(
+    probabilities_NK: ArrayLike, labels_N: ArrayLike, classes: Sequence[str], threshold: float | None = None
+) -> Scores:
+    """The metrics of a model that predicts its `chosen_classes`. Of two classes, the second is the positive one; of more,
     AUC and F1 are the means over the classes (macro). Raises DataError without rows, or for a model that diverged."""
     probabilities_NK, labels_N = _usable(probabilities_NK), np.asarray(labels_N, dtype=np.int64)
-    num_rows, predicted_N = len(labels_N), probabilities_NK.argmax(axis=1)
+    num_rows, predicted_N = len(labels_N), chosen_classes(probabilities_NK, threshold)
     indices = np.arange(len(classes))
     labelled = _Labels(
         probabilities_NK, labels_N[:, None] == indices, predicted_N[:, None] == indices, classes

@@ -26,3 +26,17 @@ def score_numbers(predictions_N: ArrayLike, labels_N: ArrayLike) -> Scores:
     if labels_N.min() < labels_N.max():
         metrics["r2"] = bootstrap(counts_NC, lambda sums: 1 - sums[1] / (sums[3] - sums[2] ** 2 / sums[0]))
     return Scores(len(labels_N), metrics)
+
+
+def score_counts(predictions_N: ArrayLike, labels_N: ArrayLike) -> Scores:
+    """Those of `score_numbers`, and the mean Poisson deviance, unless a label is negative."""
+    scores, means_N, counts_N = (
+        score_numbers(predictions_N, labels_N),
+        np.asarray(predictions_N),
+        np.asarray(labels_N, float),
+    )
+    if counts_N.min() < 0:
+        return scores
+    ratios_N = np.maximum(counts_N, 1e-300) / np.maximum(means_N, 1e-100)
+    deviance = mean_of(2 * (counts_N * np.log(np.maximum(ratios_N, 1e-300)) - counts_N + means_N))
+    return Scores(scores.num_rows, {**scores.metrics, "poisson_deviance": deviance})

@@ -34,6 +34,8 @@ class Offers:
     """How many of these each class has."""
     row_losses: Callable[[nn.Module], RowLosses] | None = None
     """The loss of a model in eval mode on each validation example, if that does not follow from `predict`."""
+    doubt_convergence: Callable[[nn.Module], str | None] | None = None
+    """A warning if the final model shows that training has not converged."""
 
     @classmethod
     def of(cls, task: Task) -> Offers:
@@ -55,6 +57,7 @@ class Offers:
             num_examples=None if num_examples is None else float(num_examples),
             class_counts=getattr(task, "class_counts", None),
             row_losses=row_losses if callable(row_losses := getattr(task, "row_losses", None)) else None,
+            doubt_convergence=doubt if callable(doubt := getattr(task, "doubt_convergence", None)) else None,
         )
 
     def meaning(self, task: Task, *, is_custom: bool) -> dict[str, Any]:

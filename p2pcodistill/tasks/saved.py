@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pcodistill.metrics.scores import Scores
+from p2pcodistill.metrics.thresholds import chosen_classes
 
 PREDICTION = "prediction"
 LABEL_SEPARATOR = "; "
@@ -46,10 +47,10 @@ class SavedModel(Protocol):
 
 
 def class_columns(
-    probabilities_BK: NDArray[np.floating[Any]], classes: Sequence[str]
+    probabilities_BK: NDArray[np.floating[Any]], classes: Sequence[str], threshold: float | None = None
 ) -> dict[str, list[Any]]:
-    """The columns `prediction` and `probability_CLASS` of a classifier."""
-    predictions = [classes[index] for index in probabilities_BK.argmax(axis=1).tolist()]
+    """The columns `prediction` and `probability_CLASS` of a classifier; for the `threshold`, see `chosen_classes`."""
+    predictions = [classes[index] for index in chosen_classes(probabilities_BK, threshold).tolist()]
     return {PREDICTION: predictions, **_probability_columns(probabilities_BK, classes)}
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from p2pcodistill.codistill.own_training import Measured, is_told_to_stop, make_own_model
 from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN
+from p2pcodistill.telemetry.training_events import WorkerWarned
 from p2pcodistill.trainer.baseline import train_baseline
 from p2pcodistill.trainer.loop import Training
 from p2pcodistill.trainer.own_loop import OwnLoop
@@ -17,6 +18,9 @@ def finish_at_home(training: Training) -> None:
     """
     learner, codistiller = training.learner, training.codistiller
     spec, wants_own = learner.spec, codistiller.own_model_share > 0
+    doubt = learner.offers.doubt_convergence
+    if doubt is not None and training.is_lead and (warning := doubt(training.kept_model)):
+        codistiller.report(WorkerWarned(warning))
     measured = {OWN: codistil_own_model(training)} if wants_own else {}
     if spec.trains_baseline and not is_told_to_stop(codistiller):
         measured[LONE] = train_baseline(training)

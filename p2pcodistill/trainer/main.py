@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from p2pcodistill.codistill.codistiller import COLLECTIVE_TIMEOUT
 from p2pcodistill.config.site import MAY_DIVERGE_VARIABLE, GroupSpec
+from p2pcodistill.config.tasks.table import DESCRIBE_VARIABLE, TableConfig
 from p2pcodistill.errors import GroupError, UserError
 from p2pcodistill.group.device import choose_device
 from p2pcodistill.group.joining import read_group_spec, tell_node
@@ -74,10 +75,20 @@ def train(spec: GroupSpec) -> None:
             training = _prepare(spec)
         for warning in warnings:
             training.report(WorkerWarned(warning))
-        training.run(lambda: finish_at_home(training))
+        if not _has_fitted(training, spec):
+            training.run(lambda: finish_at_home(training))
     if dist.is_initialized():
         # Not after an error: with NCCL, this would wait for the other ranks, which wait for this one in an all-reduce.
         dist.destroy_process_group()
+
+
+def _has_fitted(training: Training, spec: GroupSpec) -> bool:
+    """Whether sums have done what the site was started for, in place of training."""
+    if not isinstance(spec.task, TableConfig) or spec.sums is None:
+        return False
+    from p2pcodistill.trainer.exact import run_exactly  # late: other tasks need none of it
+
+    return run_exactly(training, spec, only_describes=DESCRIBE_VARIABLE in os.environ)
 
 
 def _prepare(spec: GroupSpec) -> Training:

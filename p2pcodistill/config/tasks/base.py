@@ -144,6 +144,9 @@ class DataSource(StrictModel):
         """By table, values that take the place of those of `suggested` at a site with `[global_model]`."""
         return {}
 
+    def require_fitting(self, tables: Any) -> None:
+        """Raise ConfigError if the other `tables` of the file do not suit this task."""
+
     def of_member(self, index: int, num_members: int) -> Self:
         """This task for member `index` of `num_members`, which gets its share of the data unless it lists data or shards."""
         if self.data or self.shards:
@@ -200,6 +203,7 @@ def take_suggestions(tables: Model) -> Model:
         # A default does not switch the global model on.
         if (table := getattr(tables, name, None)) is not None:
             tables.__dict__[name] = with_defaults(table, defaults)
+    task.require_fitting(tables)
     if tables.task.exchanges_predictions:  # type: ignore[attr-defined]
         tables.codistillation.require_no_weights()  # type: ignore[attr-defined]
     return tables

@@ -15,6 +15,9 @@ from p2pcodistill.errors import ConfigError
 MAX_CATEGORIES = 1 << 14
 """The most categories that can be listed, and the most buckets for the others. Together, they fit into 15 bits."""
 
+DESCRIBE_VARIABLE = "P2PCODISTILL_DESCRIBE"
+"""Set for the ranks by `node --describe`."""
+
 Value = Annotated[
     str,
     BeforeValidator(lambda value: str(value).lower() if isinstance(value, int) else value),
@@ -99,6 +102,22 @@ class TableConfig(DataSource):
             "site_intercepts": self.site_intercepts,
         }
         return [f"task.{key}" for key in is_used if is_used[key]]
+
+    def refuse_exact_keys(self, why: str) -> None:
+        """Raise ConfigError if any is in use, although there is no exact fit for this reason."""
+        if self.exact_keys:
+            raise ConfigError(
+                f"{self.exact_keys[0]} needs an exact fit, but {why}: change that, or remove the key"
+            )
+
+    def require_fitting(self, tables: Any) -> None:
+        """See `DataSource`."""
+        if getattr(tables, "privacy", None) is not None:
+            self.refuse_exact_keys("a site with [privacy] trains by steps")
+        if getattr(tables, "sums", True) is None:
+            self.refuse_exact_keys("the file has no table [sums]")
+        if getattr(tables, "peers", ()) and tables.global_model is None:
+            self.refuse_exact_keys("the file has no table [global_model]")
 
     @property
     def measured_columns(self) -> tuple[str, ...] | None:

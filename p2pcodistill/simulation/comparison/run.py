@@ -163,7 +163,9 @@ def _scenario(
         "codistillation": tables.get("codistillation", {}) | interval,
         "arms": [
             {"name": "alone", "kind": "alone"},
-            {"name": "fedavg", "kind": "fedavg", "weighting": "size"},
+            # It trains by steps, which some regressions cannot.
+            *[{"name": "fedavg", "kind": "fedavg", "weighting": "size"}]
+            * (not getattr(config.task, "exact_keys", ())),
             {"name": "global-model", "kind": "global-model"},
             # It reads as many rows as all sites together.
             {

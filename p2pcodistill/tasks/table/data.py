@@ -53,6 +53,8 @@ class SiteRows:
     groups: NDArray[np.uint64] | None = None
     categories: dict[str, dict[int, str]] = field(default_factory=dict)
     """See `Encoder.categories`."""
+    all_groups: NDArray[np.uint64] | None = None
+    """The keys of all `rows`."""
 
 
 def load_site_rows(config: TableConfig, features: Features) -> SiteRows:
@@ -84,7 +86,9 @@ def load_site_rows(config: TableConfig, features: Features) -> SiteRows:
     train = np.arange(len(rows), dtype=np.uint32)[is_trained_N]
     if config.num_shards > 1 or config.max_examples:
         train = train[_choose_shards(rows.labels_N[train], keys_N[train], config)]
-    return SiteRows(rows, train, held_out, keys_N[train] if config.group_column else None, encoder.categories)
+    if not config.group_column:
+        return SiteRows(rows, train, held_out, categories=encoder.categories)
+    return SiteRows(rows, train, held_out, keys_N[train], encoder.categories, keys_N)
 
 
 def _read(

@@ -32,6 +32,8 @@ from p2pcodistill.tasks.table.comparison import Comparison, Trained
 from p2pcodistill.tasks.table.features import Features
 
 ROW_BITS = 16
+AMBIGUOUS = "(Ambiguous)"
+"""Stands for categories that were hashed to the same code."""
 _MAX_NUMBER = 1e18
 """Squares of larger ones would leave the range of float32."""
 _MAX_REMEMBERED = 100_000
@@ -224,7 +226,9 @@ class Encoder:
                     self._comparison.meet(column, category, code)
                 if len(remembered) < _MAX_REMEMBERED:
                     remembered[column, text] = code
-                    self.categories[column].setdefault(code, category)
+                names = self.categories[column]
+                if len(names) < _MAX_REMEMBERED and names.setdefault(code, category) != category:
+                    names[code] = AMBIGUOUS
             codes.append(code)
         return codes
 

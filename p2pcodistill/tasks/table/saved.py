@@ -6,7 +6,7 @@ Axes of arrays: B rows of a batch, N all rows, C columns of categories, K classe
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,18 +21,22 @@ from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.data.batches import row_batches
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.classification import score_classes
-from p2pcodistill.metrics.regression import score_numbers
+from p2pcodistill.metrics.intervals import Array
+from p2pcodistill.metrics.regression import score_counts, score_numbers
 from p2pcodistill.metrics.scores import Scores
+from p2pcodistill.metrics.survival import score_survival
 from p2pcodistill.tasks.model_folder import find_model, read_json
 from p2pcodistill.tasks.saved import PREDICTION, Predicted, class_columns, with_gaps
 from p2pcodistill.tasks.table.comparison import Trained
 from p2pcodistill.tasks.table.encoding import Encoder
+from p2pcodistill.tasks.table.exact_model import REGRESSION_FILE, WEIGHTS_FILE, Regression
+from p2pcodistill.tasks.table.exact_rows import require_times, with_time
 from p2pcodistill.tasks.table.features import Features
 from p2pcodistill.tasks.table.model import TableNetwork, embedding_rows
 from p2pcodistill.tasks.table.sources import TableInMemory, labelled_tables, tables_in
 from p2pcodistill.tasks.table.statistics import Statistics
 
-_WEIGHTS_FILE, _FEATURES_FILE = "model.safetensors", "features.json"
+_FEATURES_FILE = "features.json"
 _CARD = """# A model of a table
 
 Trained by p2pcodistill, together with other sites. `features.json` lists the columns that it needs. To use it:
@@ -56,11 +60,57 @@ def save_table_model(network: TableNetwork, features: Features, config: TableCon
     """Write the weights with their scaling, the columns, and a card."""
     save_file(
         {name: tensor.detach().cpu() for name, tensor in network.needed_state().items()},
-        folder / _WEIGHTS_FILE,
+        folder / WEIGHTS_FILE,
     )
+    describe_table_model(features, config, folder)
+
+
+def describe_table_model(features: Features, config: TableConfig, folder: Path, more: str = "") -> None:
+    """Write the columns of the model in `folder`, and a card that ends with `more`."""
     (folder / _FEATURES_FILE).write_text(features.model_dump_json(indent=2) + "\n", encoding="utf-8")
-    card = _CARD.format(method="predict_proba" if config.classes else "predict")
+    card = (
+        _CARD.format(method="predict_proba" if config.classes and not config.time_column else "predict")
+        + more
+    )
     (folder / "README.md").write_text(card, encoding="utf-8")
+
+
+class _Network:
+    """A model that was trained by steps. Raises ConfigError if the folder is incomplete or does not fit `config`."""
+
+    def __init__(self, features: Features, config: TableConfig, folder: Path, device: torch.device) -> None:
+        with torch.random.fork_rng(devices=[]):
+            network = TableNetwork(features, config, Statistics.unknown(features, config))
+        try:
+            saved = load_file(folder / WEIGHTS_FILE)
+        except (SafetensorError, FileNotFoundError):
+            saved = {}
+        if {name: each.shape for name, each in saved.items()} != {
+            name: each.shape for name, each in network.needed_state().items()
+        }:
+            raise ConfigError(
+                f"{folder / WEIGHTS_FILE} is missing, corrupted or of another model: copy the whole folder again"
+            )
+        network.load_state_dict(saved, strict=False)
+        self.moments_3M = network.moments.numpy().copy()
+        self._is_trained_E = (
+            None if network.categories is None else network.categories.weight.detach().any(dim=1)
+        )
+        self._network, self._device, self._has_classes = (
+            network.to(device).eval(),
+            device,
+            bool(config.classes),
+        )
+
+    def has_category(self, column: str, category: str, code: int) -> bool:
+        is_trained_E = self._is_trained_E
+        return is_trained_E is not None and bool(is_trained_E[embedding_rows(torch.tensor(code))].all())
+
+    @torch.no_grad()
+    def outputs(self, numbers_BD: Array, codes_BC: Array, names: Mapping[str, Mapping[int, str]]) -> Array:
+        numbers, codes = torch.from_numpy(numbers_BD), torch.from_numpy(codes_BC)
+        outputs_BK: torch.Tensor = self._network(numbers.to(self._device), codes.to(self._device))
+        return (outputs_BK.softmax(1) if self._has_classes else outputs_BK).cpu().numpy()
 
 
 class SavedTableModel:
@@ -68,30 +118,19 @@ class SavedTableModel:
 
     def __init__(self, config: TableConfig, folder: Path, device: torch.device) -> None:
         """Raises ConfigError if the folder is incomplete or does not fit `config`."""
-        self.config, self._device = config, device
-        self.features = parse_model(
+        self.config, self.folder = config, folder
+        self.features = features = parse_model(
             Features, read_json(folder / _FEATURES_FILE), source=str(folder / _FEATURES_FILE)
         )
-        with torch.random.fork_rng(devices=[]):
-            network = TableNetwork(self.features, config, Statistics.unknown(self.features, config))
-        try:
-            saved = load_file(folder / _WEIGHTS_FILE)
-        except (SafetensorError, FileNotFoundError):
-            saved = {}
-        if {name: each.shape for name, each in saved.items()} != {
-            name: each.shape for name, each in network.needed_state().items()
-        }:
-            raise ConfigError(
-                f"{folder / _WEIGHTS_FILE} is missing, corrupted or of another model: copy the whole folder again"
-            )
-        network.load_state_dict(saved, strict=False)
-        is_trained_E = None if network.categories is None else network.categories.weight.detach().any(dim=1)
-
-        def has_category(column: str, category: str, code: int) -> bool:
-            return is_trained_E is not None and bool(is_trained_E[embedding_rows(torch.tensor(code))].all())
-
-        self._encoder = Encoder(self.features, config, Trained(network.moments.numpy().copy(), has_category))
-        self._network = network.to(device).eval()
+        is_exact = (folder / REGRESSION_FILE).exists() or bool(config.exact_keys)
+        self.model = (
+            Regression(features, config, folder) if is_exact else _Network(features, config, folder, device)
+        )
+        self._encoder = Encoder(features, config, Trained(self.model.moments_3M, self.model.has_category))
+        self.classes = () if config.time_column else config.classes
+        """Those whose probabilities it predicts."""
+        self.threshold: float | None = None
+        """Of two classes, the second is predicted from this probability on; None: the more probable one."""
 
     def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
         """See `SavedModel`."""
@@ -104,9 +143,9 @@ class SavedTableModel:
                 has_values_B = ~self._encoder.is_blank(*inputs)
                 num_blank += int((~has_values_B).sum())
                 outputs_BK = self._outputs(*inputs)[has_values_B]
-                if self.config.classes:
-                    added = class_columns(outputs_BK, self.config.classes)
-                else:  # with the digits that float32 has
+                if self.classes:
+                    added = class_columns(outputs_BK, self.classes, self.threshold)
+                else:  # with the digits that its type has
                     added = {PREDICTION: [float(str(number)) for number in outputs_BK[:, 0]]}
                 yield Predicted(batch.columns, with_gaps(added, has_values_B.tolist()))
         if num_blank:
@@ -117,21 +156,37 @@ class SavedTableModel:
 
     def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:
         """See `SavedModel`."""
-        outputs, labels = (
-            [np.empty((0, len(self.config.classes) or 1), np.float32)],
-            [np.empty(0, np.float32)],
+        outputs_NK, labels_N, times_N = self.labelled_outputs(data, advance)
+        if self.config.time_column:
+            times_N = require_times(times_N, self.config, ", ".join(map(str, data)))
+            return score_survival(outputs_NK[:, 0], times_N, labels_N > 0)
+        if self.classes:
+            return score_classes(outputs_NK, labels_N, self.classes, self.threshold)
+        return (score_counts if self.config.family == "poisson" else score_numbers)(
+            outputs_NK[:, 0], labels_N
         )
-        for part in self._encoder.labelled(labelled_tables(data, self.config)):
-            outputs.append(self._outputs(part.numbers_BD, part.codes_BC))
-            labels.append(part.labels_B)
-            advance(len(part.labels_B))
-        self._encoder.warn()
-        outputs_NK, labels_N = np.concatenate(outputs), np.concatenate(labels)
-        if self.config.classes:
-            return score_classes(outputs_NK, labels_N, self.config.classes)
-        return score_numbers(outputs_NK[:, 0], labels_N)
 
-    def outputs_for(self, frame: Any) -> NDArray[np.float32]:
+    def labelled_outputs(
+        self, data: Sequence[Path], advance: Callable[[int], None]
+    ) -> tuple[Array, Array, Array]:
+        """The outputs_NK for the rows of `data` that have a label, these labels, and any times. Raises DataError."""
+        config, encoder, num_numbers = self.config, self._encoder, len(self.features.numbers)
+        if config.time_column:  # which is read as one more column, of which training says nothing
+            trained = Trained(np.pad(self.model.moments_3M, ((0, 0), (0, 1))), self.model.has_category)
+            encoder = Encoder(with_time(self.features, config), config, trained)
+        outputs = [np.empty((0, len(self.classes) or 1), np.float32)]
+        labels, times = [np.empty(0, np.float32)], [np.empty(0, np.float32)]
+        for part in encoder.labelled(labelled_tables(data, config)):
+            outputs.append(
+                self.model.outputs(part.numbers_BD[:, :num_numbers], part.codes_BC, encoder.categories)
+            )
+            labels.append(part.labels_B)
+            times.append(part.numbers_BD[:, num_numbers:].flatten())
+            advance(len(part.labels_B))
+        encoder.warn()
+        return np.concatenate(outputs), np.concatenate(labels), np.concatenate(times)
+
+    def outputs_for(self, frame: Any) -> Array:
         """The outputs_NK for a data frame of pandas, or for a mapping from names of columns to their cells."""
         if hasattr(frame, "notna"):  # pandas has several values for gaps
             frame = frame.astype(object).where(frame.notna(), None)
@@ -145,14 +200,11 @@ class SavedTableModel:
             self._outputs(*self._encoder.inputs(batch)) for batch in row_batches(table, self.features.names)
         ]
         self._encoder.warn()
-        return np.concatenate([np.empty((0, len(self.config.classes) or 1), np.float32), *outputs])
+        return np.concatenate([np.empty((0, len(self.classes) or 1), np.float32), *outputs])
 
-    @torch.no_grad()
-    def _outputs(self, numbers_BD: NDArray[np.float32], codes_BC: NDArray[np.int32]) -> NDArray[np.float32]:
+    def _outputs(self, numbers_BD: Array, codes_BC: Array) -> Array:
         """The probabilities of the classes, or the number."""
-        numbers, codes = torch.from_numpy(numbers_BD), torch.from_numpy(codes_BC)
-        outputs_BK: torch.Tensor = self._network(numbers.to(self._device), codes.to(self._device))
-        return (outputs_BK.softmax(1) if self.config.classes else outputs_BK).cpu().numpy()
+        return self.model.outputs(numbers_BD, codes_BC, self._encoder.categories)
 
 
 load = SavedTableModel
@@ -164,18 +216,44 @@ class TableModel:
 
     def __init__(self, saved: SavedTableModel) -> None:
         self._saved = saved
-        self.classes_ = np.array(saved.config.classes)
+        self.classes_ = np.array(saved.classes)
         self.feature_names_in_ = np.array(saved.features.names)
 
+    @property
+    def coef_(self) -> Array:
+        """The coefficients of an exact fit in the columns' own units, one for each of `coef_names_`. A classifier has a
+        row for each class but the first, against which they count. Raises AttributeError for a model that was trained by
+        steps."""
+        coefficients_KD = self._coefficients()[1]
+        return coefficients_KD if len(self.classes_) else coefficients_KD.ravel()
+
+    @property
+    def intercept_(self) -> Array | float:
+        """The intercept that goes with `coef_`; of Cox's model, 0."""
+        intercepts_K = self._coefficients()[2]
+        return intercepts_K if len(self.classes_) else float(intercepts_K[0])
+
+    @property
+    def coef_names_(self) -> Array:
+        """The columns of numbers as in `feature_names_in_`, then terms such as `age=(Missing)` and `ward=north`."""
+        return np.array(self._coefficients()[0])
+
+    def _coefficients(self) -> tuple[list[str], Array, Array]:
+        if not isinstance(self._saved.model, Regression):
+            raise AttributeError(
+                "only an exact fit has coefficients: add [sums] to the sites' files, without hidden layers"
+            )
+        return self._saved.model.coefficients()
+
     def predict(self, frame: Any) -> NDArray[Any]:
-        """The most probable class of each row, or its number."""
+        """The most probable class of each row, its number, or its hazard relative to the average row of training."""
         outputs_NK = self._saved.outputs_for(frame)
         predictions_N: NDArray[Any] = (
             self.classes_[outputs_NK.argmax(axis=1)] if len(self.classes_) else outputs_NK[:, 0]
         )
         return predictions_N
 
-    def predict_proba(self, frame: Any) -> NDArray[np.float32]:
+    def predict_proba(self, frame: Any) -> Array:
         """The probability of each of `classes_`, for each row. Raises ConfigError if the model predicts a number."""
         if not len(self.classes_):
             raise ConfigError("this model predicts a number, which has no probabilities: call predict")

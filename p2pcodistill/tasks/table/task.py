@@ -29,12 +29,14 @@ from p2pcodistill.metrics.scores import few_rows_caveat
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, FineTuning, Predictions
 from p2pcodistill.tasks.table.data import Rows, load_site_rows
 from p2pcodistill.tasks.table.encoding import Encoder
+from p2pcodistill.tasks.table.exact_rows import ExactRows
 from p2pcodistill.tasks.table.features import find_features
 from p2pcodistill.tasks.table.model import TableNetwork
 from p2pcodistill.tasks.table.saved import save_table_model
 from p2pcodistill.tasks.table.statistics import measure
 
 _EVALUATION_BATCH_SIZE = 4096
+_MAX_DOUBTED_ROWS, _RARE_SHARE, _MAX_EXCESS = 200_000, 0.15, 1.3
 
 
 class TableTask:
@@ -47,13 +49,9 @@ class TableTask:
         """Read the site's rows. Raises DataError, which says what to change."""
         assert isinstance(spec.task, TableConfig)
         self._config = config = spec.task
-        self._device = device
+        self._device, self._has_others = device, spec.global_model is not None
         if spec.training.label_smoothing and not config.classes:
             raise ConfigError("training.label_smoothing is for classes, but the label is a number: remove it")
-        if config.exact_keys:
-            raise ConfigError(
-                f"{config.exact_keys[0]} needs an exact fit: add the table [sums], or remove the key"
-            )
         self._features = find_features(config)
         self._site = site = load_site_rows(config, self._features)
         self._statistics = measure(site, self._features, config, Encoder(self._features, config).gap_codes)
@@ -86,6 +84,7 @@ class TableTask:
 
     def read_batch(self, indices_B: Tensor) -> tuple[tuple[Tensor, Tensor], Tensor]:
         """Like `next_batch`, for these of the `num_examples` training rows."""
+        self._config.refuse_exact_keys("this run trains by steps")
         rows = self._site.rows.take(self._site.train[indices_B.numpy()])
         return self._inputs(rows), to_device(self._targets(rows), self._device)
 
@@ -123,6 +122,35 @@ class TableTask:
             logits_NK, targets = functional.pad(logits_NK, (1, 0)), (targets[:, 0] > 0).long()
         digest = hashlib.sha256(chosen.numbers_ND.tobytes() + chosen.codes_NC.tobytes()).hexdigest()
         return Predictions(logits_NK.softmax(1), targets, f"{self._features.digest[:16]}:{digest}")
+
+    def exact_rows(self) -> ExactRows:
+        """The rows for an exact fit. Raises DataError."""
+        return ExactRows.of(self._config, self._features, self._site)
+
+    def doubt_convergence(self, model: nn.Module) -> str | None:
+        """A warning if `model` predicts a rare class far more often than the site's rows have it. Training starts with all
+        classes equally probable, and a model that has converged is right on average."""
+        config, train = self._config, self._site.train
+        if not config.classes:
+            return None
+        rows = self._site.rows.take(train[spread_evenly(_MAX_DOUBTED_ROWS, len(train)).numpy()])
+        counts_K = np.bincount(rows.labels_N.astype(np.int64), minlength=len(config.classes))
+        rarest = int(np.where(counts_K > 0, counts_K, len(rows) + 1).argmin())
+        expected, count = float(self._logits(model, rows).softmax(1)[:, rarest].sum()), int(counts_K[rarest])
+        is_rare = expected < _RARE_SHARE * len(rows)
+        if not (is_rare and expected > _MAX_EXCESS * count and expected - count > 4 * expected**0.5):
+            return None
+        unless = ", unless the other sites have it more often" * self._has_others
+        exact = (
+            ""
+            if config.hidden_sizes
+            else ", or fit it exactly: add [sums] at all sites, if none has [privacy]"
+        )
+        return (
+            f"the model predicts {config.classes[rarest]!r} with a mean risk of {expected / len(rows):.1%}, but "
+            f"{count / len(rows):.1%} of this site's rows have it. So training has not converged{unless}: raise "
+            f"training.num_steps and training.batch_size{exact}"
+        )
 
     def state_dict(self) -> dict[str, Any]:
         """This rank's position in its data."""

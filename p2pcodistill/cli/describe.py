@@ -1,0 +1,53 @@
+"""`node --describe`: the ranks only write Table 1, and the command prints it."""
+
+from __future__ import annotations
+
+import contextlib
+import csv
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.tasks.table import DESCRIBE_VARIABLE, TableConfig
+from p2pcodistill.errors import ConfigError, escaped
+
+
+def require_describable(config: NodeConfig) -> None:
+    """Raise ConfigError unless the site has a table, and has agreed to sums."""
+    if not config.uses_task or not isinstance(config.task, TableConfig) or config.job.listen is not None:
+        raise ConfigError("--describe is for sites whose node runs the task table itself: leave it out here")
+    if config.sums is None or (config.peers and config.global_model is None):
+        raise ConfigError(
+            "--describe needs the tables [sums] and [global_model]: add them to the files of all members"
+        )
+
+
+@contextlib.contextmanager
+def describing(is_wanted: bool) -> Iterator[None]:
+    """Tell the ranks that are launched within this context whether they only describe."""
+    os.environ.pop(DESCRIBE_VARIABLE, None)
+    if is_wanted:
+        os.environ[DESCRIBE_VARIABLE] = "yes"
+    try:
+        yield
+    finally:
+        os.environ.pop(DESCRIBE_VARIABLE, None)
+
+
+def print_table_one(run_folder: Path) -> None:
+    """Print the table that the ranks have written. Raises OSError."""
+    from p2pcodistill.regression.table_one import TABLE_ONE_FILE, WITHHELD
+
+    with (run_folder / TABLE_ONE_FILE).open(encoding="utf-8-sig", newline="") as file:
+        rows = [[*map(escaped, row)] for row in csv.reader(file)]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    print()
+    for row in rows:
+        print("  ".join([*map(str.ljust, row[:2], widths), *map(str.rjust, row[2:], widths[2:])]).rstrip())
+    print("\nSMD: the standardised mean difference between this site and the rest.")
+    if any(WITHHELD in row for row in rows):
+        print(
+            f"{WITHHELD} is withheld: too few rows have it (sums.min_rows), or it would give such a figure away."
+        )
+    print(f"This table is in the run folder, as {TABLE_ONE_FILE}.")

@@ -1,0 +1,117 @@
+"""The coefficients of a model in the columns' own units, with their intervals, and what a reader has to know of them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+from scipy.special import stdtr, stdtrit
+
+from p2pcodistill.regression.design import Term, shown
+from p2pcodistill.regression.study import Study
+from p2pcodistill.regression.summing import Array
+
+RATIOS = {
+    "binomial": "odds ratio",
+    "multinomial": "odds ratio",
+    "poisson": "rate ratio",
+    "cox": "hazard ratio",
+}
+"""What the exponential of a coefficient is called."""
+REFERENCE, SEPARATED = "reference", "no finite estimate: it separates the outcomes"
+_MAX_DISPERSION = 1.5
+_RUNAWAY_SHARE = 0.01
+
+
+@dataclass(frozen=True, slots=True)
+class Coefficient:
+    """`outcome` is the class that it raises against the first, if there are more than two. `note` says why there is no
+    value."""
+
+    term: Term
+    outcome: str | None = None
+    reference: str | None = None
+    value: float | None = None
+    error: float | None = None
+    low: float | None = None
+    high: float | None = None
+    p_value: float | None = None
+    note: str = ""
+
+
+def coefficients_of(study: Study, parameters_P: Array | None = None) -> list[Coefficient]:
+    """Those of the pooled fit, column by column; or, without intervals, those of other `parameters_P`.
+
+    Without a penalty, intervals and p-values are Wald's. With one, intervals are those of the posterior, and there is no
+    test.
+    """
+    design, fit, question = study.design, study.fit, study.question
+    terms, is_pooled = design.terms, parameters_P is None
+    shape = question.num_outputs, len(terms)
+    values_KD = design.coefficients(
+        (fit.parameters_P if parameters_P is None else parameters_P).reshape(shape)
+    )
+    matrix_PP = np.kron(np.eye(shape[0]), design.to_own_units())
+    errors_KD = np.sqrt(((matrix_PP @ fit.covariance_PP) * matrix_PP).sum(axis=1).clip(0)).reshape(shape)
+    runaway_KD = np.abs(fit.runaway_P.reshape(shape) @ design.to_own_units(keeps_scale=True).T)
+    runs_away_KD = runaway_KD > _RUNAWAY_SHARE * np.abs(fit.runaway_P).max()
+    quantile = float(stdtrit(fit.degrees_of_freedom, 0.975))
+    found: list[Coefficient] = []
+    for output, outcome in enumerate(question.classes[1:] if shape[0] > 1 else [None]):
+        for place in sorted(range(len(terms)), key=lambda place: terms[place].column):
+            term, value, error = (
+                terms[place],
+                float(values_KD[output, place]),
+                float(errors_KD[output, place]),
+            )
+            levels = design.categories.get(term.column)
+            reference = shown(levels[0][0]) if levels else None
+            if levels and term.category == levels[1][0]:
+                first = Term(term.column, levels[0][0], 0.0, 1.0)
+                found.append(Coefficient(first, outcome, reference, value=0.0, note=REFERENCE))
+            note = "" if term.unit else "left out: too few rows differ in it"
+            if is_pooled and place in fit.aliases:
+                note = f"left out: it {_follows(study, place)}"
+            elif is_pooled and not term.column and question.has_site_intercepts:
+                note = "each site has its own"
+            elif is_pooled and runs_away_KD[output, place]:
+                note = SEPARATED
+            if note or not is_pooled:
+                found.append(Coefficient(term, outcome, reference, None if note else value, note=note))
+                continue
+            p_value = None if fit.penalty else float(2 * stdtr(fit.degrees_of_freedom, -abs(value) / error))
+            low, high = value - quantile * error, value + quantile * error
+            found.append(Coefficient(term, outcome, reference, value, error, low, high, p_value))
+    return found
+
+
+def ratio_of(value: float | None) -> float | None:
+    """The exponential, if there is a value."""
+    return None if value is None else math.inf if value > 709 else math.exp(value)
+
+
+def cautions_of(study: Study) -> Iterator[str]:
+    """A sentence for everything that keeps the pooled fit from being read as usual."""
+    yield from study.notes
+    terms = study.design.terms
+    for place in study.fit.aliases:
+        yield f"{terms[place].name!r} is collinear, and left out: it {_follows(study, place)}"
+    if names := [repr(each.term.name) for each in coefficients_of(study) if each.note == SEPARATED]:
+        yield (
+            f"the outcomes are separated by {', '.join(dict.fromkeys(names))}, so there is no finite estimate for "
+            "these, and their predictions are extreme: merge rare categories, or remove task.penalty = 0"
+        )
+    if study.design.family == "poisson" and (dispersion := study.fit.dispersion) > _MAX_DISPERSION:
+        yield (
+            f"the counts vary {dispersion:.3g} times as much as Poisson's model says (overdispersion): for quasi-Poisson "
+            f"intervals, multiply the standard errors by {math.sqrt(dispersion):.3g}"
+        )
+
+
+def _follows(study: Study, place: int) -> str:
+    terms = study.design.terms
+    if sources := [terms[other].name for other in study.fit.aliases[place] if terms[other].column]:
+        return f"follows from {', '.join(sources)}"
+    return "does not vary within any site"

@@ -1,0 +1,48 @@
+"""Cross-validation over a site's rows, without any sum: the other sites' rows enter by what the last sums have shown of
+them.
+
+The terms, the pooled penalty and the spread between sites are kept; the parameters are fitted again without each fold.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+
+import numpy as np
+
+from p2pcodistill.regression.likelihood import Sample
+from p2pcodistill.regression.newton import minimise
+from p2pcodistill.regression.study import Study
+from p2pcodistill.regression.summing import Array
+
+NUM_FOLDS = 10
+
+
+def refit_pooled(study: Study, sample: Sample) -> Array:
+    """The parameters_P that the pooled fit would have had, if this site had added the rows of `sample`."""
+    return minimise(sample.expand, study.fit.others, study.fit.parameters_P).point_P
+
+
+def folds_of(sample: Sample, groups_N: Array | None, *, has_classes: bool) -> Array:
+    """The fold of each row. Rows of a group stay together; without groups, each class is dealt evenly."""
+    random = np.random.default_rng(0)
+    if groups_N is not None:
+        groups, group_N = np.unique(groups_N, return_inverse=True)
+        return random.permutation(len(groups))[group_N] % NUM_FOLDS
+    order_N = np.lexsort((random.random(len(sample)), sample.labels_N * has_classes))
+    return np.argsort(order_N) % NUM_FOLDS
+
+
+def cross_validate(
+    sample: Sample, fold_N: Array, fitters: Mapping[str, Callable[[Sample], Array]], max_rows: int
+) -> Iterator[tuple[Array, dict[str, Array]]]:
+    """For one fold after the other, until `max_rows` are done: its rows, and their linear predictors by each of `fitters`,
+    which make parameters of the other rows."""
+    num_done = 0
+    for fold in np.unique(fold_N):
+        is_out_N = fold_N == fold
+        if num_done >= max_rows or is_out_N.all():
+            return
+        rest, out = sample.take(~is_out_N), sample.take(is_out_N)
+        yield np.flatnonzero(is_out_N), {name: out.linear(fit(rest)) for name, fit in fitters.items()}
+        num_done += len(out)

@@ -1,0 +1,169 @@
+"""The folder of a regression that was fitted exactly: its parameters and terms, `coefficients.csv` and the forest plot.
+
+Axes of arrays: B rows, D terms, K outputs, P = K x D parameters, M columns of numbers, C of categories.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from safetensors import SafetensorError
+from safetensors.numpy import load_file, save_file
+
+from p2pcodistill.config.strict import StrictModel, parse_model
+from p2pcodistill.config.tasks.table import TableConfig
+from p2pcodistill.data.writing import write_table
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.regression.cohort import Cohort
+from p2pcodistill.regression.design import Design, shown
+from p2pcodistill.regression.estimates import RATIOS, Coefficient, cautions_of, coefficients_of, ratio_of
+from p2pcodistill.regression.likelihood import means_of
+from p2pcodistill.regression.study import Study
+from p2pcodistill.regression.summing import Array
+from p2pcodistill.tasks.model_folder import read_json
+from p2pcodistill.tasks.table.exact_rows import LABEL, columns_of
+from p2pcodistill.tasks.table.features import Features
+
+REGRESSION_FILE, COEFFICIENTS_FILE, FOREST_FILE = "regression.json", "coefficients.csv", "forest.png"
+WEIGHTS_FILE = "model.safetensors"
+_VERSION = 1
+_NAMES = {
+    "gaussian": "linear regression",
+    "binomial": "logistic regression",
+    "multinomial": "multinomial regression",
+    "poisson": "Poisson regression",
+    "cox": "Cox regression",
+}
+
+
+class _Described(StrictModel):
+    version: int
+    design: Design
+    summary: str
+    cautions: tuple[str, ...] = ()
+
+
+def summary_of(study: Study, cohort: Cohort, config: TableConfig) -> str:
+    """What was fitted to what, as a phrase."""
+    family, fit = study.design.family, study.fit
+    outcome = (
+        f" ({cohort.count_G[2]:,} with {config.label_column} = {config.classes[1]})"
+        if len(config.classes) == 2
+        else ""
+    )
+    sites = f"{cohort.num_sites} site{'s' * (cohort.num_sites > 1)}"
+    each = {"cox": ", with a baseline hazard for each"}.get(
+        family, ", with an intercept for each" * config.site_intercepts
+    )
+    how = f"ridge penalty {fit.penalty:g}" if fit.penalty else "maximum likelihood"
+    chosen = ", chosen from the data" * (config.penalty is None)
+    return f"{_NAMES[family]} of {cohort.num_rows:,} rows{outcome} at {sites}{each}; {how}{chosen}"
+
+
+def save_regression(
+    study: Study, cohort: Cohort, summary: str, folder: Path, parameters_P: Array | None = None
+) -> None:
+    """Write the pooled fit of `study` into `folder`, or without intervals and plot, other `parameters_P`. Raises OSError."""
+    design, is_pooled = study.design, parameters_P is None
+    coefficients = coefficients_of(study, parameters_P)
+    parameters_KD = (study.fit.parameters_P if parameters_P is None else parameters_P).reshape(
+        -1, len(design.terms)
+    )
+    tensors = {
+        "parameters": parameters_KD,
+        "moments": moments_of(cohort, [*design.numbers, *[LABEL] * (LABEL in cohort.numbers)]),
+    }
+    save_file({name: np.ascontiguousarray(each) for name, each in tensors.items()}, folder / WEIGHTS_FILE)
+    cautions = tuple(cautions_of(study)) if is_pooled else ()
+    described = _Described(version=_VERSION, design=design, summary=summary, cautions=cautions)
+    (folder / REGRESSION_FILE).write_text(described.model_dump_json(indent=2) + "\n", encoding="utf-8")
+    rows = [dict(_cells_of(each, design.family)) for each in coefficients]
+    write_table(folder / COEFFICIENTS_FILE, [{name: [row[name] for row in rows] for name in rows[0]}])
+    if is_pooled:
+        from p2pcodistill.regression.forest import draw_forest  # matplotlib takes a second
+
+        title = (summary[0].upper() + summary[1:]).replace("; ", ";\n")
+        if len(study.question.classes) > 2:
+            title += f"; each class against {study.question.classes[0]}"
+        interval = "95 % credible interval" if study.fit.penalty else "95 % CI"
+        draw_forest(coefficients, design.family, title, interval, folder / FOREST_FILE)
+
+
+def moments_of(cohort: Cohort, names: Sequence[str]) -> Array:
+    """The moments_3M of these columns, as `statistics` defines them; 0 for those that too few rows have."""
+    columns = [cohort.numbers[name] for name in names]
+    sums_M3 = np.array([[each.count_G[0], each.sum_G[0], each.squares_G[0]] for each in columns]).reshape(
+        -1, 3
+    )
+    moments_3M: Array = np.where(np.isfinite(sums_M3).all(axis=1), sums_M3.T, 0) / max(1, cohort.num_rows)
+    return moments_3M
+
+
+def _cells_of(each: Coefficient, family: str) -> Iterator[tuple[str, Any]]:
+    term = each.term
+    if each.outcome is not None:
+        yield "outcome", each.outcome
+    yield "term", term.name
+    yield "column", term.column
+    yield "category", "" if term.category is None else shown(term.category)
+    yield "reference", each.reference or ("has a value" if term.category is not None else "")
+    figures = {"coefficient": each.value, "std_error": each.error, "ci_low": each.low, "ci_high": each.high}
+    if family in RATIOS:
+        ratio = RATIOS[family].replace(" ", "_")
+        ends = {ratio: each.value, f"{ratio}_low": each.low, f"{ratio}_high": each.high}
+        figures |= {name: ratio_of(value) for name, value in ends.items()}
+    for name, value in (figures | {"p_value": each.p_value}).items():
+        yield name, None if value is None else float(f"{value:.12g}")
+    yield "note", each.note
+
+
+class Regression:
+    """The model in such a folder. Raises ConfigError if that is incomplete, or does not fit `features` and `config`."""
+
+    def __init__(self, features: Features, config: TableConfig, folder: Path) -> None:
+        stored = read_json(folder / REGRESSION_FILE)
+        if stored.get("version") != _VERSION:
+            raise ConfigError(f"{folder} was written by a newer release of p2pcodistill: update this one")
+        self.design = design = parse_model(_Described, stored, source=str(folder / REGRESSION_FILE)).design
+        try:
+            tensors: Mapping[str, Array] = load_file(folder / WEIGHTS_FILE)
+        except (SafetensorError, FileNotFoundError, TypeError):
+            tensors = {}
+        shapes = {
+            "parameters": (max(1, len(config.classes) - 1), len(design.terms)),
+            "moments": (3, len(design.numbers) + (not config.classes)),
+        }
+        if (
+            {name: each.shape for name, each in tensors.items()} != shapes
+            or ((*design.numbers,), (*design.categories,)) != (features.numbers, (*features.categories,))
+            or design.family != config.chosen_family
+        ):
+            raise ConfigError(
+                f"{folder / WEIGHTS_FILE} is missing, corrupted or of another model: copy the whole folder again"
+            )
+        self.parameters_KD, self.moments_3M = tensors["parameters"], tensors["moments"]
+        self._features = features
+        self._levels = {name: {level for level, _ in levels} for name, levels in design.categories.items()}
+
+    def has_category(self, column: str, category: str, code: int) -> bool:
+        """Whether it has a term of its own, or is the reference."""
+        return category in self._levels[column]
+
+    def outputs(self, numbers_BM: Array, codes_BC: Array, names: Mapping[str, Mapping[int, str]]) -> Array:
+        """For each row: the probabilities of the classes; or a number, a count, or the hazard relative to the average
+        row."""
+        design, rows = self.design, columns_of(numbers_BM, codes_BC, self._features, names)
+        means = means_of(design.family, design.matrix(rows) @ self.parameters_KD.T)
+        return means * design.label.deviation + design.label.mean
+
+    def coefficients(self) -> tuple[list[str], Array, Array]:
+        """The names of the terms, their coefficients in the columns' own units, and the intercepts, by output."""
+        coefficients_KD, first = (
+            self.design.coefficients(self.parameters_KD),
+            int(self.design.family != "cox"),
+        )
+        intercepts_K = coefficients_KD[:, 0] * first
+        return [term.name for term in self.design.terms[first:]], coefficients_KD[:, first:], intercepts_K

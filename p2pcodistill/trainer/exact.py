@@ -1,0 +1,206 @@
+"""What a site does in place of training by steps, if its task is a table without hidden layers and its file has `[sums]`: it
+describes the pooled cohort and fits its regression exactly. Only sums leave the site."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import torch
+
+from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.config.tasks.table import TableConfig
+from p2pcodistill.data.writing import write_table
+from p2pcodistill.regression.cohort import GAP, OTHER, Cohort, Columns, describe_cohort, describe_site
+from p2pcodistill.regression.study import Study, study
+from p2pcodistill.regression.summing import Summing
+from p2pcodistill.regression.table_one import TABLE_ONE_FILE, table_one, without
+from p2pcodistill.sums.summing import Steps
+from p2pcodistill.tasks.table.exact_model import moments_of
+from p2pcodistill.tasks.table.exact_rows import LABEL, ExactRows
+from p2pcodistill.tasks.table.statistics import Statistics, differences
+from p2pcodistill.tasks.table.task import TableTask
+from p2pcodistill.telemetry.training_events import (
+    GlobalModelJoined,
+    TaskDescribed,
+    TrainingEnded,
+    TrainingStarted,
+    WorkerWarned,
+)
+from p2pcodistill.trainer.exact_ending import ExactEnding
+from p2pcodistill.trainer.exact_sums import PrivateMembersError, Series, Summed
+
+if TYPE_CHECKING:
+    from p2pcodistill.trainer.loop import Training
+
+_REST = "the other sites"
+
+
+class ExactFit:
+    """One rank's part, on the rows and the exchange of a `training` that has not begun. `members` are all sites that train,
+    with this one. Every rank computes the same, and rank 0 writes. Raises DataError for rows that the model cannot have."""
+
+    def __init__(
+        self, training: Training, members: Sequence[str], clock: Callable[[], float] = time.perf_counter
+    ) -> None:
+        task = training.learner.task
+        assert isinstance(task, TableTask)
+        self._training, self._spec, self._members, self._clock = (
+            training,
+            training.learner.spec,
+            members,
+            clock,
+        )
+        self._rows = task.exact_rows()
+        self._started_s = clock()
+        self._num_sums = 0
+        self._has_finished = False
+
+    def fit(self) -> Steps[bool]:
+        """Fit the regression, and save the models. Returns False if the members have to train by steps instead, because
+        one has `[privacy]`. Raises UserError, at all members alike if the cause is in the pooled rows."""
+        spec, rows, report = self._spec, self._rows, self._training.report
+        series = self._series("regression", heeds_privacy=True)
+        if spec.privacy is not None:
+            series.decline(self._describe)
+            return False
+        question = rows.question(is_shared=len(self._members) > 1)
+
+        def work(own: Columns) -> Summing[tuple[Cohort, Study]]:
+            cohort = yield from self._describe(own)
+            self._tell_of(cohort, has_added=len(own) > 0)
+            return cohort, (yield from study(own, cohort, question))
+
+        self._report_start("fits the regression exactly, from sums")
+        try:
+            summed = yield from series.run(work)
+        except PrivateMembersError as private:
+            rows.config.refuse_exact_keys(f"all train by steps because of [privacy] at {private}")
+            report(
+                WorkerWarned(f"there is no exact fit: all train by steps because of [privacy] at {private}")
+            )
+            return False
+        if spec.global_model is not None:
+            report(
+                GlobalModelJoined(
+                    [name for name in self._members if name != spec.site], len(rows.rows), False
+                )
+            )
+        left_out = self._note(summed)
+        if self._training.is_lead:
+            for _ in ExactEnding(self._training, rows, summed, left_out).save():
+                self._training.codistiller.hears_stop()  # a sign of life
+        self._has_finished = True
+        return True
+
+    def describe(self) -> Steps[bool]:
+        """Only write Table 1. Returns True. Raises UserError like `fit`."""
+        self._report_start("describes the pooled cohort, and trains nothing")
+        summed = yield from self._series("cohort", heeds_privacy=False).run(self._describe, is_repeated=True)
+        self._note(summed)
+        self._tell_of(summed.result, has_added=summed.has_added)
+        self._has_finished = True
+        return True
+
+    def end(self) -> None:
+        """Report the end, also if the site was stopped before."""
+        self._training.report(
+            TrainingEnded(self._num_sums, self._has_finished, 0.0, self._clock() - self._started_s)
+        )
+
+    def _series(self, purpose: str, *, heeds_privacy: bool) -> Series:
+        sums = self._training.codistiller.sums
+        return Series(sums, self._spec, self._members, self._rows, purpose, heeds_privacy=heeds_privacy)
+
+    def _describe(self, own: Columns) -> Summing[Cohort]:
+        min_rows = self._spec.sums.min_rows if self._spec.sums else 1
+        if len(self._members) == 1:  # nothing is disclosed, so the smallest site has a model, too
+            min_rows = max(1, min(min_rows, len(own) // 4))
+        return describe_cohort(own, self._rows.settings, min_rows)
+
+    def _report_start(self, what: str) -> None:
+        rows = self._rows
+        held_out = "" if rows.held_out is None else f", and holds out {len(rows.held_out)}"
+        self._training.report(TaskDescribed([f"{what}; it has {len(rows.rows)} rows{held_out}"]))
+        self._training.report(TrainingStarted(0, 0, len(rows.features.names), 1, "cpu", "float64"))
+
+    def _note(self, summed: Summed[object]) -> dict[str, str]:
+        """Tell whose rows are missing, and return why."""
+        self._num_sums, spec = summed.num_sums, self._spec
+        lacking = [
+            name
+            for name in self._members
+            if name not in (*summed.members, *spec.former.revoked, *spec.former.retired)
+        ]
+        why = "it came too late, or its [sums] or [privacy] let it add nothing"
+        if lacking:
+            self._training.report(
+                WorkerWarned(
+                    f"the result lacks the rows of {', '.join(lacking)}: {why}. To sum anew once all can add, raise "
+                    "global_model.stage at all sites"
+                )
+            )
+        return dict.fromkeys(lacking, why) | dict.fromkeys(spec.former.revoked, "it is revoked")
+
+    def _tell_of(self, cohort: Cohort, *, has_added: bool) -> None:
+        """Write Table 1, and warn of columns that seem to mean something else at the other sites."""
+        if not self._training.is_lead:
+            return
+        rows, config = self._rows, self._rows.config
+        own = describe_site(rows.rows, cohort)
+        rest = without(cohort, own) if has_added else cohort
+        header, *lines = table_one(cohort, own, rest, config.label_column, config.classes)
+        cells = zip(*([rows.name_of(name), *figures] for name, *figures in lines), strict=True)
+        write_table(self._spec.model_path.with_name(TABLE_ONE_FILE), [dict(zip(header, cells, strict=True))])
+        for warning in _differences(own, rest, rows):
+            self._training.report(WorkerWarned(warning))
+
+
+def run_exactly(training: Training, spec: GroupSpec, *, only_describes: bool) -> bool:
+    """On every rank of a real site: fit or describe to the end or the stop, and close the exchange. Returns False, and
+    leaves it open, if the site has to train by steps. Raises UserError."""
+    members = [spec.site, *dict.fromkeys(name for table in spec.teachers for name in table)]
+    is_lone_teacher = len(members) == 1 and spec.num_students > 0
+    if not only_describes and (is_lone_teacher or not fits_exactly(spec, members)):
+        return False
+    exact, codistiller = ExactFit(training, members), training.codistiller
+    try:
+        if not codistiller.sums.wait(exact.describe() if only_describes else exact.fit()):
+            return False
+    except SystemExit:  # the node is being stopped
+        pass
+    except BaseException:
+        codistiller.close()
+        raise
+    exact.end()
+    codistiller.close()
+    return True
+
+
+def fits_exactly(spec: GroupSpec, members: Sequence[str]) -> bool:
+    """Whether `ExactFit.fit` comes before any training by steps, at a site among these `members`."""
+    is_regression = isinstance(spec.task, TableConfig) and not spec.task.hidden_sizes
+    return is_regression and spec.sums is not None and (spec.global_model is not None or len(members) == 1)
+
+
+def _differences(own: Cohort, rest: Cohort, rows: ExactRows) -> Iterator[str]:
+    names = [*rows.features.numbers, *[LABEL] * (LABEL in own.numbers)]
+
+    def statistics_of(cohort: Cohort) -> Statistics:
+        is_told = [not cohort.numbers[name].is_thin(rest.min_rows) for name in names]
+        frequent_CF = torch.zeros(len(cohort.categories), 0, dtype=torch.int32)
+        return Statistics(torch.from_numpy(moments_of(cohort, names) * is_told), frequent_CF)
+
+    yield from differences(statistics_of(own), statistics_of(rest), rows.features, _REST)
+    for name in own.categories:
+        here, there = (
+            {level for level, count_G in of.categories[name].items() if count_G[0] >= rest.min_rows}
+            - {GAP, OTHER}
+            for of in (own, rest)
+        )
+        if here and there and len(here & there) <= min(len(here), len(there)) / 2:
+            yield (
+                f"the column {name!r} has other categories here than at {_REST}: check that all spell them alike, map them "
+                "in task.format.values, or leave it out with task.ignored_columns"
+            )

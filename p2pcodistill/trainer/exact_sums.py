@@ -1,0 +1,169 @@
+"""Runs statistics of the package `regression` on a site's masked sums, through restarts and changes of members.
+
+An *attempt* is one series of sums among the same members with the same rows. A sum that is asked for again has the total
+that it had, so a restart simply runs the series again, and a member that comes late follows it without its rows. If a
+member drops out or has other rows than before, all go on to the next attempt.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import json
+from collections.abc import Callable, Generator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Generic, TypeVar
+
+import numpy as np
+import torch
+
+from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.errors import DataError, UserError
+from p2pcodistill.files.atomic import write_durably
+from p2pcodistill.regression.cohort import Columns
+from p2pcodistill.regression.summing import Part, Summing, alone
+from p2pcodistill.sums.summing import Steps, Sums, Total
+from p2pcodistill.tasks.table.exact_rows import ExactRows
+
+NOTES_FILE = "attempts.json"
+"""In the training folder: for each attempt, a digest of the rows that the site has added, or how it has ended."""
+_Result = TypeVar("_Result")
+_OVER, _FAILED = "over", "failed"
+"""Notes on an attempt that is not to be run again, and on one that has failed once without this site's rows."""
+
+
+@dataclass(frozen=True, slots=True)
+class Summed(Generic[_Result]):
+    """The `result` for the rows of these `members`, among which this site is if it `has_added`."""
+
+    result: _Result
+    members: tuple[str, ...]
+    has_added: bool
+    num_sums: int
+
+
+class PrivateMembersError(Exception):
+    """The members that it names have `[privacy]`, so they give no figures."""
+
+
+class Series:
+    """The sums for this `purpose` among the `members`, of which the site of `spec` has `rows`. With `heeds_privacy`, they
+    do not go on without a member that has `[privacy]`."""
+
+    def __init__(
+        self,
+        sums: Sums,
+        spec: GroupSpec,
+        members: Sequence[str],
+        rows: ExactRows,
+        purpose: str,
+        *,
+        heeds_privacy: bool,
+    ) -> None:
+        # With other members, as when one was admitted, these are other sums.
+        self._name = f"{purpose}-{hashlib.sha256(' '.join(sorted(members)).encode()).hexdigest()[:8]}"
+        self._scope = " ".join(
+            [str(spec.global_model.stage if spec.global_model else 1), *spec.former.withdrawals]
+        )
+        self._sums, self._site, self._num_members, self._heeds_privacy = (
+            sums,
+            spec.site,
+            len(members),
+            heeds_privacy,
+        )
+        self._rows, self._digest = rows.rows, rows.digest
+        self._path = spec.training_folder / NOTES_FILE
+        self._notes = _read(self._path)
+        self._members: tuple[str, ...] | None = None
+
+    def run(
+        self, work: Callable[[Columns], Summing[_Result]], *, is_repeated: bool = False
+    ) -> Steps[Summed[_Result]]:
+        """Do `work`, which is given the rows that this site adds. With `is_repeated`, the next start sums anew.
+
+        Raises what `work` raises; DataError if the site's rows have changed since the sums were made; PrivateMembersError.
+        """
+        if self._num_members == 1:
+            return Summed(alone(work(self._rows)), (self._site,), True, 0)
+        for attempt in itertools.count():
+            key = f"{self._scope}/{self._name}-{attempt}"
+            if (noted := self._notes.get(key)) == _OVER:
+                continue
+            if noted is None:
+                self._note(key, self._digest)
+            is_stale = noted not in (None, _FAILED, self._digest)
+            try:
+                summed = yield from self._attempt(attempt, work, is_stale)
+            except UserError:
+                if is_stale and self._has_added:
+                    raise _changed() from None
+                if noted == _FAILED:
+                    continue
+                # All that have added know of this failure, and will meet in the next attempt once it is corrected.
+                self._note(key, _OVER if self._has_added else _FAILED)
+                raise
+            if summed is None or is_repeated:
+                self._note(key, _OVER)
+            if summed is not None:
+                if is_stale and summed.has_added:
+                    raise _changed()
+                return summed
+        raise AssertionError("attempts do not run out")
+
+    def decline(self, work: Callable[[Columns], Summing[_Result]]) -> None:
+        """At a site with `[privacy]`: add nothing to the first sum of `work`, and tell the others why. Does not wait."""
+        if self._num_members > 1:
+            self._add(0, next(work(self._rows.take(slice(0)))), is_stale=False, among=None)
+
+    @property
+    def _has_added(self) -> bool:
+        return self._members is not None and self._site in self._members
+
+    def _attempt(
+        self, attempt: int, work: Callable[[Columns], Summing[_Result]], is_stale: bool
+    ) -> Generator[None, None, Summed[_Result] | None]:
+        """None if it has to be given up."""
+        self._members, summing = None, work(self._rows)
+        part = next(summing)
+        for num_sums in itertools.count(1):
+            total = yield from self._add(attempt, part, is_stale, self._members)
+            values = total.tensor.numpy()
+            if self._members is None:
+                if self._heeds_privacy and total.private:
+                    raise PrivateMembersError(", ".join(total.private))
+                self._members = total.members
+                if not self._has_added:
+                    next(summing := work(self._rows.take(slice(0))))
+            if total.members != self._members or values[-1]:
+                break
+            try:
+                part = summing.send(values[:-1])
+            except StopIteration as end:
+                return Summed(end.value, total.members, self._has_added, num_sums)
+        return None
+
+    def _add(self, attempt: int, part: Part, is_stale: bool, among: tuple[str, ...] | None) -> Steps[Total]:
+        values = torch.from_numpy(np.append(part.values, float(is_stale)))
+        name = f"{self._name}-{part.name}"
+        return self._sums.add(name, values, num_rows=len(self._rows), among=among, number=attempt)
+
+    def _note(self, key: str, note: str) -> None:
+        self._notes[key] = note
+        if self._sums.ranks.place[0] == 0:
+            write_durably(self._path, json.dumps(self._notes, indent=2).encode() + b"\n")
+
+
+def _read(path: Path) -> dict[str, str]:
+    try:
+        notes = json.loads(path.read_bytes())
+    except (FileNotFoundError, ValueError):
+        notes = {}
+    return notes if isinstance(notes, dict) else {}
+
+
+def _changed() -> DataError:
+    return DataError(
+        "this site's rows have changed since it added them to the regression: to fit it anew, raise global_model.stage at "
+        "all sites; or else restore the rows"
+    )

@@ -1,0 +1,65 @@
+"""Sites that sum in lockstep, in one process and without masks: for the statistics in `p2pcodistill.regression`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import pandas as pd
+
+from p2pcodistill.regression.cohort import Coded, Columns, describe_cohort
+from p2pcodistill.regression.study import Question, Study, study
+from p2pcodistill.regression.summing import Part, Summing
+
+
+def together(summings: Sequence[Summing[Any]], log: list[Part] | None = None) -> list[Any]:
+    """The result of each site. The totals are appended to `log`."""
+    total = None
+    while True:
+        parts, results = [], []
+        for summing in summings:
+            try:
+                parts.append(summing.send(None if total is None else total.copy()))
+            except StopIteration as stop:
+                results.append(stop.value)
+        if results:
+            assert not parts, "all sites end at the same sum"
+            return results
+        assert len({(part.name, part.values.shape) for part in parts}) == 1
+        total = np.sum([part.values for part in parts], axis=0)
+        if log is not None:
+            log.append(Part(parts[0].name, total))
+
+
+def columns_of(frame: pd.DataFrame, num_classes: int = 0) -> Columns:
+    """All columns but `site`. With classes, their indices are in `y`."""
+    rest = frame.drop(columns=["site", "y"] if num_classes else ["site"])
+    numbers = {name: rest[name].to_numpy(float) for name in rest.select_dtypes("number")}
+    categories = {}
+    for name in rest.columns.difference([*numbers]):
+        index_N, names = pd.factorize(rest[name].fillna(""))
+        categories[name] = Coded(index_N, list(names))
+    return Columns(
+        numbers,
+        categories,
+        frame["y"].to_numpy(int) if num_classes else np.zeros(len(frame), int),
+        num_classes,
+    )
+
+
+def studies_of(
+    frame: pd.DataFrame, family: str, *, log: list[Part] | None = None, min_rows: int = 5, **options: Any
+) -> dict[str, Study]:
+    """What each `site` finds for the label `y`, and for Cox's model the column `time`."""
+    num_classes = {"binomial": 2, "cox": 2, "multinomial": frame["y"].nunique()}.get(family, 0)
+    sites = {str(name): columns_of(rows, num_classes) for name, rows in frame.groupby("site")}
+    numbers = [name for name in next(iter(sites.values())).numbers if name not in ("y", "time")]
+    time, classes = "time" if family == "cox" else None, [*map(str, range(num_classes))]
+    question = Question(family, numbers, "y", classes, time, **{"references": {}, **options})
+
+    def at(own: Columns) -> Summing[Study]:
+        cohort = yield from describe_cohort(own, [], min_rows)
+        return (yield from study(own, cohort, question))
+
+    return dict(zip(sites, together([at(own) for own in sites.values()], log), strict=True))

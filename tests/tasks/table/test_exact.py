@@ -1,0 +1,319 @@
+"""The task `table` with `[sums]`: sites fit it exactly over masked sums in virtual time, and use what they have saved."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+import statsmodels.api as sm
+import statsmodels.formula.api as smf
+from lone_sites import spec_of, train_alone
+
+from p2pcodistill import load_table_model
+from p2pcodistill.cli.commands import main
+from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import parse_model
+from p2pcodistill.config.sums import SumsConfig
+from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.runfolder import CONFIG_FILE
+from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.simulation.scenario.faults import FaultConfig
+from p2pcodistill.simulation.virtual.exact_student import ExactStudent
+from p2pcodistill.topology.build import build_topology
+
+SIZES = {"berlin": 400, "lima": 60, "tokyo": 140}
+LOGISTIC = {"label_column": "died", "classes": [0, 1], "features": ["age", "ward"], "penalty": 0}
+FORMULA = "age + C(ward, Treatment('north'))"
+
+
+def patients(sizes: dict[str, int] = SIZES, seed: int = 0) -> pd.DataFrame:
+    """Lima has older patients with a higher risk, and only Berlin has the ward =west."""
+    random, site = np.random.default_rng(seed), np.repeat([*sizes], [*sizes.values()])
+    age = random.normal(60 + 5 * (site == "lima"), 10).round()
+    ward = random.choice(["north", "east", "=west"], len(site), p=[0.5, 0.3, 0.2])
+    ward[(site != "berlin") & (ward == "=west")] = "north"
+    risk = 0.06 * (age - 60) + 0.7 * (ward == "east") + 1.5 * (site == "lima") - 1
+    died = (random.logistic(size=len(site)) < risk).astype(int)
+    days, visits = np.ceil(random.exponential(20 * np.exp(-risk))), random.poisson(np.exp(1 + risk / 2))
+    return pd.DataFrame(
+        {"site": site, "age": age, "ward": ward, "died": died, "days": days, "visits": visits}
+    )
+
+
+def fit(
+    folder: Path,
+    frame: pd.DataFrame,
+    task: dict[str, Any],
+    faults: Sequence[dict[str, Any]] = (),
+    **sums: int,
+) -> dict[str, list[Any]]:
+    """Leaves a run folder for each site in `folder`. Returns the events by their names, each with its site."""
+    tables = {"sums": SumsConfig(**sums), "global_model": GlobalModelConfig(wait_s=60)}
+    sites, events = sorted({*frame["site"]}), defaultdict(list)
+
+    def student(name: str, join: Any) -> ExactStudent:
+        (folder / name / "training").mkdir(parents=True, exist_ok=True)
+        frame[frame["site"] == name].to_csv(folder / f"{name}.csv", index=False)
+        table = {"name": "table", "data": [str(folder / f"{name}.csv")], **task}
+        task_config = parse_model(NodeConfig, {"name": name, "task": table, "sums": {}}, source="test").task
+        (folder / name / CONFIG_FILE).write_text(json.dumps({"task": task_config.model_dump(mode="json")}))
+        spec = spec_of({"name": "table"}, folder / name).model_copy(
+            update={"site": name, "task": task_config, **tables}
+        )
+        return ExactStudent(spec, join, sites, lambda: copies.now_s)
+
+    copies = Copies(
+        build_topology("full", sites),
+        student,
+        **tables,
+        faults=[parse_model(FaultConfig, fault, source="test") for fault in faults],
+        on_event=lambda _time_s, site, event: events[event.name].append((site, event)),
+    )
+    copies.run()
+    return events
+
+
+def assert_pooled(folder: Path, sites: Sequence[str], frame: pd.DataFrame) -> None:
+    """These sites have one model, which is the logistic regression of the rows of `frame`."""
+    assert len({(folder / site / "model/model.safetensors").read_bytes() for site in sites}) == 1
+    expected = smf.logit(f"died ~ {FORMULA}", frame).fit(disp=0)
+    model = load_table_model(folder / sites[0] / "model")
+    assert model.predict_proba(frame)[:, 1] == pytest.approx(expected.predict(), abs=1e-7)
+
+
+@pytest.fixture(scope="module")
+def fitted(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, list[Any]]]:
+    folder = tmp_path_factory.mktemp("fitted")
+    return folder, fit(folder, patients(), LOGISTIC)
+
+
+def test_all_end_with_the_model_of_the_pooled_rows_and_send_only_sums(fitted: tuple[Path, dict]) -> None:
+    folder, events = fitted
+    assert_pooled(folder, [*SIZES], patients())
+    assert 4 < sum(site == "lima" for site, _ in events["sum-taken"]) <= 10
+    assert not events["worker-warned"]
+    described = json.loads((folder / "lima/model/global-model.json").read_text())
+    assert {event.digest for _, event in events["global-model-finished"]} == {described["digest"]}
+    assert [*described["members"]] == [*SIZES]
+
+
+def test_the_coefficients_are_in_the_columns_own_units(fitted: tuple[Path, dict]) -> None:
+    folder, expected = fitted[0] / "tokyo", smf.logit(f"died ~ {FORMULA}", patients()).fit(disp=0)
+    table = pd.read_csv(folder / "model/coefficients.csv", index_col="term")
+    found = table.loc[["(Intercept)", "ward==west", "ward=east", "age"]]
+
+    assert found["odds_ratio"].tolist() == pytest.approx(np.exp(expected.params).tolist(), rel=1e-6)
+    assert found["odds_ratio_low"].tolist() == pytest.approx(
+        np.exp(expected.conf_int()[0]).tolist(), rel=1e-4
+    )
+    assert found["p_value"].tolist() == pytest.approx(expected.pvalues.tolist(), abs=1e-5)
+    assert table.loc["ward=north", ["odds_ratio", "note"]].tolist() == [1, "reference"]
+    assert table.loc["ward==west", ["category", "reference"]].tolist() == ["'=west", "north"]  # no formula
+    assert (
+        "=west" in (folder / "model/forest.svg").read_text() and (folder / "model/forest.png").stat().st_size
+    )
+    model = load_table_model(folder)
+    assert [*model.feature_names_in_] == ["age", "ward"] and [*model.coef_names_] == [
+        "age",
+        "ward==west",
+        "ward=east",
+    ]
+    assert [*model.intercept_, *model.coef_[0]] == pytest.approx(
+        expected.params.iloc[[0, 3, 1, 2]].tolist(), rel=1e-6
+    )
+    cohort = pd.read_csv(folder / "table1.csv")
+    assert cohort.iloc[0, :6].tolist() == [
+        "rows",
+        "n",
+        "600",
+        *map(str, patients()["died"].value_counts()),
+        "140",
+    ]
+
+
+def test_an_unlike_site_is_sent_to_a_model_of_its_own(fitted: tuple[Path, dict]) -> None:
+    folder, events = fitted
+    compared = dict(events["models-compared"])["lima"]
+    assert (compared.recommended, compared.num_rows, compared.num_folds) == ("own", 60, 10)
+    new = patients({"lima": 3000}, seed=1)
+    own, common = (
+        load_table_model(folder / "lima" / name).predict_proba(new)[:, 1] for name in ("own-model", "model")
+    )
+    assert abs(own.mean() - new["died"].mean()) < 0.4 * abs(common.mean() - new["died"].mean())
+    assert load_table_model(folder / "lima/baseline").predict(new).shape == (3000,)
+
+
+def test_a_threshold_is_given_or_found(
+    fitted: tuple[Path, dict], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run, data, out = str(fitted[0] / "berlin"), tmp_path / "new.csv", tmp_path / "out.csv"
+    patients({"berlin": 2000}, seed=1).to_csv(data, index=False)
+
+    def evaluate(*flags: str, model: str = run) -> dict[str, Any]:
+        capsys.readouterr()
+        assert main(["evaluate", model, str(data), "--json", *flags]) == 0
+        return dict(json.loads(capsys.readouterr().out))
+
+    found = evaluate("--sensitivity", "0.9")
+    assert evaluate()["sensitivity"] < 0.5 and found["sensitivity"] == pytest.approx(0.9, abs=0.06)
+    assert evaluate("--sensitivity", "0.9", model=f"{run}/own-model")["threshold"] != found["threshold"]
+    assert 0.8 <= evaluate("--sensitivity", "0.8", "--validation", str(data))["sensitivity"] < 0.83
+    assert main(["predict", run, str(data), "--out", str(out), "--threshold", str(found["threshold"])]) == 0
+    predicted = pd.read_csv(out)
+    assert predicted["prediction"][predicted["died"] == 1].mean() == pytest.approx(found["sensitivity"])
+    shutil.copytree(f"{run}/model", tmp_path / "model")
+    assert main(["evaluate", str(tmp_path / "model"), str(data), "--sensitivity", "0.9"]) == 2
+    assert "name labelled rows in --validation" in capsys.readouterr().err
+
+
+def test_files_are_held_against_the_pooled_rows(
+    fitted: tuple[Path, dict], caplog: pytest.LogCaptureFixture
+) -> None:
+    model, new = load_table_model(fitted[0] / "lima"), patients(seed=1)
+    model.predict(new)
+    assert not caplog.text
+    model.predict(new.assign(age=12 * new["age"]).replace({"east": "ost"}))
+    assert "'age'" in caplog.text and "category or gap in 'ward'" in caplog.text
+
+
+def test_survival(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    frame = patients({"berlin": 200, "lima": 60})
+    fit(
+        tmp_path,
+        frame,
+        LOGISTIC | {"time_column": "days", "categories": {"ward": ["east", "north", "=west"]}},
+    )
+    terms = pd.get_dummies(frame[["age", "ward"]], dtype=float).drop(columns="ward_east")
+    expected = sm.PHReg(frame["days"], terms, status=frame["died"], strata=frame["site"], ties="efron").fit()
+    model = load_table_model(tmp_path / "lima")
+
+    assert model.coef_ == pytest.approx(expected.params, rel=1e-6)
+    assert model.predict(frame[["age", "ward"]]) == pytest.approx(
+        np.exp((terms - terms.mean()) @ expected.params), rel=1e-5
+    )
+    assert "hazard_ratio_low" in pd.read_csv(tmp_path / "lima/model/coefficients.csv")
+    assert main(["evaluate", str(tmp_path / "lima"), str(tmp_path / "berlin.csv"), "--json"]) == 0
+    assert 0.6 < json.loads(capsys.readouterr().out)["c_index"] < 0.8
+    frame.loc[3, "days"] = np.nan
+    with pytest.raises(DataError, match=r"1 row\(s\) have no time"):
+        fit(tmp_path / "again", frame, LOGISTIC | {"time_column": "days"})
+
+
+@pytest.mark.parametrize(("family", "metric"), [("poisson", "poisson_deviance"), ("gaussian", "rmse")])
+def test_counts_and_numbers(
+    family: str, metric: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    frame = patients({"berlin": 200, "lima": 60})
+    fit(
+        tmp_path,
+        frame,
+        {"label_column": "visits", "features": ["age", "ward"], "penalty": 0, "family": family},
+    )
+    expected = smf.glm(f"visits ~ {FORMULA}", frame, family=getattr(sm.families, family.title())()).fit()
+
+    assert load_table_model(tmp_path / "lima").predict(frame) == pytest.approx(expected.predict(), rel=1e-6)
+    assert (
+        main(["evaluate", *(str(tmp_path / name) for name in ("lima", "berlin.csv", "lima.csv")), "--json"])
+        == 0
+    )
+    found = json.loads(capsys.readouterr().out)[metric]
+    assert (found**2 if metric == "rmse" else found) == pytest.approx(expected.deviance / len(frame))
+
+
+def test_a_small_site_adds_nothing_and_gets_the_models(tmp_path: Path) -> None:
+    frame = patients(SIZES | {"lima": 9})
+    events = fit(tmp_path, frame, LOGISTIC, min_rows=10)
+    assert_pooled(tmp_path, [*SIZES], frame[frame["site"] != "lima"])
+    assert (tmp_path / "lima/own-model").is_dir()
+    assert "lacks the rows of lima" in dict(events["worker-warned"])["berlin"].why
+
+
+@pytest.mark.parametrize("restart_s", [2.0, None])
+def test_a_member_is_killed_between_two_newton_steps(restart_s: float | None, tmp_path: Path) -> None:
+    faults = [{"kind": "kill", "sites": ["tokyo"], "at_s": KILL_S}]
+    faults += [{"kind": "restart", "sites": ["tokyo"], "at_s": restart_s}] if restart_s else []
+    frame = patients()
+    events = fit(tmp_path, frame, LOGISTIC, faults)
+
+    sites = [*SIZES] if restart_s else ["berlin", "lima"]
+    assert_pooled(tmp_path, sites, frame[frame["site"].isin(sites)])
+    taken = [event for site, event in events["sum-taken"] if site == "berlin"]
+    assert any("newton-0" in event.title and "tokyo" in event.members for event in taken)
+    assert {event.number for event in taken} == ({0} if restart_s else {0, 1})
+    assert len(events["training-started"]) == 3 + bool(restart_s)
+
+
+KILL_S = 0.45
+
+
+def test_sites_are_warned_of_each_others_units_and_spellings(tmp_path: Path) -> None:
+    frame = patients({"berlin": 200, "lima": 60})
+    is_lima = frame["site"] == "lima"
+    frame.loc[is_lima, "age"], frame.loc[is_lima, "ward"] = 12 * frame["age"], frame["ward"].str[0]
+    warnings = [
+        event.why for site, event in fit(tmp_path, frame, LOGISTIC)["worker-warned"] if site == "lima"
+    ]
+    assert (
+        "'age' is" in warnings[0]
+        and "same unit" in warnings[0]
+        and "'ward' has other categories" in warnings[1]
+    )
+
+
+def test_rows_that_change_after_the_fit_are_not_taken_for_the_old_ones(tmp_path: Path) -> None:
+    frame = patients({"berlin": 100, "lima": 60})
+
+    def changed() -> pd.DataFrame:
+        return frame.assign(age=frame["age"] + (frame.index == 0))
+
+    fit(tmp_path, frame, LOGISTIC)
+    fit(tmp_path, changed(), LOGISTIC)  # as all are there, they sum anew
+    assert_pooled(tmp_path, ["berlin", "lima"], changed())
+
+
+@pytest.mark.parametrize(
+    ("tables", "told"),
+    [
+        ({"task": {"penalty": 0}}, r"task.penalty needs an exact fit, but the file has no table \[sums\]"),
+        ({"sums": {}, "task": {"time_column": "days"}}, "list its two values in classes"),
+        (
+            {"sums": {}, "task": {"family": "poisson", "classes": [0, 1]}},
+            "the other keys describe 'binomial'",
+        ),
+        ({"sums": {}, "task": {"site_intercepts": True, "hidden_sizes": [4]}}, "is for regressions"),
+    ],
+)
+def test_keys_that_cannot_be_followed_are_refused(tables: dict[str, Any], told: str) -> None:
+    with pytest.raises(ConfigError, match=told):
+        parse_model(
+            NodeConfig, {"name": "a", **tables, "task": {"name": "table", **tables["task"]}}, source="a.toml"
+        )
+
+
+@pytest.mark.parametrize(("num_steps", "is_doubted"), [(150, True), (900, False)])
+def test_training_by_steps_is_doubted_if_the_mean_risk_is_off(
+    num_steps: int, is_doubted: bool, tmp_path: Path
+) -> None:
+    frame = patients({"berlin": 3000}).assign(
+        died=lambda f: (np.random.default_rng(0).random(len(f)) < 0.03).astype(int)
+    )
+    frame.to_csv(tmp_path / "a.csv", index=False)
+    task = {
+        "name": "table",
+        "data": [str(tmp_path / "a.csv")],
+        "label_column": "died",
+        "classes": [0, 1],
+        "features": ["age"],
+    }
+    training = train_alone(task, tmp_path, num_steps=num_steps)
+    doubt = training.learner.offers.doubt_convergence(training.model)
+    assert ("has not converged" in doubt) if is_doubted else doubt is None
+    assert not hasattr(load_table_model(tmp_path / "model"), "coef_")
