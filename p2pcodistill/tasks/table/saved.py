@@ -246,7 +246,17 @@ class TableModel:
         return self._saved.model.coefficients()
 
     def predict(self, frame: Any) -> NDArray[Any]:
-        """The most probable class of each row, its number, or its hazard relative to the average row of training."""
+        """The most probable class of each row, its number, or its hazard relative to the average row of training.
+
+        Args:
+            frame: A data frame, or a mapping from the names of columns to their cells.
+
+        Returns:
+            An array with an entry for each row.
+
+        Raises:
+            DataError: A column is lacking, or has a cell of another type.
+        """
         outputs_NK = self._saved.outputs_for(frame)
         predictions_N: NDArray[Any] = (
             self.classes_[outputs_NK.argmax(axis=1)] if len(self.classes_) else outputs_NK[:, 0]
@@ -254,17 +264,40 @@ class TableModel:
         return predictions_N
 
     def predict_proba(self, frame: Any) -> Array:
-        """The probability of each of `classes_`, for each row. Raises ConfigError if the model predicts a number."""
+        """The probability of each of `classes_`, for each row.
+
+        Args:
+            frame: A data frame, or a mapping from the names of columns to their cells.
+
+        Returns:
+            An array with a row for each row, and a column for each class.
+
+        Raises:
+            ConfigError: The model predicts a number.
+            DataError: A column is lacking, or has a cell of another type.
+        """
         if not len(self.classes_):
             raise ConfigError("this model predicts a number, which has no probabilities: call predict")
         return self._saved.outputs_for(frame)
 
 
 def load_table_model(path: str | Path) -> TableModel:
-    """Load what the task `table` has trained, from a run folder or the model's folder. The result has `predict` and
-    `predict_proba` for data frames, like an estimator of scikit-learn.
+    """Load what the task `table` has trained.
 
-    Raises ConfigError if there is no such model.
+    Args:
+        path: A run folder, or the model's folder.
+
+    Returns:
+        The model, with `predict` and `predict_proba` for data frames, like an estimator of scikit-learn.
+
+    Raises:
+        ConfigError: There is no such model.
+
+    Examples:
+        ```python
+        model = p2pcodistill.load_table_model("runs/trial-tokyo")
+        risks = model.predict_proba(patients)[:, 1]
+        ```
     """
     config, folder = find_model(Path(path))
     if not isinstance(config, TableConfig):
