@@ -106,7 +106,7 @@ ANSWERS = (
         ("sim", "não"),
         ("sim", "nao"),
     ),
-    *(("verdadero", "falso"), ("vero", "falso")),
+    *(("verdadero", "falso"), ("vero", "falso"), ("checked", "unchecked")),
 )
 """Yes and no."""
 ANSWERS_IF_ASKED = (("1", "0"), ("t", "f"), ("j", "n"))
@@ -115,7 +115,7 @@ _ANSWERS, _ANSWERS_IF_ASKED = (
     {word: word == pair[0] for pair in pairs for word in pair} for pairs in (ANSWERS, ANSWERS_IF_ASKED)
 )
 _WHOLE = re.compile(r"(?:\+|(-))?(?:(\d{1,30})(?:[.,]0{1,2})?|[.,]0{1,2})", re.ASCII)
-_WITH_UNIT = re.compile(r"\s*([+−-]?[\d.,]*\d)\s*((?:[^\W\d_]|[%‰°/€$£×])[^\n]{0,19}?)\s*")
+_WITH_UNIT = re.compile(r"\s*([+−-]?[\d.,]*\d)\s*((?:[^\W\d_]|[%‰°€$£×]|/(?!\d))[^\n]{0,19}?)\s*")
 _WITH_CURRENCY = re.compile(r"\s*([€$£¥])\s*([+−-]?[\d.,]*\d)\s*")
 _MAX_NUMBER_CHARS = 64
 _GROUP_MARKS = " '’\u00a0\u202f"

@@ -185,6 +185,11 @@ EXPORTS = {
     "names in two rows": ("age,Stay,,ill\n,ward,crp,\n" + BODY, None),
     "German errors": (CSV.replace(",,", ",#NV,"), None),
     "Windows-1252": (CSV.encode("cp1252"), "read as Windows-1252"),
+    "pandas' groups": ("Patient,Patient,Findings,Findings\n" + CSV, None),
+    "several totals and a note": (
+        CSV + "Total (n=4),,16.5,2\n,Mean,5.5,\n* at admission,,,\n",
+        "totals, and 2 more",
+    ),
     "totals": (CSV + "Gesamt,,16.5,2\n", "which has totals"),
     "JSON": (FRAME.set_axis([7, 9, 3, 4]).to_json(), None),
 }
@@ -226,6 +231,13 @@ def test_merged_cells_have_their_value_in_every_row(tmp_path: Path, caplog: pyte
     assert "row 3, is the first with a cell that is merged across columns" in caplog.text
 
 
+def test_a_code_has_the_zeros_that_excel_shows(tmp_path: Path) -> None:
+    book = openpyxl.load_workbook(path := sheet(tmp_path, [["zip"], [1067], [1067]]))
+    book.active["A2"].number_format = "00000"
+    book.save(path)
+    assert list(open_table(path).rows()) == [(2, ["01067"]), (3, [1067])]
+
+
 def test_a_formula_without_a_value_is_no_gap(tmp_path: Path) -> None:
     assert read(sheet(tmp_path, [NAMES, *READ, ["Total", None, "=SUM(C2:C5)", 2]])) == READ
     path = sheet(tmp_path, [NAMES, READ[0], [48, "east", "=1+1", 1]])
@@ -243,13 +255,17 @@ def test_a_formula_without_a_value_is_no_gap(tmp_path: Path) -> None:
             read(with_result(placeholder))
 
 
-def test_a_point_that_may_set_thousands_apart_takes_a_key(tmp_path: Path) -> None:
+def test_a_point_that_may_set_thousands_apart_takes_a_key(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     for text in ("id;x\n1;1.123\n2;921\n", "id\tx\n1\t1.123\n2\t921\n3\t2.500\n4\t4.001\n"):
         with pytest.raises(DataError, match=r"row 2: the point .* task\.format\.decimal"):
             numbers(tmp_path, text)
         assert numbers(tmp_path, text, decimal=",")[:2] == [1123, 921]
     assert numbers(tmp_path, "id;x\n1;7.412\n2;7.4\n") == [7.412, 7.4]
-    assert numbers(tmp_path, "id,x\n1,7.412\n2,7.400\n") == [7.412, 7.4]
+    assert numbers(tmp_path, "id,x\n1,7.412\n2,7.400\n") == [7.412, 7.4] and not caplog.text
+    assert numbers(tmp_path, "id;x\n1;45.000\n2;52.300\n") == [45, 52.3]
+    assert ["are read as decimal marks" in message for message in caplog.messages] == [True]
 
 
 def test_keys_map_values_and_take_units_off(tmp_path: Path) -> None:

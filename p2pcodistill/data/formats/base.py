@@ -203,9 +203,14 @@ class Table(ABC):
 
     def _parsed(self, value: str, row: int, column: str) -> float | None:
         if self._has_open_points(column) and _THOUSANDS_OR_DECIMALS.fullmatch(value):
-            raise DataError(
-                f"{self.place(row)}: the point of a number in {column!r} may set apart thousands or decimals: set "
-                'task.format.decimal to "," or "."'
+            fix = 'set task.format.decimal to "," or "."'
+            if self._open_points[simplified(column)]:
+                raise DataError(
+                    f"{self.place(row)}: the point of a number in {column!r} may set apart thousands or decimals: {fix}"
+                )
+            self.note(
+                f"{escaped(str(self.source))}: the points in {simplified(column)!r} are read as decimal marks, but may "
+                f"set apart thousands: {fix}"
             )
         if self._decimal != "," and "_" not in value:
             try:
@@ -249,15 +254,17 @@ class Table(ABC):
         return bool(self._open_points) and simplified(column) in self._open_points
 
     @cached_property
-    def _open_points(self) -> set[str]:
-        """The columns in which 1.234 may well be 1234: nothing shows the decimal mark, and either the separator is that of
-        countries with a decimal comma, or the column also has numbers such as 987."""
-        if self._decimal is not None:
-            return set()
+    def _open_points(self) -> dict[str, bool]:
+        """The columns in which 1.234 may well be 1234: they do not show their decimal mark, and either they also have
+        numbers such as 987, or no column shows it and the separator is that of countries with a decimal comma. Each
+        with whether it has such numbers, which decimals of a fixed length would not be beside."""
+        if self.format.decimal is not None or self._decimal == ",":
+            return {}
+        is_suggested = self._suggests_decimal_comma and self._decimal is None
         return {
-            simplified(name)
+            simplified(name): _has_hundreds(cells)
             for name, cells in self._sample.items()
-            if decimal_mark_of(cells) != "." and (self._suggests_decimal_comma or _seem_thousands(cells))
+            if (is_suggested or _seem_thousands(cells)) and decimal_mark_of(cells) != "."
         }
 
     @cached_property
@@ -303,9 +310,12 @@ def _recoded(rows: Rows, recoders: Sequence[tuple[int, Callable[[Any, int], Any]
 
 
 def _seem_thousands(values: Sequence[Any]) -> bool:
-    cells = [value for value in values if isinstance(value, str)]
-    num_pointed = sum(_THOUSANDS_OR_DECIMALS.fullmatch(cell) is not None for cell in cells)
-    return num_pointed >= _MIN_THOUSANDS and any(len(cell) == 3 and cell.isdecimal() for cell in cells)
+    pointed = (isinstance(value, str) and _THOUSANDS_OR_DECIMALS.fullmatch(value) for value in values)
+    return _has_hundreds(values) and sum(map(bool, pointed)) >= _MIN_THOUSANDS
+
+
+def _has_hundreds(values: Sequence[Any]) -> bool:
+    return any(isinstance(value, str) and len(value) == 3 and value.isdecimal() for value in values)
 
 
 def too_long(place: str) -> DataError:

@@ -93,13 +93,18 @@ class _PlainLines:
         import numpy as np
 
         between, words = re.escape(layout.separator), "|".join(map(re.escape, layout.odd_starts))
-        self._odd_row = re.compile(rf'[\s"{between}]*+$|[\s"]*+(?i:{words})[\s":]*+{between}')
+        self._odd_row = re.compile(
+            rf'[\s"{between}]*+(?:$|(?i:{words})[\s":]*+[({between}])|(?:(?:"[^"]*+")++|[^{between}]*+)[\s"{between}]*+$'
+        )
+        """A row that is blank, has an odd start, or has only its first cell."""
         self._may_be_odd = np.zeros((256, 256), bool)
         """By the first two bytes of a line, after any quote: only these lines are matched, which takes longer."""
         self._may_be_odd[[*range(ord(" ") + 1), ord(layout.separator), *b'"\xc2\xe1\xe2\xe3']] = True
         for start in (start.encode(errors="replace") for start in layout.odd_starts):
             first, second = ([*part.lower(), *part.upper()] for part in (start[:1], start[1:2]))
             self._may_be_odd[np.ix_(first, second or range(256))] = True
+        self._is_filler = np.zeros(256, bool)
+        self._is_filler[[ord(layout.separator), *b'" ']] = True
         self._is_border = np.zeros(256, bool)
         self._is_border[[ord(layout.separator), *b'"\r\n']] = True
 
@@ -120,7 +125,9 @@ class _PlainLines:
         ends = np.flatnonzero(characters == ord("\n"))
         starts = ends[:-1] + 1
         starts += characters[starts] == ord('"')
-        suspects = np.flatnonzero(self._may_be_odd[characters[starts], characters[starts + 1]])
+        lasts = ends[1:] - 1 - (characters[ends[1:] - 1] == ord("\r"))
+        ends_empty = self._is_filler[characters[lasts]] & self._is_filler[characters[lasts - 1]]
+        suspects = np.flatnonzero(self._may_be_odd[characters[starts], characters[starts + 1]] | ends_empty)
         for start, end in zip(ends[suspects].tolist(), ends[suspects + 1].tolist(), strict=True):
             if self._odd_row.match(data[start:end].decode()):
                 return 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -31,12 +32,17 @@ TOTALS = (
 )
 
 
+_TOTAL = re.compile(rf"\s*(?:{'|'.join(TOTALS)})\s*(?:\(.{{0,20}}\))?[\s:]*", re.IGNORECASE)
+_MAX_FOOTER_ROWS = 20
+
+
 def _is_total(cells: Sequence[Any]) -> bool:
     """Whether a row is a word such as "Total" before numbers and gaps. Before one number, that is a text with its label."""
-    word = cells[0]
-    if not isinstance(word, str) or len(cells) < 3 or word[:20].lower().rstrip(": ") not in TOTALS:
+    place = 0 if cells[0] or len(cells) < 4 else 1
+    word = cells[place]
+    if not isinstance(word, str) or len(cells) < 3 or not _TOTAL.fullmatch(word):
         return False
-    return all(cell is None or cell == "" or is_number(str(cell)) for cell in cells[1:])
+    return all(cell is None or cell == "" or is_number(str(cell)) for cell in cells[place + 1 :])
 
 
 class GridTable(Table):
@@ -45,7 +51,7 @@ class GridTable(Table):
     def __init__(self, source: object, format: TableFormat, header: Header) -> None:
         super().__init__(source, format)
         self._header, self._columns = header, ColumnNames(header.names)
-        self._totals_row = 0
+        self._footer_row = 0
 
     @property
     def unnamed(self) -> tuple[int, ...]:
@@ -63,23 +69,31 @@ class GridTable(Table):
     def _rows(self, names: Sequence[str], after: int = 0) -> Rows:
         place_of = {name: index for index, name in enumerate(self._header.names)}
         places = [place_of[name] for name in names]
-        total: tuple[int, list[Any]] | None = None  # held back until it is known to be the last row
-        may_have_total = True
+        footer: list[tuple[int, list[Any], str]] = []  # held back until they are known to be the last rows
+        may_have_footer = True
         with closing(self._whole_rows(after)) as rows:
             for number, cells in rows:
-                if total is not None:
-                    yield total
-                    total, may_have_total = None, False
-                row = number, [cells[index] for index in places]
+                values = [cells[index] for index in places]
                 if number == self._header.units_row:
                     self.note(f"left out: {self.place(number)}, which has units and no numbers")
-                elif may_have_total and _is_total(cells):
-                    total = row
+                elif may_have_footer and len(footer) < _MAX_FOOTER_ROWS and (what := self._as_footer(cells)):
+                    footer.append((number, values, what))
                 else:
-                    yield row
-        if total is not None:
-            self._totals_row = total[0]
-            self.note(f"left out: {self.place(total[0])}, which has totals")
+                    if footer:
+                        yield from (row[:2] for row in footer)
+                        footer, may_have_footer = [], False
+                    yield number, values
+        if footer:
+            self._footer_row, more = footer[0][0], f", and {len(footer) - 1} more" * (len(footer) > 1)
+            self.note(f"left out: {self.place(self._footer_row)}, which has {footer[0][2]}{more}")
+
+    def _as_footer(self, cells: Sequence[Any]) -> str | None:
+        """What a row has if it is among the last, and no data."""
+        if _is_total(cells):
+            return "totals"
+        is_alone = len(cells) > 2 and not cells[1] and all(cell is None or cell == "" for cell in cells[1:])
+        is_note = is_alone and self._header.begins_with_numbers and isinstance(cells[0], str)
+        return "a note" if is_note and not is_number(cells[0]) else None
 
     def guesses(self, columns: Sequence[str]) -> Iterator[str]:
         """See `Table`. This takes a pass over the file."""
@@ -88,8 +102,8 @@ class GridTable(Table):
         if self._header.units_row is not None:
             yield f"{self.place(self._header.units_row)}, seems to have units: remove it, or move it down if it is data"
         for number, cells in deque(self._whole_rows(), maxlen=1):
-            if _is_total(cells):
-                yield f"{self.place(number)}, seems to have totals: remove it, or move it up if it is data"
+            if what := self._as_footer(cells):
+                yield f"{self.place(number)}, seems to have {what}: remove it, or move it up if it is data"
 
     def _instead_of(self, name: str, key: str) -> str:
         if not self._header.is_data:

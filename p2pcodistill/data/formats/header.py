@@ -45,6 +45,8 @@ class Header:
     """Whether the names are from several rows, of which `row` is the last."""
     unnamed: tuple[int, ...] = ()
     """See `Table.unnamed`."""
+    begins_with_numbers: bool = False
+    """Whether the first column has numbers or dates in the first rows."""
 
 
 def top_of(records: Iterable[Record], format: TableFormat) -> list[Record]:
@@ -105,6 +107,7 @@ def find_header(top: Sequence[Record], wanted: Columns, format: TableFormat, sou
         _units_row(below),
         is_joined,
         tuple(sorted(unnamed)),
+        all(_is_value(cells[0]) for _, cells in below[:_MIN_NUMBERS]),
     )
 
 
@@ -138,6 +141,8 @@ def _below_groups(
 ) -> list[str] | None:
     """The names, if `upper` has groups that reach over several columns of `lower`. The group is part of a name that would
     not be unique without it."""
+    # pandas repeats a group above each of its columns.
+    upper = ["" if place and name == upper[place - 1] else name for place, name in enumerate(upper)]
     pairs = list(zip_longest(upper, lower, fillvalue=""))
     if (
         sum(map(bool, upper)) < 2

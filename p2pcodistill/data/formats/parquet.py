@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ from p2pcodistill.errors import DataError
 
 _BATCH_ROWS = 1024
 _BUFFER_BYTES = 1 << 20
+_FEATHER_1 = b"FEA1"
 _PANDAS_INDEX = "__index_level_"
 
 
@@ -109,7 +111,7 @@ class ParquetTable(_ArrowTable):
 
 
 class FeatherTable(_ArrowTable):
-    """A file in Arrow's own format, which is version 2 of Feather."""
+    """A file in Arrow's own format, which is version 2 of Feather, or in version 1."""
 
     _kind = "Feather"
 
@@ -126,6 +128,15 @@ class FeatherTable(_ArrowTable):
                 yield batch.slice(start, _BATCH_ROWS)
 
     def _reader(self, content: BinaryIO) -> Any:
-        from pyarrow import ipc
+        import pyarrow as pa
+        from pyarrow import feather, ipc
 
+        if (
+            content.read(len(_FEATHER_1)) == _FEATHER_1
+        ):  # which is never compressed, and can only be read whole
+            with warnings.catch_warnings(action="ignore"):  # that it is deprecated
+                table, converted = feather.read_table(content, use_threads=False), pa.BufferOutputStream()
+            with ipc.new_file(converted, table.schema) as writer:
+                writer.write_table(table)
+            return ipc.open_file(converted.getvalue())
         return ipc.open_file(content, options=ipc.IpcReadOptions(use_threads=False))

@@ -24,6 +24,8 @@ from p2pcodistill.errors import DataError
 _MAX_SHEET_ROWS = 1 << 20
 """Excel's own limit. Past it, a single cell could make us count empty rows for hours."""
 _BATCH_ROWS = 256
+_PADDED = re.compile("0{2,30}")
+"""The format with which a code is shown with its leading zeros."""
 _ESCAPED_CONTROL = re.compile("_x(00[01][0-9A-Fa-f])_")
 
 
@@ -92,7 +94,7 @@ class SheetTable(GridTable):
                 if number >= first:
                     break
                 yield number, values
-        if first not in (_MAX_SHEET_ROWS + 1, self._totals_row):
+        if first <= _MAX_SHEET_ROWS and not 0 < self._footer_row <= first:
             raise DataError(
                 f"{self.place(first)}: {self._header.names[place]!r} has a formula whose value was never computed: open "
                 "the file in Excel or LibreOffice, and save it again"
@@ -123,7 +125,7 @@ class SheetTable(GridTable):
 
 def _cells_of(sheet: Any) -> Rows:
     sheet.reset_dimensions()  # some programs declare a wrong size
-    with closing(sheet.iter_rows(values_only=True)) as every:
+    with closing(sheet.iter_rows()) as every:
         rows = enumerate(islice(every, _MAX_SHEET_ROWS), 1)
         while True:
             with warnings.catch_warnings(
@@ -133,12 +135,16 @@ def _cells_of(sheet: Any) -> Rows:
             if not batch:
                 return
             for number, cells in batch:
-                yield number, [_unescaped(cell) if isinstance(cell, str) else cell for cell in cells]
+                yield number, [*map(_value_of, cells)]
 
 
-def _unescaped(text: str) -> str:
-    """Excel stores a carriage return as `_x000D_`."""
-    return _ESCAPED_CONTROL.sub(lambda found: chr(int(found[1], 16)), text)
+def _value_of(cell: Any) -> Any:
+    value = cell.value
+    if isinstance(value, str):  # Excel stores a carriage return as `_x000D_`
+        return _ESCAPED_CONTROL.sub(lambda found: chr(int(found[1], 16)), value)
+    if type(value) is int and value >= 0 and cell.has_style and _PADDED.fullmatch(cell.number_format):
+        return str(value).zfill(len(cell.number_format))
+    return value
 
 
 @contextmanager

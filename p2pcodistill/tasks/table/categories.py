@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import unicodedata
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -13,6 +14,8 @@ from p2pcodistill.data.values import ANSWERS, ANSWERS_IF_ASKED, answer_of, spell
 SPELLING = 2
 """How categories that are not listed are spelt before they are hashed; see `unlisted_category`."""
 _MAX_CODE_DIGITS = 10
+_KEPT_AS_TEXT = re.compile(r"""\s*(?:="([^"]+)"|'(\d+))\s*""")
+"""How exports keep Excel from dropping leading zeros."""
 
 
 def unlisted_category(text: str, spelling: int = SPELLING) -> str:
@@ -24,7 +27,7 @@ def unlisted_category(text: str, spelling: int = SPELLING) -> str:
         text = "".join(
             each for each in text if each.isspace() or unicodedata.category(each) not in ("Cc", "Cf")
         )
-    plain = spelling_of(text)
+    plain = spelling_of(kept[1] or kept[2] if (kept := _KEPT_AS_TEXT.fullmatch(text)) else text)
     plain = plain[:-1] if plain[-1:] == "." and plain[-2:-1].isalpha() else plain
     return plain if (answer := answer_of(plain)) is None else str(answer).lower()
 
@@ -57,7 +60,7 @@ def trained_answer(category: str, is_trained: Callable[[str], bool]) -> str | No
     """The same answer, in the spelling in which a model has learnt both yes and no; None if there is none."""
     if (answer := answer_of(category, is_asked=True)) is None:
         return None
-    pairs = (pair for pair in (*ANSWERS, *ANSWERS_IF_ASKED) if all(map(is_trained, pair)))
+    pairs = (pair for pair in (*ANSWERS, *ANSWERS_IF_ASKED, ("j", "false")) if all(map(is_trained, pair)))
     return next((yes if answer else no for yes, no in pairs), None)
 
 

@@ -35,6 +35,10 @@ _NAME_OF_CODES = re.compile(
     r"(?:^|[\W_])(?:zip|plz|postal|icd\d*|cpt|drg|ops|snomed|loinc|(?:zip|post)?code)(?:$|[\W_])"
 )
 _LIMIT = re.compile(r"\s*[<>≤≥]=?\s*[\d.,]+\s*")
+_SPACED_UNIT = re.compile(r"[+-]?[\d.,]+(?: \D.*|%)")
+_MARKED_NUMBER = re.compile(r"[^\w<>≤≥]{0,3}\d[\d.,]*(?: ?/ ?\d+)?\W{0,3}")
+_COUNTED_DATES = ((36_526, 49_310), (1e9, 2e9), (1e12, 2e12))
+"""The years from 2000 to about 2035 in Excel's days, and in Unix's seconds and milliseconds."""
 _LEADING_ZERO = re.compile(r"\s*0\d")
 _BETWEEN_WORDS = re.compile(r"(?<=\w)[\s_.-]+(?=[^\W\d])")
 _DATES = "leave it out with task.ignored_columns, or replace it by a number that means the same for new rows, such as an age"
@@ -43,11 +47,14 @@ _DATES = "leave it out with task.ignored_columns, or replace it by a number that
 def numbers_in_disguise(name: str, sample: Sample) -> str | None:
     """The doubt about a column of texts that should be one of numbers, if it is one."""
     texts = sample.texts
+    if _most_match(_DATE, texts):
+        return None
     with_units = [parts for parts in map(split_unit, texts) if parts]
     units = Counter(unit for _, unit in with_units)
     if (
         len(with_units) + len(sample.numbers) >= _MOST * len(texts)
-        and len({number for number, _ in with_units}) >= _MIN_DISTINCT
+        and len({number for number, _ in with_units})
+        >= (3 if _most_match(_SPACED_UNIT, texts) else _MIN_DISTINCT)
         and (len(units) == 1 or (len(units) <= 3 and max(map(len, units)) > 1))
     ):
         if len({*map(simplified, units)}) > 1:
@@ -61,6 +68,9 @@ def numbers_in_disguise(name: str, sample: Sample) -> str | None:
         return f"has numbers and limits of detection: set task.format.values = {example} to read them"
     if num_distinct >= 2 * _MIN_DISTINCT and not sample.has_numbers and _are_measured(sample):
         return "has numbers among texts: map the texts to numbers or to gaps in task.format.values"
+    is_marked = len(sample.numbers) < len(texts) and _most_match(_MARKED_NUMBER, texts)
+    if is_marked and len({*texts}) >= _MIN_DISTINCT:
+        return "has numbers with marks, such as (5), 5- or 120/80: write one plain number in each cell"
     return None
 
 
@@ -104,6 +114,9 @@ def doubts_of_numbers(name: str, sample: Sample, *, is_declared: bool) -> Iterat
         )
         is_whole = all(number.is_integer() for number in counts)
         is_date = _NAME_OF_DATES.search(name) is not None and min(counts) > 3000
+        is_date |= len(counts) >= _MIN_DISTINCT and any(
+            low < min(counts) and max(counts) < high for low, high in _COUNTED_DATES
+        )
         if is_date or (is_whole and all(_DATE_AS_NUMBER.fullmatch(f"{number:.0f}") for number in counts)):
             yield f"counts as numbers, but seems to have dates: {_DATES}"
             return

@@ -31,7 +31,9 @@ class Sample:
             self._labelled.add(value.code)
         # Yes and no can be read as numbers, but do not make a column one of numbers.
         if number is not None and (
-            isinstance(value, Labelled) or not text[-1:].isalpha() or answer_of(simplified(text)) is None
+            isinstance(value, Labelled)
+            or not text.rstrip()[-1:].isalpha()
+            or answer_of(simplified(text)) is None
         ):
             self.numbers.append(number)
         return True

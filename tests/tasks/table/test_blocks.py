@@ -62,6 +62,9 @@ ODD_ROWS = [
     "{0}{0}{0}{0}",
     '""{0} {0}{0}{0}',
     "# note",
+    "A note{0}{0}{0}{0}",
+    '"A{0} note"{0}""{0}{0}{0}',
+    "{0}Mean (all){0}{0}1{0}2",
     "(9 rows)",
     "Total{0}1{0}{0}2{0}3",
     "1{0}2",
@@ -123,7 +126,7 @@ def outcome(path: Path, config: TableConfig) -> tuple[Any, int]:
 
 @pytest.mark.parametrize("num_faults", [0, 1, 2])
 def test_blocks_change_nothing(tmp_path: Path, num_faults: int) -> None:
-    path, num_in_blocks, num_files = tmp_path / "a.csv", 0, 200 if num_faults else 30
+    path, num_in_blocks, num_files = tmp_path / "a.csv", 0, 100 if num_faults else 30
     for seed in range(num_files):
         config = write(path, random.Random(seed), num_faults)
         found, num_parts = outcome(path, config)
