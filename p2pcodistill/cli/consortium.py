@@ -78,6 +78,7 @@ def add_consortium(commands: Commands) -> None:
     add_lead_file(invite)
     invite.set_defaults(call=_calling("leading", "invite"))
 
+    _add_continue(commands)
     _add_hand_over(commands)
 
     members = commands.add_parser(
@@ -92,6 +93,29 @@ def add_consortium(commands: Commands) -> None:
     )
     pin.add_argument("--unpin", action="store_true", help="accept the lead's changes again")
     members.set_defaults(call=_calling("accept", "show_members"))
+
+
+def _add_continue(commands: Commands) -> None:
+    go_on = commands.add_parser(
+        "continue",
+        help="go on from the last global model, with new rows, more steps or new members",
+        description="Begin the next stage of a run. With a lead, the lead signs the run's file for it, and every site "
+        "accepts that file. Without one, every site runs this on its own file. Then start the nodes as usual.",
+    )
+    add_lead_file(go_on)
+    go_on.add_argument(
+        "--steps",
+        metavar="STEPS",
+        type=int,
+        help="optimizer steps of this stage (default: as in the last one)",
+    )
+    go_on.add_argument(
+        "--stage",
+        metavar="NUMBER",
+        type=int,
+        help="its number (default: the one after that of the run folder)",
+    )
+    go_on.set_defaults(call=_calling("continue_run", "continue_run"))
 
 
 def _add_hand_over(commands: Commands) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import tomllib
 from collections.abc import Mapping
@@ -47,16 +48,18 @@ def write_site_file(path: Path, table: Mapping[str, Any], *, run: str) -> None:
     write_durably(path, (_HEAD.format(name=table["name"], run=run) + tomli_w.dumps(filled)).encode())
 
 
-def set_key(path: Path, dotted_key: str, value: str | None) -> None:
+def set_key(path: Path, dotted_key: str, value: str | int | None) -> None:
     """Set a key of a site's file, or remove it (None), and leave all other lines as they are. Raises ConfigError."""
     table, _, key = dotted_key.rpartition(".")
     expected = load_toml(path)
-    inner = expected[table] if table else expected
+    is_new = bool(table) and table not in expected
+    inner = expected.setdefault(table, {}) if table else expected
     if inner.get(key) == value:
         return
     inner.pop(key, None)
     inner |= {} if value is None else {key: value}
     text = decode(path.read_bytes(), path, error=ConfigError).replace("\r\n", "\n").removesuffix("\n") + "\n"
+    text += f"\n[{table}]\n" * is_new
     head = re.search(rf"(?m)^[ \t]*\[[ \t]*{table}[ \t]*\].*\n" if table else "^", text)
     if head is not None:
         following = re.compile(r"(?m)^[ \t]*\[").search(text, head.end())
@@ -69,7 +72,7 @@ def set_key(path: Path, dotted_key: str, value: str | None) -> None:
     except tomllib.TOMLDecodeError:
         is_as_meant = False
     if not is_as_meant:
-        what = f"remove {dotted_key}" if value is None else f'set {dotted_key} = "{value}"'
+        what = f"remove {dotted_key}" if value is None else f"set {dotted_key} = {json.dumps(value)}"
         raise ConfigError(
             f"{path} is laid out in a way that this command cannot change: {what} there by hand"
         )

@@ -141,7 +141,8 @@ class Ending:
         if names := unsettled(fellows.notes):
             return (
                 f"{', '.join(names)} trained without hearing of some members, and has to make room for what these have "
-                "learnt: run the same command again at all sites, at the same time"
+                "learnt: run the same command again at all sites, at the same time. If one has left for good, the others "
+                "mend the sum by training on: see `p2pcodistill continue --help`"
             )
         if names := fellows.oversized():
             return (

@@ -1,0 +1,101 @@
+"""`continue` leads all sites into the next stage, in which the run folder takes other rows, steps and members."""
+
+import tomllib
+from pathlib import Path
+
+import pytest
+from consortium.conftest import Desks
+
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import load_toml, parse_model
+from p2pcodistill.consortium.standing import Standing
+from p2pcodistill.errors import RunFolderError
+from p2pcodistill.identity import Identity
+from p2pcodistill.node.attempts import Attempts
+from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.runfolder import RunPaths
+
+BY_HAND = """name = "north"  # ours
+[global_model]
+[task]
+name = "table"
+data = ["notes.csv"]
+label_column = "label"
+"""
+
+
+def start_once(file: Path) -> SitePlan:
+    """What a node does with its run folder."""
+    if "consortium" in load_toml(file):
+        config, standing = Standing.of_file(file)
+        config = standing.among_members(config)
+    else:
+        config = parse_model(NodeConfig, load_toml(file), source="test")
+    plan = SitePlan(config, base_folder=file.parent)
+    plan.open_run_folder().close()
+    return plan
+
+
+@pytest.fixture
+def by_hand(desks: Desks) -> Path:
+    file = desks.folder("north") / "north.toml"
+    file.write_text(BY_HAND)
+    Identity.generate().save(file.with_suffix(".key"))
+    return file
+
+
+def test_the_lead_signs_the_next_stage_and_a_site_accepts_it(desks: Desks, nobody_answers: None) -> None:
+    desks.lead()
+    desks.admit(desks.accept("tokyo").split()[-1])
+    desks.accept("tokyo", "")
+    files = [desks.folder(name) / f"{name}.toml" for name in ("berlin", "tokyo")]
+    for file in files:
+        start_once(file)
+    assert "only the lead" in desks.refuse("tokyo", "continue tokyo.toml")
+    for _ in range(2):
+        assert "stage 2" in desks.do("berlin", "continue berlin.toml --steps 70").err
+    shown = desks.do("tokyo", f"accept {desks.mail('tokyo')} --name tokyo")
+    assert "+ global_model.stage = 2" in shown.err
+    for file in files:
+        spec = start_once(file).group_spec(RunPaths(Path()), link_address="", link_token="")
+        assert (spec.global_model.stage, spec.training.num_steps) == (2, 70)
+
+
+def test_without_a_lead_each_site_changes_its_own_file(desks: Desks, by_hand: Path) -> None:
+    assert "--stage 2" in desks.refuse("north", "continue north.toml")
+    start_once(by_hand)
+    by_hand.write_text(BY_HAND.replace("notes.csv", "more.csv"))
+    with pytest.raises(RunFolderError, match="p2pcodistill continue"):
+        start_once(by_hand)
+    assert "num_steps" in desks.refuse("north", "continue north.toml --steps -3")
+    desks.do("north", "continue north.toml --steps 900")
+    table = tomllib.loads(by_hand.read_text())
+    assert (table["global_model"], table["training"]) == ({"stage": 2}, {"num_steps": 900})
+    assert "# ours" in by_hand.read_text()
+    start_once(by_hand)
+    assert "stage 2 already" in desks.refuse("north", "continue north.toml --stage 2")
+
+
+def test_a_later_stage_keeps_its_model_and_never_goes_back(desks: Desks, by_hand: Path) -> None:
+    start_once(by_hand)
+    desks.do("north", "continue north.toml")
+    by_hand.write_text(by_hand.read_text() + "hidden_sizes = [8]\n")
+    with pytest.raises(RunFolderError, match="hidden_sizes"):
+        start_once(by_hand)
+    by_hand.write_text(by_hand.read_text().removesuffix("hidden_sizes = [8]\n"))
+    start_once(by_hand)
+    by_hand.write_text(BY_HAND)
+    with pytest.raises(RunFolderError, match="stage was 2"):
+        start_once(by_hand)
+
+
+def test_training_checkpoints_go_once_for_each_stage(tmp_path: Path) -> None:
+    paths = RunPaths(tmp_path)
+    checkpoint, other = paths.training / "step-00000250", paths.training / "pretrained-commit.json"
+    checkpoint.mkdir(parents=True)
+    other.touch()
+    for stage, is_kept in [(1, True), (2, False), (2, True)]:
+        checkpoint.mkdir(exist_ok=True)
+        Attempts(paths).enter(stage)
+        assert (checkpoint.exists(), other.exists()) == (is_kept, True)
+    assert Attempts(paths).number == 1
