@@ -27,7 +27,8 @@ def add_compare(commands: Commands) -> None:
         "compare",
         help="try on one table whether training together pays",
         description="Deal the rows of a table to simulated sites. Train each site alone, all by FedAvg, all with the\n"
-        "global model, and one model on the pooled data. Report how good each is, site by site.",
+        "global model, and one model on the pooled data. Codistil each site's own model from the global\n"
+        "one. Report how good each is, site by site.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )

@@ -9,6 +9,7 @@ from pathlib import Path
 from p2pcodistill.cli.compare import add_compare
 from p2pcodistill.cli.evaluate import add_evaluate
 from p2pcodistill.cli.job import add_job
+from p2pcodistill.cli.own_model import add_own_model
 from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.cli.predict import add_predict
 from p2pcodistill.cli.privacy import add_privacy
@@ -85,6 +86,7 @@ def add_tools(commands: Commands) -> None:
     """Add these commands to those of the command line."""
     add_evaluate(commands)
     add_predict(commands)
+    add_own_model(commands)
     add_privacy(commands)
     add_compare(commands)
     add_job(commands)

@@ -33,6 +33,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="files or folders, of the kinds that the task trains on",
     )
     parser.add_argument(
+        "--recommended",
+        action="store_true",
+        help="of a run's models, take the one that is recommended at this site, and not the global one",
+    )
+    parser.add_argument(
         "--set",
         metavar="KEY=VALUE",
         action="append",
@@ -59,9 +64,14 @@ def data_of(options: argparse.Namespace) -> list[Path]:
 
 def load_model(options: argparse.Namespace) -> SavedModel:
     """The model that the command names, on its device. Raises ConfigError."""
+    from p2pcodistill.codistill.recommendation import find_recommended
     from p2pcodistill.tasks.model_folder import find_model
 
-    config, path = find_model(options.model, options.set)
+    named = options.model
+    if options.recommended:
+        named = find_recommended(named)
+        print(escaped(f"p2pcodistill: the recommended model is {named}"), file=sys.stderr)
+    config, path = find_model(named, options.set)
     _tell_of_local_base(config, path, options.set)
 
     import torch

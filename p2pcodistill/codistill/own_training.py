@@ -7,7 +7,7 @@ import hashlib
 import logging
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +22,7 @@ from p2pcodistill.codistill.recommendation import recommend
 from p2pcodistill.files.atomic import sync
 from p2pcodistill.metrics.choice import GLOBAL, OWN, RowLosses, compare_models
 from p2pcodistill.teachers.part import ModelPart
+from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import OwnModelAdvanced, WorkerWarned
 
 SAVING_INTERVAL_S = 30.0
@@ -100,23 +101,34 @@ def shift_last_bias(codistiller: Codistiller) -> None:
         own[name].add_(cut.to(own[name]))
 
 
+def own_steps(share: float, run_steps: int) -> int:
+    """The updates of the own model, at this `global_model.own_model_share`."""
+    return math.ceil(round(share * run_steps, 6))
+
+
 def make_own_model(
-    codistiller: Codistiller, loop: Loop, *, run_steps: int, digest: str, folder: Path
+    codistiller: Codistiller,
+    loop: Loop,
+    *,
+    num_steps: int,
+    digest: str,
+    folder: Path,
+    report: Callable[[Event], None] | None = None,
 ) -> Measured | None:
-    """On every rank: train the site's own model for its share of the `run_steps`, save it and evaluate it.
+    """On every rank: train the site's own model for `num_steps`, save it and evaluate it. Events go to `report` or the node.
 
     The model holds the global one before and afterwards. `folder` keeps the progress, which only counts for the global model
     with this `digest`; that of rank 0 is taken. Returns None if the node has asked to stop, or after a warning if it failed:
     the global model must not be lost for that. With several ranks, errors are raised, as the others cannot go on.
     """
-    num_steps = math.ceil(round(codistiller.own_model_share * run_steps, 6))
+    report = report or codistiller.report
     try:
         with (
             _restored(codistiller.context.teachers.student, loop.groups),
             loop.student_of(codistiller) as own,
         ):
             progress = _Progress(codistiller, loop, folder, f"{digest} {num_steps} {[*loop.peak_rates]}")
-            if not _train(codistiller, loop, progress, num_steps):
+            if not _train(codistiller, loop, progress, num_steps, report):
                 return None
             own.finish()
             if _is_finite(codistiller):
@@ -133,7 +145,7 @@ def make_own_model(
         why = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
     warning = f"there is no own model ({why}): use the global one; global_model.own_model_share = 0 saves the attempt"
     _logger.warning("%s", warning)
-    codistiller.report(WorkerWarned(warning))
+    report(WorkerWarned(warning))
     return None
 
 
@@ -151,10 +163,12 @@ def is_told_to_stop(codistiller: Codistiller) -> bool:
     return bool(codistiller.context.ranks.range_of(codistiller.hears_stop())[1])
 
 
-def _train(codistiller: Codistiller, loop: Loop, progress: _Progress, num_steps: int) -> bool:
+def _train(
+    codistiller: Codistiller, loop: Loop, progress: _Progress, num_steps: int, report: Callable[[Event], None]
+) -> bool:
     """Returns whether it has made all steps."""
     first = progress.load()
-    codistiller.report(OwnModelAdvanced(first, num_steps))
+    report(OwnModelAdvanced(first, num_steps))
     for step in range(first, num_steps):
         if is_told_to_stop(codistiller):
             progress.save(step)
@@ -165,7 +179,7 @@ def _train(codistiller: Codistiller, loop: Loop, progress: _Progress, num_steps:
         if step + 1 == num_steps or progress.is_due():
             progress.save(step + 1, is_last=step + 1 == num_steps)
         if (num_steps - step - 1) % max(1, num_steps // _NUM_REPORTS) == 0:
-            codistiller.report(OwnModelAdvanced(step + 1, num_steps))
+            report(OwnModelAdvanced(step + 1, num_steps))
     return True
 
 

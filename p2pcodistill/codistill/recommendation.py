@@ -70,6 +70,8 @@ def find_recommended(run_folder: Path) -> Path:
         raise ConfigError(f"{file} is corrupted: run the site again, which writes it anew") from None
     if version != _VERSION:
         raise ConfigError(f"{file} was written by a newer release of p2pcodistill: update this one")
+    if not told["place"]:
+        raise ConfigError(f"--recommended: {file} recommends the model that your script has saved: name that")
     if digest != digest_in(run_folder / "model", run_folder):
         raise ConfigError(f"{file} is about another global model: run the site again, which writes it anew")
     return place

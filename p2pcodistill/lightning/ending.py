@@ -21,6 +21,7 @@ from p2pcodistill.codistill.own_training import (
     Measured,
     is_told_to_stop,
     make_own_model,
+    own_steps,
     recommend_one,
     shift_last_bias,
     student_of,
@@ -53,7 +54,7 @@ def save_results(trainer: Trainer, pl_module: LightningModule) -> None:
     own = make_own_model(
         codistiller,
         loop,
-        run_steps=codistiller.num_steps,
+        num_steps=own_steps(codistiller.own_model_share, codistiller.num_steps),
         digest=finished.digest if finished else "",
         folder=path.with_name(f"{OWN_MODEL_NAME}-progress"),
     )

@@ -64,7 +64,7 @@ def compare_models(
     for first, second in itertools.combinations(usable, 2):
         one, other = models[first], models[second]
         if isinstance(one, RowLosses) and isinstance(other, RowLosses):
-            differences[first, second] = paired_loss_difference(one, other)
+            differences[first, second] = paired_loss_difference(one, other, num_folds=num_folds)
         else:
             differences[first, second] = Difference(losses[first] - losses[second])
     joint = OWN if OWN in usable or (OWN in models and GLOBAL not in usable) else GLOBAL

@@ -5,6 +5,7 @@ Axes of arrays: N rows, G groups of rows, C sums, R resamples.
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable
 from typing import Any, TypeAlias
@@ -27,10 +28,14 @@ def groups_of(num_rows: int) -> NDArray[np.int64]:
 
 def resample(sums_GC: Array) -> Array:
     """The sums_RC over groups that are drawn with replacement."""
-    num_groups = len(sums_GC)
-    draws_RG = np.random.default_rng(1).multinomial(num_groups, [1 / num_groups] * num_groups, _NUM_RESAMPLES)
-    sums_RC: Array = draws_RG.astype(np.float64) @ sums_GC
+    sums_RC: Array = _draws(len(sums_GC)).astype(np.float64) @ sums_GC
     return sums_RC
+
+
+@functools.lru_cache(maxsize=2)
+def _draws(num_groups: int) -> Array:
+    draws_RG = np.random.default_rng(1).multinomial(num_groups, [1 / num_groups] * num_groups, _NUM_RESAMPLES)
+    return draws_RG.astype(np.int16)
 
 
 def bootstrap(counts_NC: ArrayLike, statistic: Callable[[Array], float]) -> Estimate:

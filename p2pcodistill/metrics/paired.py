@@ -54,11 +54,12 @@ class Difference:
     interval: tuple[float, float] | None = None
 
 
-def paired_loss_difference(one: RowLosses, other: RowLosses) -> Difference:
+def paired_loss_difference(one: RowLosses, other: RowLosses, *, num_folds: int = 0) -> Difference:
     """The mean loss of `one` minus that of `other`, both finite and on the same rows.
 
     A few rows often make up most of such a difference. So the interval is the studentised bootstrap's, which allows for
-    skew, and at least the normal one.
+    skew, and at least the normal one. In cross-validation with `num_folds`, each row has also trained the models of the
+    other folds. That about doubles the variance, which is corrected as by Nadeau and Bengio (2003).
     """
     differences_U = np.asarray(one.losses_N, np.float64) - other.losses_N
     counts_U = np.ones(len(differences_U)) if one.counts_N is None else np.asarray(one.counts_N, np.float64)
@@ -71,6 +72,8 @@ def paired_loss_difference(one: RowLosses, other: RowLosses) -> Difference:
     residuals_U = differences_U - value * counts_U
     spread = float(np.linalg.norm(residuals_U))
     error = spread / float(counts_U.sum()) * math.sqrt(num_units / (num_units - 1))
+    if num_folds > 1:
+        error *= math.sqrt(1 + num_folds / (num_folds - 1))
     if num_units < MIN_UNITS or _num_events(one) < MIN_EVENTS:
         return Difference(value, error)
     lowest, highest = _quantiles_of_t(residuals_U / spread, counts_U) if spread else (0.0, 0.0)

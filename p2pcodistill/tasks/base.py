@@ -52,10 +52,7 @@ class Predictions:
 class Task(Protocol):
     """One rank's data, and what to do with it.
 
-    These attributes are optional: `published`, `shared`, `outputs` and `class_axis`, which are passed to
-    `group.joining.join`; `fine_tuning` (see `FineTuning`); `num_held_out`, the site's validation examples, without which
-    its figures have no interval and stay off its card; and for the global model, `num_examples`, the site's training
-    examples, and `class_counts`, how many of them each class has.
+    `tasks.offers.Offers` lists the attributes that it may have besides.
     """
 
     def make_model(self) -> nn.Module:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from p2pcodistill.codistill.own_training import Measured, is_told_to_stop, make_own_model
+from p2pcodistill.codistill.own_training import Measured, is_told_to_stop, make_own_model, own_steps
 from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN
 from p2pcodistill.telemetry.training_events import WorkerWarned
 from p2pcodistill.trainer.baseline import train_baseline
 from p2pcodistill.trainer.loop import Training
-from p2pcodistill.trainer.own_loop import OwnLoop
+from p2pcodistill.trainer.own_loop import PROGRESS_FOLDER, OwnLoop
 from p2pcodistill.trainer.verdict import announce, choose, measure
 
 
@@ -35,10 +35,16 @@ def codistil_own_model(training: Training) -> Measured | None:
     spec, (rank, num_ranks) = training.learner.spec, training.codistiller.context.ranks.place
     return make_own_model(
         training.codistiller,
-        OwnLoop(training.learner, training.student, rank=rank, num_ranks=num_ranks),
-        run_steps=spec.training.num_steps,
+        OwnLoop(
+            training.learner,
+            training.student,
+            shift_K=training.codistiller.logit_shift,
+            rank=rank,
+            num_ranks=num_ranks,
+        ),
+        num_steps=own_steps(training.codistiller.own_model_share, spec.training.num_steps),
         digest=_digest_of(training),
-        folder=spec.training_folder / "own-model",
+        folder=spec.training_folder / PROGRESS_FOLDER,
     )
 
 

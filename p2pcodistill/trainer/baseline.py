@@ -26,6 +26,7 @@ from p2pcodistill.trainer.model_file import save_model
 from p2pcodistill.trainer.verdict import measure
 
 _NUM_LENGTHS = 10
+_BEST_FILE = "best.safetensors"
 _ROW_FIELDS = ("losses_N", "probabilities_NK", "labels_N", "groups_N", "counts_N")
 
 
@@ -55,6 +56,12 @@ def train_baseline(finished: Training) -> Measured | None:
         return None
     best.try_model()
     return best.measured
+
+
+def finished_baseline(spec: GroupSpec) -> Measured | None:
+    """What `train_baseline` has returned for the run of `spec`; None if it has not come to its end."""
+    folder = spec.training_folder / BASELINE_FOLDER
+    return _read(folder / _BEST_FILE) if (folder / f"step-{spec.training.num_steps:08}").exists() else None
 
 
 def _lone_spec(spec: GroupSpec, folder: Path, *, is_lead: bool) -> GroupSpec:
@@ -88,8 +95,8 @@ class _Best:
 
     def __init__(self, alone: Training, path: Path) -> None:
         self._alone, self._path = alone, path
-        self._file = alone.learner.spec.training_folder / "best.safetensors"
-        self.measured = self._read() if path.exists() or path.with_suffix("").exists() else None
+        self._file = alone.learner.spec.training_folder / _BEST_FILE
+        self.measured = _read(self._file) if path.exists() or path.with_suffix("").exists() else None
 
     def try_model(self) -> None:
         if not self._alone.is_lead:
@@ -110,13 +117,14 @@ class _Best:
                 arrays[name] = np.ascontiguousarray(array)
         write_durably(self._file, save(arrays))
 
-    def _read(self) -> Measured | None:
-        try:
-            with safe_open(self._file, framework="numpy") as file:
-                arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-        except (SafetensorError, OSError):
-            return None
-        rows = {name: arrays.pop(name) for name in _ROW_FIELDS if name in arrays}
-        loss = float(arrays.pop("loss")[0])
-        metrics = {name.removeprefix("metric."): float(value[0]) for name, value in arrays.items()}
-        return Measured(RowLosses(**rows) if rows else loss, metrics)
+
+def _read(path: Path) -> Measured | None:
+    try:
+        with safe_open(path, framework="numpy") as file:
+            arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+    except (SafetensorError, OSError):
+        return None
+    rows = {name: arrays.pop(name) for name in _ROW_FIELDS if name in arrays}
+    loss = float(arrays.pop("loss")[0])
+    metrics = {name.removeprefix("metric."): float(value[0]) for name, value in arrays.items()}
+    return Measured(RowLosses(**rows) if rows else loss, metrics)

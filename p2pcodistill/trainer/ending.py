@@ -13,6 +13,7 @@ from p2pcodistill.strategies.global_model import harm
 from p2pcodistill.strategies.global_model.description import describe_global_model
 from p2pcodistill.trainer.learner import Learner
 from p2pcodistill.trainer.model_file import folder_of, save_model
+from p2pcodistill.trainer.own_loop import keep_logit_shift
 from p2pcodistill.trainer.predictions import save_predictions
 from p2pcodistill.trainer.verdict import forget_own_model
 
@@ -47,4 +48,5 @@ class Ending:
         save_model(model, self._path, learner.offers.fine_tuning)
         save_predictions(learner.predict(model), self._path.with_name(PREDICTIONS_FILE))
         if finished is not None:
+            keep_logit_shift(learner.spec, finished.digest, self._codistiller.logit_shift)
             describe_global_model(folder_of(self._path), finished)

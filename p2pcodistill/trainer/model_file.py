@@ -46,6 +46,11 @@ def save_model(model: nn.Module, path: Path, fine_tuning: FineTuning | None) -> 
     partial.replace(folder)
 
 
+def saved_as(path: Path) -> Path:
+    """The file or folder that `save_model` has written to `path`."""
+    return path.with_suffix("") if path.with_suffix("").is_dir() else path
+
+
 def folder_of(path: Path) -> Path:
     """The folder that holds what `save_model` has written to `path`."""
     return path.with_suffix("") if path.with_suffix("").is_dir() else path.parent

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.own_model import OwnModel
 from p2pcodistill.codistill.own_training import Measured, student_of
+from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.runfolder import OWN_MODEL_FILE
 from p2pcodistill.teachers.bank import State, map_tensors
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
@@ -22,12 +26,44 @@ from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_st
 from p2pcodistill.trainer.rng import random_states, restore_random_states, seed_random_states
 from p2pcodistill.trainer.verdict import PRIVATE_NOTICE, PRIVATE_NOTICE_FILE, measure
 
+PROGRESS_FOLDER = "own-model"
+_SHIFT_FILE = "logit-shift.json"
+
+
+def keep_logit_shift(spec: GroupSpec, digest: str, shift_K: Tensor | None) -> None:
+    """Note how the site's class frequencies differ from those of the global model with this `digest`."""
+    if shift_K is not None:
+        spec.training_folder.mkdir(exist_ok=True)
+        write_durably(spec.training_folder / _SHIFT_FILE, json.dumps({digest: shift_K.tolist()}).encode())
+
+
+def read_logit_shift(spec: GroupSpec, digest: str) -> Tensor | None:
+    """What `keep_logit_shift` has noted for that model, if anything."""
+    try:
+        return torch.tensor(
+            json.loads((spec.training_folder / _SHIFT_FILE).read_bytes())[digest], device="cpu"
+        )
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
 
 class OwnLoop:
-    """Implements `own_training.Loop`. `student` is the learner's model, wrapped for this `rank` of `num_ranks`."""
+    """Implements `own_training.Loop`. `student` is the learner's model, wrapped for this `rank` of `num_ranks`.
 
-    def __init__(self, learner: Learner, student: nn.Module, *, rank: int = 0, num_ranks: int = 1) -> None:
+    `shift_K` gives the logits the site's class frequencies.
+    """
+
+    def __init__(
+        self,
+        learner: Learner,
+        student: nn.Module,
+        *,
+        shift_K: Tensor | None,
+        rank: int = 0,
+        num_ranks: int = 1,
+    ) -> None:
         self._learner, self._student, self._rank = learner, student, rank
+        self._shift_K = shift_K
         self._config = config = learner.spec.training
         self._optimizer = make_optimizer(config, learner.model)
         set_step(self._optimizer, config, max(0, config.num_steps - 1))  # for the weight decay of the end
@@ -46,7 +82,7 @@ class OwnLoop:
     @contextlib.contextmanager
     def student_of(self, codistiller: Codistiller) -> Iterator[OwnModel]:
         """Teacher and student begin with the site's class frequencies."""
-        with self._learner.bias.shifted(codistiller.logit_shift):
+        with self._learner.bias.shifted(self._shift_K):
             self._own = student_of(codistiller)
             seed_random_states(self._config.seed + 1, self._rank)
             try:

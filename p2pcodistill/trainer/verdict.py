@@ -14,6 +14,7 @@ from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN, Choice, RowLosses, co
 from p2pcodistill.runfolder import BASELINE_FOLDER, OWN_MODEL_FILE, RECOMMENDATION_FILE, RunPaths
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.trainer.learner import Learner
+from p2pcodistill.trainer.model_file import saved_as
 
 PRIVATE_NOTICE_FILE = "DO-NOT-SHARE.txt"
 PRIVATE_NOTICE = (
@@ -62,19 +63,24 @@ def _has_log_loss(learner: Learner) -> bool:
     return learner.offers.outputs == "classes"
 
 
-def announce(choice: Choice, run_folder: Path, digest: str, report: Callable[[Event], None]) -> None:
+def announce(
+    choice: Choice,
+    run_folder: Path,
+    digest: str,
+    report: Callable[[Event], None],
+    *,
+    global_model: Path | None = None,
+) -> None:
     """Once the models are saved in `run_folder`: write the recommendation there, and `report` it.
 
-    `digest` is that of the global model; "" without one. Raises OSError.
+    `digest` is that of the global model; "" without one. `global_model` says where that is, if elsewhere. Raises OSError.
     """
     files = {
-        GLOBAL: RunPaths(run_folder).model,
+        GLOBAL: global_model or RunPaths(run_folder).model,
         OWN: run_folder / OWN_MODEL_FILE,
         LONE: RunPaths(run_folder / BASELINE_FOLDER).model,
     }
-    places = {
-        name: file.with_suffix("") if file.with_suffix("").is_dir() else file for name, file in files.items()
-    }
+    places = {name: saved_as(file) for name, file in files.items()}
     recommend(choice, run_folder / RECOMMENDATION_FILE, places, digest, report)
 
 

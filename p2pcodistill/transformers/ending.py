@@ -15,6 +15,7 @@ from p2pcodistill.codistill.own_training import (
     Measured,
     is_told_to_stop,
     make_own_model,
+    own_steps,
     recommend_one,
     shift_last_bias,
     student_of,
@@ -60,7 +61,7 @@ def _end_at_home(trainer: Any, global_loss: float) -> None:
     own = make_own_model(
         codistiller,
         _OwnLoop(trainer, folder),
-        run_steps=trainer.state.max_steps,
+        num_steps=own_steps(codistiller.own_model_share, trainer.state.max_steps),
         digest=digest,
         folder=output / f"_{OWN_MODEL_FOLDER}-progress",
     )

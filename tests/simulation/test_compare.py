@@ -98,9 +98,14 @@ def test_the_command_reports_each_arm_at_each_site(
     results = json.loads(next(tmp_path.glob("runs/compare-*/comparison.json")).read_text())
     assert (results["metric"], [*results["values"]]) == ("accuracy", ["St.-Mary-s", "north", "all sites"])
     overall = {arm: values[0] for arm, values in results["values"]["all sites"].items()}
-    assert [*overall] == ["alone", "fedavg", "global-model", "pooled"]
+    assert [*overall] == ["alone", "fedavg", "global-model", "own-model", "pooled"]
     assert overall["global-model"] > max(0.9, overall["alone"])
-    assert "too few rows" in capsys.readouterr().out
+    sites = [by_arm for row, by_arm in results["log_losses"].items() if row != "all sites"]
+    assert all(of["own-model"] != of["global-model"] for of in sites)
+    num_wins, told = sum(of["own-model"] < of["alone"] for of in sites), capsys.readouterr().out
+    assert (
+        "too few rows" in told and f"beats training alone at {num_wins} of 2 sites in log loss, and" in told
+    )
 
 
 def test_a_file_that_extends_another_has_its_arms_searched(

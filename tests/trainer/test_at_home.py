@@ -145,8 +145,18 @@ def test_a_regression_is_judged_by_its_squared_error_row_by_row(tmp_path: Path) 
     task = {"name": "table", "label_column": "x", "data": [write_rows(tmp_path / "rows.csv", 300)]}
     compared = run(site(tmp_path, task=task), share=5.0)[-1]
     assert (compared.loss_name, compared.recommended) == ("squared error", "own")
-    assert not compared.calibration
+    assert compared.differences["own-global"][2] < 0 and not compared.calibration
+    assert compared.losses["own"] == pytest.approx(compared.metrics["own"]["rmse"] ** 2, rel=1e-4)
     assert compared.metrics["own"]["rmse"] < compared.metrics["global"]["rmse"]
+
+
+def test_the_many_rows_of_a_few_patients_give_no_interval(tmp_path: Path) -> None:
+    header, *lines = Path(write_rows(tmp_path / "rows.csv", 900)).read_text().splitlines()
+    rows = [f"{header},patient", *(f"{line},p{index // 30}" for index, line in enumerate(lines))]
+    (tmp_path / "rows.csv").write_text("\n".join(rows))
+    task = {"name": "table", "classes": [*"abc"], "data": [f"{tmp_path}/rows.csv"], "group_column": "patient"}
+    compared = run(site(tmp_path, task=task))[-1]
+    assert compared.num_rows >= 90 and len(compared.differences["own-global"]) == 1
 
 
 def test_in_a_loop_of_ones_own_the_teacher_holds_the_student_back_and_it_ends_half_way() -> None:

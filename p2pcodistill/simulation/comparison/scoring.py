@@ -5,23 +5,29 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import logging
+import math
 import statistics
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import torch
 
 from p2pcodistill.config.tasks import TaskConfig
-from p2pcodistill.metrics.scores import few_rows_caveat, show
+from p2pcodistill.federation.overview import metric_in_words
+from p2pcodistill.metrics.scores import Scores, few_rows_caveat, show
 from p2pcodistill.runfolder import RunPaths
+from p2pcodistill.simulation.comparison.own_models import OWN_ARM, own_model_of, teaching_arm
 from p2pcodistill.simulation.files import node_files
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.tasks.folder import offered
+from p2pcodistill.trainer.model_file import saved_as
 
 ALL_SITES = "all sites"
+_LOSSES = ("log_loss", "loss")
+_LOWER_IS_BETTER = ("loss", "error", "rmse", "mae", "perplexity", "deviance")
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +37,8 @@ class Results:
     metric: str
     num_test_rows: dict[str, int]
     values: dict[str, dict[str, list[float]]]
+    log_losses: dict[str, dict[str, list[float]]] = field(default_factory=dict)
+    """The same for the log loss, if the task has one besides."""
 
 
 @contextlib.contextmanager
@@ -56,37 +64,52 @@ def score_arms(
 ) -> Results:
     """Test the models in the run `folder` of `scenario`. `tests` has the files of each row.
 
-    In a site's row, that site's model is tested. For `ALL_SITES`, the models of all sites are, and their mean counts.
+    In a site's row, that site's model is tested. For `ALL_SITES`, the models of all sites are, and their mean counts. The
+    own models of the first arm with a global model count as a further arm.
     """
-    found: dict[tuple[str, str, int], list[float]] = defaultdict(list)
-    known: dict[tuple[bytes, str], float] = {}  # sites often end with the same model
-    metrics: list[str] = []
-    num_rows = {}
-    for job in make_jobs(scenario):
-        for place in node_files(job, folder):
-            file = RunPaths(place.run_folder).model
-            path = file.with_suffix("") if file.with_suffix("").is_dir() else file
-            digest, model = _digest_of(path), None
-            for row, data in tests.items():
-                if row not in (ALL_SITES, place.site) and job.arm.of_kind.sites != "one":
-                    continue
+    found: dict[tuple[str, str, int], list[Scores]] = defaultdict(list)
+    known: dict[tuple[bytes, str], Scores] = {}  # sites often end with the same model
+    for arm, seed, site, path in _models(scenario, folder):
+        digest, model = _digest_of(path), None
+        for row, data in tests.items():
+            if site is None or row in (ALL_SITES, site):
                 if (digest, row) not in known:
                     model = model or offered(task.name, "saved", "load")(task, path, torch.device("cpu"))
-                    scores = model.evaluate(data, lambda _num_rows: None)
-                    metrics = metrics or [*scores.metrics]
-                    estimate = scores.metrics.get(metrics[0])
-                    known[digest, row] = float("nan") if estimate is None else estimate.value
-                    num_rows[row] = scores.num_rows
-                found[row, job.arm.name, job.seed].append(known[digest, row])
-    values = {
-        row: {
-            arm.name: [statistics.fmean(found[row, arm.name, seed]) for seed in scenario.seeds]
-            for arm in scenario.arms
-            if (row, arm.name, scenario.seeds[0]) in found
+                    known[digest, row] = model.evaluate(data, lambda _num_rows: None)
+                found[row, arm, seed].append(known[digest, row])
+    arms = [arm.name for arm in scenario.arms]
+    if (teacher := teaching_arm(scenario)) is not None:
+        arms.insert(arms.index(teacher) + 1, OWN_ARM)
+
+    def table(metric: str) -> dict[str, dict[str, list[float]]]:
+        def mean(of_sites: Sequence[Scores]) -> float:
+            return statistics.fmean(
+                of.metrics[metric].value if metric in of.metrics else math.nan for of in of_sites
+            )
+
+        return {
+            row: {
+                arm: [mean(found[row, arm, seed]) for seed in scenario.seeds]
+                for arm in arms
+                if all((row, arm, seed) in found for seed in scenario.seeds)
+            }
+            for row in tests
         }
-        for row in tests
-    }
-    return Results(metrics[0], num_rows, values)
+
+    first, *others = next(iter(known.values())).metrics
+    num_rows = {row: scores.num_rows for (_, row), scores in known.items()}
+    loss = next((name for name in others if name in _LOSSES), None)
+    return Results(first, num_rows, table(first), table(loss) if loss else {})
+
+
+def _models(scenario: ScenarioConfig, folder: Path) -> Iterator[tuple[str, int, str | None, Path]]:
+    """The arm, the seed, the site (None if one stands for all) and the place of each model."""
+    for job in make_jobs(scenario):
+        for place in node_files(job, folder):
+            path = saved_as(RunPaths(place.run_folder).model)
+            yield job.arm.name, job.seed, None if job.arm.of_kind.sites == "one" else place.site, path
+            if job.arm.name == teaching_arm(scenario) and (own := own_model_of(place, path)) is not None:
+                yield OWN_ARM, job.seed, place.site, own
 
 
 def _digest_of(model: Path) -> bytes:
@@ -115,6 +138,23 @@ def describe(results: Results, num_training_rows: Mapping[str, int]) -> Iterator
         yield "* too few rows for a reliable figure"
     if len(results.values) > 1:
         yield f"Each site's model is tested on that site's rows; for {ALL_SITES}, on the rows of all."
+    tables = {"log_loss": results.log_losses, results.metric: results.values}
+    if wins := [told for metric, table in tables.items() if (told := _wins(metric, table))]:
+        yield f"The own model beats training alone {', and '.join(wins)}."
+
+
+def _wins(metric: str, table: Mapping[str, Mapping[str, Sequence[float]]]) -> str:
+    """At how many sites the own model is ahead, in the mean over the seeds; empty if no site has both figures."""
+    sign = -1 if metric.endswith(_LOWER_IS_BETTER) else 1
+    leads = [
+        sign * (statistics.fmean(by_arm[OWN_ARM]) - statistics.fmean(by_arm["alone"]))
+        for row, by_arm in table.items()
+        if row != ALL_SITES and {OWN_ARM, "alone"} <= by_arm.keys()
+    ]
+    if not leads:
+        return ""
+    ties = f" (level at {leads.count(0)})" if 0 in leads else ""
+    return f"at {sum(lead > 0 for lead in leads)} of {len(leads)} sites in {metric_in_words(metric)}{ties}"
 
 
 def _cell(values: Sequence[float] | None) -> str:

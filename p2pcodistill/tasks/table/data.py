@@ -55,6 +55,7 @@ class SiteRows:
     """See `Encoder.categories`."""
     all_groups: NDArray[np.uint64] | None = None
     """The keys of all `rows`."""
+    held_out_groups: NDArray[np.uint64] | None = None
 
 
 def load_site_rows(config: TableConfig, features: Features) -> SiteRows:
@@ -74,7 +75,8 @@ def load_site_rows(config: TableConfig, features: Features) -> SiteRows:
     is_trained_N = np.ones(len(rows), bool)
     if config.held_out:
         given, given_keys_N = _read(config.held_out, config, features, encoder)
-        held_out = given.take(spread_evenly(config.max_held_out_examples, len(given)).numpy())
+        chosen = spread_evenly(config.max_held_out_examples, len(given)).numpy()
+        held_out, held_out_keys_N = given.take(chosen), given_keys_N[chosen]
         if tells_apart:
             common = given_keys_N[np.isin(given_keys_N, keys_N, kind="sort")].tolist()
             warn_of_overlap(
@@ -82,13 +84,13 @@ def load_site_rows(config: TableConfig, features: Features) -> SiteRows:
             )
     else:
         chosen = _choose_held_out(rows, keys_N, config)
-        held_out, is_trained_N[chosen] = rows.take(chosen), False
+        held_out, held_out_keys_N, is_trained_N[chosen] = rows.take(chosen), keys_N[chosen], False
     train = np.arange(len(rows), dtype=np.uint32)[is_trained_N]
     if config.num_shards > 1 or config.max_examples:
         train = train[_choose_shards(rows.labels_N[train], keys_N[train], config)]
     if not config.group_column:
         return SiteRows(rows, train, held_out, categories=encoder.categories)
-    return SiteRows(rows, train, held_out, keys_N[train], encoder.categories, keys_N)
+    return SiteRows(rows, train, held_out, keys_N[train], encoder.categories, keys_N, held_out_keys_N)
 
 
 def _read(

@@ -25,6 +25,7 @@ from p2pcodistill.data.examples import ExampleOrder, spread_evenly
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.device import to_device
 from p2pcodistill.metrics.auc import estimate_auc
+from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.metrics.scores import few_rows_caveat
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, FineTuning, Predictions
 from p2pcodistill.tasks.table.data import Rows, load_site_rows
@@ -151,6 +152,14 @@ class TableTask:
             f"{count / len(rows):.1%} of this site's rows have it. So training has not converged{unless}: raise "
             f"training.num_steps and training.batch_size{exact}"
         )
+
+    def row_losses(self, model: nn.Module) -> RowLosses:
+        """The log loss of each held-out row, or its squared error in the label's own unit."""
+        held_out, groups_N = self._site.held_out, self._site.held_out_groups
+        logits_NK, targets = self._logits(model, held_out).double(), self._targets(held_out)
+        if self._config.classes:
+            return RowLosses.of_classes(logits_NK.softmax(1).numpy(), targets.numpy(), groups_N)
+        return RowLosses(((logits_NK - targets)[:, 0] * self._unit).square().numpy(), groups_N=groups_N)
 
     def state_dict(self) -> dict[str, Any]:
         """This rank's position in its data."""

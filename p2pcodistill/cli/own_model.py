@@ -1,0 +1,186 @@
+"""The command `own-model`: codistil a site's own model from a global one that is done."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import hashlib
+import json
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pcodistill.cli.parsing import Commands
+from p2pcodistill.cli.using import data_of
+from p2pcodistill.errors import ConfigError, escaped
+
+if TYPE_CHECKING:
+    from p2pcodistill.config.site import GroupSpec
+    from p2pcodistill.config.tasks import TaskConfig
+    from p2pcodistill.telemetry.event import Event
+
+_EPILOG = """\
+examples:
+  p2pcodistill own-model runs/trial-berlin
+  p2pcodistill own-model received/model patients.csv --out ours
+
+A node does this by itself when the global model is done. After Ctrl-C, the same
+command resumes.
+"""
+
+
+def add_own_model(commands: Commands) -> None:
+    """Add the command to those of the command line."""
+    parser = commands.add_parser(
+        "own-model",
+        help="make a site's own model from the global one",
+        description="Train a copy of the global model on this site's data, with the global model as its teacher. Save it\n"
+        "as own-model, and say which of the two to use here. This needs no peer, and sends nothing.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument(
+        "model",
+        metavar="RUN_OR_MODEL",
+        type=Path,
+        help="a site's run folder, or the folder of a global model",
+    )
+    parser.add_argument(
+        "data", metavar="DATA", type=Path, nargs="*", help="this site's data (default: those of the run)"
+    )
+    parser.add_argument("--out", metavar="FOLDER", type=Path, help="with DATA: where to save the own model")
+    parser.add_argument(
+        "--steps",
+        metavar="N",
+        type=int,
+        help="updates to make (default: global_model.own_model_share of the run's)",
+    )
+    parser.add_argument(
+        "--set",
+        metavar="KEY=VALUE",
+        action="append",
+        default=[],
+        help="a key of [task] or [training], such as training.learning_rate=0.01; may be repeated",
+    )
+    parser.add_argument(
+        "--device",
+        choices=("auto", "cpu", "cuda"),
+        default="auto",
+        help="where to compute (default: a GPU if there is one)",
+    )
+    parser.set_defaults(call=_own_model)
+
+
+def _own_model(options: argparse.Namespace) -> int:
+    from p2pcodistill.runfolder import lock_folder
+    from p2pcodistill.tasks.model_folder import find_model
+
+    if options.steps is not None and options.steps < 1:
+        raise ConfigError("--steps has to be at least 1")
+    if bool(options.data) != (options.out is not None):
+        raise ConfigError(
+            "DATA and --out go together: give both, or neither for the data and folder of a run"
+        )
+    if others := [key for key in options.set if not key.startswith(("task.", "training."))]:
+        raise ConfigError(f"--set {others[0]}: only keys of [task] and [training] count here")
+    task, model = find_model(options.model, [key for key in options.set if key.startswith("task.")])
+    spec = _spec_of(options, task, model)
+    spec.training_folder.mkdir(parents=True, exist_ok=True)
+    with lock_folder(spec.model_path.parent, "node or command"):
+        return _make(options, spec, model)
+
+
+def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path) -> GroupSpec:
+    """That of the run around `model`, or for other data, one with the defaults of its task."""
+    from p2pcodistill.config.site import GroupSpec, NodeConfig
+    from p2pcodistill.config.strict import override, parse_model
+    from p2pcodistill.runfolder import CONFIG_FILE, RunPaths
+    from p2pcodistill.tasks.model_folder import read_json
+
+    paths = RunPaths(options.out or model.parent)
+    places = {"training_folder": paths.training, "model_path": paths.model, "error_path": paths.group_error}
+    if options.out is None:
+        if not paths.group_spec.is_file() or not (table := read_json(paths.group_spec)).get("global_model"):
+            raise ConfigError(
+                f"{options.model} is not the run folder of a site with a global model: name one, or add DATA and --out"
+            )
+        spec = parse_model(GroupSpec, override(table, options.set), source=str(paths.group_spec))
+        group = spec.group.model_copy(update={"device": options.device})
+        return spec.model_copy(update={**places, "group": group, "task": spec.task.located_in(Path())})
+    if (paths.path / CONFIG_FILE).exists() or model.resolve() in (
+        paths.path.resolve(),
+        *paths.path.resolve().parents,
+    ):
+        raise ConfigError(f"--out {options.out} is a run's or the model's folder: name a new one")
+    keys = task.model_dump(mode="json", exclude_none=True, exclude={"held_out", "shards", "num_shards"})
+    site = {"name": "site", "global_model": {}, "group": {"device": options.device}}
+    site["task"] = keys | {"data": [*map(str, data_of(options))]}
+    config = parse_model(NodeConfig, override(site, options.set), source="--set")
+    return GroupSpec(
+        **places,
+        site=config.name,
+        link_address="",
+        link_token="",
+        outbox_folder=paths.outbox,
+        teachers=({},),
+        num_students=0,
+        group=config.group,
+        task=config.task.located_in(Path()),
+        training=config.training,
+        codistillation=config.codistillation,
+        frames=config.frames,
+        global_model=config.global_model,
+    )
+
+
+def _make(options: argparse.Namespace, spec: GroupSpec, model: Path) -> int:
+    from p2pcodistill.codistill.own_training import own_steps
+    from p2pcodistill.codistill.recommendation import digest_in
+    from p2pcodistill.config.global_model import GlobalModelConfig
+    from p2pcodistill.federation.advice import Advice
+    from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN
+    from p2pcodistill.runfolder import EVENTS_FILE
+    from p2pcodistill.telemetry.log import EventLog
+    from p2pcodistill.telemetry.records import from_record, to_record
+    from p2pcodistill.telemetry.training_events import ModelsCompared, OwnModelAdvanced
+    from p2pcodistill.trainer.baseline import finished_baseline
+    from p2pcodistill.trainer.later import codistil_saved
+    from p2pcodistill.trainer.verdict import announce, choose, measure
+
+    folder, is_run = spec.model_path.parent, options.out is None
+    share = (spec.global_model and spec.global_model.own_model_share) or GlobalModelConfig().own_model_share
+    num_steps = options.steps or own_steps(share, spec.training.num_steps)
+
+    def report(event: Event) -> None:
+        if isinstance(event, OwnModelAdvanced) and sys.stderr.isatty():
+            end = "\n" if event.step == event.num_steps else ""
+            print(f"\rstep {event.step}/{event.num_steps}", end=end, file=sys.stderr, flush=True)
+        elif isinstance(event, ModelsCompared):
+            logged = from_record(to_record(event))
+            assert isinstance(logged, ModelsCompared)
+            print(escaped(f"{folder}: {Advice(logged, is_private=spec.privacy is not None).in_words}"))
+            if is_run:  # for `status` and `report`
+                with contextlib.closing(EventLog(folder / EVENTS_FILE)) as log:
+                    log.write(event)
+
+    made_from = hashlib.sha256(json.dumps([spec.model_dump(mode="json"), *_stamps(spec, model)]).encode())
+    learner, own = codistil_saved(
+        spec, model, num_steps=num_steps, report=report, made_from=made_from.hexdigest()
+    )
+    if own is None:
+        return 1
+    measured = {GLOBAL: measure(learner, learner.model), OWN: own}
+    if is_run and not options.set and (lone := finished_baseline(spec)) is not None:
+        measured[LONE] = lone
+    digest = digest_in(model, folder) if is_run else ""
+    announce(choose(learner, measured), folder, digest, report, global_model=model)
+    return 0
+
+
+def _stamps(spec: GroupSpec, model: Path) -> Iterator[tuple[str, int, int]]:
+    """What changes with the model or the data."""
+    for path in (model, *spec.task.data):
+        for file in sorted(path.rglob("*")) if path.is_dir() else [path] * path.exists():
+            status = file.stat()
+            yield str(file), status.st_size, status.st_mtime_ns

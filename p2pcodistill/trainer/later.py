@@ -1,0 +1,48 @@
+"""Makes a site's own model from a saved global one, without a node: later, or at a site that has only received the model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.codistill.own_training import Measured, make_own_model
+from p2pcodistill.codistill.recommendation import digest_in
+from p2pcodistill.config.site import CodistillationConfig, GroupSpec
+from p2pcodistill.config.tasks import CustomTaskConfig
+from p2pcodistill.group.device import choose_device
+from p2pcodistill.telemetry.event import Event
+from p2pcodistill.trainer.learner import Learner
+from p2pcodistill.trainer.loading import load_weights
+from p2pcodistill.trainer.own_loop import PROGRESS_FOLDER, OwnLoop, read_logit_shift
+
+
+def codistil_saved(
+    spec: GroupSpec, model: Path, *, num_steps: int, report: Callable[[Event], None], made_from: str = ""
+) -> tuple[Learner, Measured | None]:
+    """Make the own model of the global `model` on one device, and save it beside the `model_path` of `spec`.
+
+    It trains for `num_steps`. What an interrupted call has left counts if it was `made_from` the same.
+    Returns the learner, which holds the global model, and the figures of the own one; None after a warning if that has
+    failed. Raises UserError.
+    """
+    learner = Learner(spec, choose_device(spec.group, num_local_ranks=1, local_rank=0))
+    load_weights(learner.model, model)
+    codistiller = Codistiller(
+        learner.model,
+        CodistillationConfig(),
+        exchange=None,
+        teachers=[],
+        forward=learner.task.forward,
+        published=learner.offers.published,
+        **learner.offers.meaning(learner.task, is_custom=isinstance(spec.task, CustomTaskConfig)),
+    )
+    digest = digest_in(model, model.parent)
+    return learner, make_own_model(
+        codistiller,
+        OwnLoop(learner, learner.model, shift_K=read_logit_shift(spec, digest)),
+        num_steps=num_steps,
+        digest=digest + made_from,
+        folder=spec.training_folder / PROGRESS_FOLDER,
+        report=report,
+    )

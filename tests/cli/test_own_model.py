@@ -1,0 +1,89 @@
+"""The command `own-model`, and the flag `--recommended`."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+from federation.test_training import write_rows
+from trainer.test_at_home import run, site, weights
+
+from p2pcodistill.cli.commands import main
+from p2pcodistill.runfolder import lock_folder
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """Of a run that has made no own model."""
+    spec = site(tmp_path / "run", has_baseline=True)
+    table = json.loads(spec.model_dump_json()) | {"global_model": {"own_model_share": 0}}
+    (tmp_path / "run/group.json").write_text(json.dumps(table))
+    run(spec, share=0.0)
+    return tmp_path / "run"
+
+
+def test_an_own_model_is_made_later_and_compared_with_the_baseline(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    before, told = weights(folder / "model"), json.loads((folder / "recommendation.json").read_text())
+    assert main(["own-model", str(folder), "--steps", "40"]) == 0
+    assert "use the own model (own-model) at this site" in capsys.readouterr().out
+    later = json.loads((folder / "recommendation.json").read_text())
+    assert later["losses"] == told["losses"] | {"own": later["losses"]["own"]}
+    assert later["global_model_digest"] == told["global_model_digest"] and weights(folder / "model") == before
+
+
+def test_only_the_flag_makes_a_run_folder_stand_for_the_recommended_model(
+    folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def predict(model: Path, *flags: str) -> str:
+        assert (
+            main(
+                ["predict", str(model), str(folder / "berlin-held.csv"), "--out", f"{tmp_path}/p.csv", *flags]
+            )
+            == 0
+        )
+        return (tmp_path / "p.csv").read_text()
+
+    assert main(["own-model", str(folder), "--steps", "40"]) == 0
+    assert predict(folder, "--recommended") == predict(folder / "own-model") != predict(folder)
+    assert predict(folder) == predict(folder / "model")
+    assert main(["evaluate", str(folder / "model"), str(folder / "berlin-held.csv"), "--recommended"]) == 2
+    assert "has no recommendation.json" in capsys.readouterr().err
+
+
+def test_a_site_that_has_only_received_the_model_makes_its_own_from_its_present_data(
+    folder: Path, tmp_path: Path
+) -> None:
+    received, ours = shutil.move(folder / "model", tmp_path / "received"), tmp_path / "ours"
+    shutil.rmtree(folder)
+    made = []
+    for classes in ("ab", "bc"):
+        data = write_rows(tmp_path / "lima.csv", 200, classes)
+        assert main(["own-model", str(received), data, "--out", str(ours)]) == 0
+        losses = json.loads((ours / "recommendation.json").read_text())["losses"]
+        assert losses["own"] < 0.8 * losses["global"]
+        made.append(weights(ours / "own-model"))
+    assert made[0] != made[1]
+
+
+def test_what_cannot_work_is_refused_in_a_line(
+    folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    other = tmp_path / "other.csv"
+    other.write_text(Path(write_rows(tmp_path / "lima.csv", 90)).read_text().replace("x,y", "x,z"))
+    refusals = {
+        "DATA and --out go together": [folder, other],
+        "is a run's or the model's folder": [folder, other, "--out", folder],
+        "other columns": [folder, other, "--out", tmp_path / "ours"],
+        "only keys of": [folder, "--set", "name=x"],
+        "another node or command": [folder],
+    }
+    with lock_folder(folder, "node"):
+        for told, arguments in refusals.items():
+            assert main(["own-model", *map(str, arguments)]) != 0
+            assert told in capsys.readouterr().err
+    (folder / "model/model.safetensors").write_bytes(b"broken")
+    assert main(["own-model", str(folder)]) == 2 and "is corrupted" in capsys.readouterr().err
