@@ -27,7 +27,8 @@ from p2pcodistill.errors import MalformedError
 from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.wire import ID_BYTES
 
-MAX_PIECE_BYTES = 64 << 10
+MAX_PIECE_BYTES = 256 << 10
+"""With a quarter of this, a transfer takes half as much processor time again."""
 MIN_COST_BYTES = 1 << 10
 """What a smaller piece counts for, so that a window also limits the number of messages."""
 CONTROL_WINDOW_BYTES = 64 << 10

@@ -251,13 +251,14 @@ class Circuits:
     async def _copy_outwards(self, circuit: Circuit, lane: Lane, near: socket.socket) -> None:
         """Until libzmq closes the connection."""
         loop, stream = asyncio.get_running_loop(), circuit.streams[lane]
+        max_piece_bytes = min(cells.MAX_PIECE_BYTES, stream.window_bytes // cells.CREDITS_PER_WINDOW)
         while True:
             room_bytes = stream.window_bytes - (0 if circuit.over.is_set() else stream.num_sent_bytes)
             if room_bytes < cells.MIN_COST_BYTES:
                 stream.has_credit.clear()
                 await stream.has_credit.wait()
                 continue
-            piece = await loop.sock_recv(near, min(room_bytes, cells.MAX_PIECE_BYTES))
+            piece = await loop.sock_recv(near, min(room_bytes, max_piece_bytes))
             if not piece:
                 return
             while not self._tell(circuit, Order.DATA, lane, data=piece):  # noqa: ASYNC110 (libzmq has no event)

@@ -244,8 +244,8 @@ async def test_the_relay_keeps_to_its_caps(members: Members, caps: UploadCaps, i
     await members.hub(caps, is_serving=is_serving)
     north, south = await members.pair()
     started_s = time.monotonic()
-    await upload(north, south, bytes(400_000), 3)
-    assert time.monotonic() - started_s > (1.2e6 - cells.MAX_PIECE_BYTES) / 2e6 - BURST_S
+    await upload(north, south, bytes(400_000), 5)
+    assert time.monotonic() - started_s > (2e6 - cells.MAX_PIECE_BYTES) / 2e6 - BURST_S
 
 
 async def test_control_passes_a_cap_but_only_so_much_of_it(
