@@ -49,7 +49,7 @@ async def test_what_does_not_parse_is_rejected_and_the_session_goes_on(
         wrong = [
             (b"", "no known kind"),
             (b"\x00", "no known kind"),
-            (b"\x07", "no known kind"),
+            (b"\x08", "no known kind"),
             (wire.DATA + b"x", "no known kind"),
             (bytes(100_000), "no known kind"),
             (wire.encode_greeting(wire.Greeting(Lane.CONTROL, b"s" * 8, b"c" * 8)), "out of place"),
