@@ -49,9 +49,6 @@ def codistil(
     trainer counts its examples and their classes, and corrects a classifier's loss for label shift. It then codistils the
     site's own model, which it saves as `own-model` in the `output_dir`, beside a `recommendation.json`.
 
-    With `head_from_sums`, a classifier's last layer is computed from masked sums of all members before the first step, and
-    dropout on its inputs is switched off. That needs the table `[sums]` and the same model at all sites.
-
     Under a node, `trainer.train()` resumes by itself from the newest complete checkpoint that this site has written in this
     run. Without a node, it trains alone, as before. The trainer takes care of `trainer.codistiller`, which with
     FSDP2 it only has once training begins.
@@ -60,6 +57,8 @@ def codistil(
         trainer: A `Trainer` of transformers or TRL, which is changed in place.
         published: What travels. By default, only weights that need a gradient now; choose `"all"` if others change later,
             as with gradual unfreezing.
+        head_from_sums: Compute a classifier's last layer from masked sums of all members before the first step, and switch
+            off dropout on its inputs. That needs the table `[sums]` and the same model at all sites.
         **options: The other keywords of `p2pcodistill.join`. The model is asked for its `outputs`, `classes` and
             `vocabulary`, unless they are given. A `forward` gets the batch as a dict, and also runs for the student. A
             `criterion` gets the logits and the batch's labels; of classes, only the positions that have one. `shared`
