@@ -38,6 +38,11 @@ def is_of_use(task: DataSource) -> bool:
     return takes_head(task) or (task.name == "table" and not getattr(task, "hidden_sizes", ()))
 
 
+def is_exact(task: DataSource, sums: SumsConfig | None) -> bool:
+    """Whether this task is a regression that sums fit exactly: at a lone site, or as a global model."""
+    return sums is not None and task.name == "table" and is_of_use(task)
+
+
 def has_head(config: NodeConfig) -> bool:
     """Whether the reference loop computes a head from sums at this site."""
     return config.sums is not None and config.uses_task and takes_head(config.task)

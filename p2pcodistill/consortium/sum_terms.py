@@ -21,7 +21,8 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
     elif not config.uses_task:
         yield "whatever its own code passes to codistiller.sum"
     elif config.task.name == "table":
-        yield "counts and moments of its columns, and the loss, gradient and Hessian of a regression"
+        yield "the counts, means and deviations of its columns, in all and by class, and its categories: rare ones as hashes"
+        yield "the loss, gradient and Hessian of a regression, also under priors on how far sites differ"
     else:
         yield "nothing: this task has no use for sums"
         return

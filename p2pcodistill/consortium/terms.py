@@ -8,6 +8,7 @@ from typing import Any
 
 from p2pcodistill.config.cards import FIELDS, FIGURES
 from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.sums import is_exact
 from p2pcodistill.consortium.members import fingerprint
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.sum_terms import what_is_summed
@@ -101,6 +102,8 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
         yield f"the weights that it trains, with differential privacy at epsilon = {privacy.epsilon:g}"
         yield "privacy.num_units, as its rough size"
         return
+    if config.uses_task and config.global_model is not None and is_exact(config.task, config.sums):
+        yield "nothing but its parts of the sums below, unless a member has [privacy]; then all train by steps, and it sends"
     yield "the weights that it trains, which can reveal something of its data"
     if config.uses_task and getattr(config.task, "measured_columns", ()) != ():
         yield "the mean, standard deviation and share of gaps of its numeric columns, unless task.scales has them"

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from p2pcodistill.config.site import GroupSpec
-from p2pcodistill.config.tasks.table import TableConfig
+from p2pcodistill.config.sums import is_exact
 from p2pcodistill.data.writing import write_table
 from p2pcodistill.regression.cohort import GAP, OTHER, Cohort, Columns, describe_cohort, describe_site
 from p2pcodistill.regression.study import Study, study
@@ -55,6 +55,7 @@ class ExactFit:
         self._rows = task.exact_rows()
         self._started_s = clock()
         self._num_sums = 0
+        """Those of a fit, which count as its steps."""
         self._has_finished = False
 
     def fit(self) -> Steps[bool]:
@@ -87,7 +88,7 @@ class ExactFit:
                     [name for name in self._members if name != spec.site], len(rows.rows), False
                 )
             )
-        left_out = self._note(summed)
+        self._num_sums, left_out = summed.num_sums, self._note(summed)
         if self._training.is_lead:
             for _ in ExactEnding(self._training, rows, summed, left_out).save():
                 self._training.codistiller.hears_stop()  # a sign of life
@@ -127,13 +128,20 @@ class ExactFit:
 
     def _note(self, summed: Summed[object]) -> dict[str, str]:
         """Tell whose rows are missing, and return why."""
-        self._num_sums, spec = summed.num_sums, self._spec
+        spec = self._spec
         lacking = [
             name
             for name in self._members
             if name not in (*summed.members, *spec.former.revoked, *spec.former.retired)
         ]
         why = "it came too late, or its [sums] or [privacy] let it add nothing"
+        if summed.is_from_lost_disk:
+            self._training.report(
+                WorkerWarned(
+                    "the result has the rows that this site added before it lost its run folder: if they have changed "
+                    "since, raise global_model.stage at all sites"
+                )
+            )
         if lacking:
             self._training.report(
                 WorkerWarned(
@@ -161,8 +169,8 @@ def run_exactly(training: Training, spec: GroupSpec, *, only_describes: bool) ->
     """On every rank of a real site: fit or describe to the end or the stop, and close the exchange. Returns False, and
     leaves it open, if the site has to train by steps. Raises UserError."""
     members = [spec.site, *dict.fromkeys(name for table in spec.teachers for name in table)]
-    is_lone_teacher = len(members) == 1 and spec.num_students > 0
-    if not only_describes and (is_lone_teacher or not fits_exactly(spec, members)):
+    codistils = spec.global_model is None and (len(members) > 1 or spec.num_students > 0)
+    if not only_describes and (codistils or not is_exact(spec.task, spec.sums)):
         return False
     exact, codistiller = ExactFit(training, members), training.codistiller
     try:
@@ -176,12 +184,6 @@ def run_exactly(training: Training, spec: GroupSpec, *, only_describes: bool) ->
     exact.end()
     codistiller.close()
     return True
-
-
-def fits_exactly(spec: GroupSpec, members: Sequence[str]) -> bool:
-    """Whether `ExactFit.fit` comes before any training by steps, at a site among these `members`."""
-    is_regression = isinstance(spec.task, TableConfig) and not spec.task.hidden_sizes
-    return is_regression and spec.sums is not None and (spec.global_model is not None or len(members) == 1)
 
 
 def _differences(own: Cohort, rest: Cohort, rows: ExactRows) -> Iterator[str]:

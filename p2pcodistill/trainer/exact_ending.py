@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -86,11 +87,10 @@ class ExactEnding:
         if spec.global_model is not None:
             others = [name for name in summed.members if name != spec.site]
             steps = dict.fromkeys(summed.members, summed.num_sums)
-            report(
-                GlobalModelFinished(
-                    summed.num_sums, self._digest, steps, {}, [], self._left_out, {}, others, []
-                )
+            finished = GlobalModelFinished(
+                summed.num_sums, self._digest, steps, {}, [], self._left_out, {}, others, []
             )
+            report(replace(finished, stage=spec.global_model.stage))
         yield
         sample = found.question.sample(found.design, self._rows.rows)
         fitters: dict[str, Callable[[Sample], Array]] = {
@@ -141,6 +141,7 @@ class ExactEnding:
             "digest": self._digest,
             "members": members,
             "left_out": self._left_out,
+            "stage": self._spec.global_model and self._spec.global_model.stage,
             "num_rows": self._cohort.num_rows,
         }
 

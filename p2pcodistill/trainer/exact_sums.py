@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import json
+import secrets
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,6 +29,8 @@ from p2pcodistill.tasks.table.exact_rows import ExactRows
 
 NOTES_FILE = "attempts.json"
 """In the training folder: for each attempt, a digest of the rows that the site has added, or how it has ended."""
+_MARK = "mark"
+"""The key of a random number there, which the site adds to each sum, to know its own parts from those of a lost folder."""
 _Result = TypeVar("_Result")
 _OVER, _FAILED = "over", "failed"
 """Notes on an attempt that is not to be run again, and on one that has failed once without this site's rows."""
@@ -41,6 +44,8 @@ class Summed(Generic[_Result]):
     members: tuple[str, ...]
     has_added: bool
     num_sums: int
+    is_from_lost_disk: bool = False
+    """Whether the site's part was added from a run folder that is gone, so that nothing says which rows are in it."""
 
 
 class PrivateMembersError(Exception):
@@ -66,15 +71,16 @@ class Series:
         self._scope = " ".join(
             [str(spec.global_model.stage if spec.global_model else 1), *spec.former.withdrawals]
         )
-        self._sums, self._site, self._num_members, self._heeds_privacy = (
+        self._sums, self._site, self._roster, self._heeds_privacy = (
             sums,
             spec.site,
-            len(members),
+            sorted(members),
             heeds_privacy,
         )
         self._rows, self._digest = rows.rows, rows.digest
         self._path = spec.training_folder / NOTES_FILE
         self._notes = _read(self._path)
+        self._mark = int(self._notes.setdefault(_MARK, str(1 + secrets.randbits(32))))
         self._members: tuple[str, ...] | None = None
 
     def run(
@@ -84,7 +90,7 @@ class Series:
 
         Raises what `work` raises; DataError if the site's rows have changed since the sums were made; PrivateMembersError.
         """
-        if self._num_members == 1:
+        if len(self._roster) == 1:
             return Summed(alone(work(self._rows)), (self._site,), True, 0)
         for attempt in itertools.count():
             key = f"{self._scope}/{self._name}-{attempt}"
@@ -113,7 +119,7 @@ class Series:
 
     def decline(self, work: Callable[[Columns], Summing[_Result]]) -> None:
         """At a site with `[privacy]`: add nothing to the first sum of `work`, and tell the others why. Does not wait."""
-        if self._num_members > 1:
+        if len(self._roster) > 1:
             self._add(0, next(work(self._rows.take(slice(0)))), is_stale=False, among=None)
 
     @property
@@ -125,26 +131,28 @@ class Series:
     ) -> Generator[None, None, Summed[_Result] | None]:
         """None if it has to be given up."""
         self._members, summing = None, work(self._rows)
-        part = next(summing)
+        part, is_lost = next(summing), False
         for num_sums in itertools.count(1):
             total = yield from self._add(attempt, part, is_stale, self._members)
-            values = total.tensor.numpy()
+            values, marks, (num_stale,) = np.split(total.tensor.numpy(), [-1 - len(self._roster), -1])
             if self._members is None:
                 if self._heeds_privacy and total.private:
                     raise PrivateMembersError(", ".join(total.private))
                 self._members = total.members
                 if not self._has_added:
                     next(summing := work(self._rows.take(slice(0))))
-            if total.members != self._members or values[-1]:
+            if total.members != self._members or num_stale:
                 break
+            is_lost |= self._has_added and bool(marks[self._roster.index(self._site)] != self._mark)
             try:
-                part = summing.send(values[:-1])
+                part = summing.send(values)
             except StopIteration as end:
-                return Summed(end.value, total.members, self._has_added, num_sums)
+                return Summed(end.value, total.members, self._has_added, num_sums, is_lost)
         return None
 
     def _add(self, attempt: int, part: Part, is_stale: bool, among: tuple[str, ...] | None) -> Steps[Total]:
-        values = torch.from_numpy(np.append(part.values, float(is_stale)))
+        marks = [self._mark * (name == self._site) for name in self._roster]
+        values = torch.from_numpy(np.concatenate([part.values, marks, [float(is_stale)]]))
         name = f"{self._name}-{part.name}"
         return self._sums.add(name, values, num_rows=len(self._rows), among=among, number=attempt)
 

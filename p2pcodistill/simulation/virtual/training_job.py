@@ -6,10 +6,11 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.config.sums import is_exact
 from p2pcodistill.group.device import choose_device
 from p2pcodistill.node.attempts import Attempts
 from p2pcodistill.runfolder import RunPaths
-from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.simulation.copies import Copies, Student
 from p2pcodistill.simulation.faults import told
 from p2pcodistill.simulation.files import NodeFiles, simulator_events
 from p2pcodistill.simulation.jobs import Job
@@ -74,7 +75,8 @@ class TrainingJob:
         self._is_codistilled = job.arm.kind == "codistilled"
         self._staleness_steps = staleness_steps = job.arm.gradient_staleness_steps or 0
         step_times = StepTimes(scenario.virtual, seed=job.seed, num_workers=job.arm.num_workers or 1)
-        topology = build_topology(scenario.topology, [site.name for site in job.sites])
+        self._members = [site.name for site in job.sites]
+        topology = build_topology(scenario.topology, self._members)
         self._copies = Copies(
             topology,
             self._make_student,
@@ -109,9 +111,15 @@ class TrainingJob:
         for link in copies.network.links.values() if self._is_codistilled else ():
             self._logs.write(self._simulator_path, copies.now_s, link.measure())
 
-    def _make_student(self, name: str, join: Join) -> ReferenceStudent:
+    def _make_student(self, name: str, join: Join) -> Student:
         clock = self._copies.network.clock
         spec = spec_of_node(self._places[name])
+        if is_exact(spec.task, spec.sums) and (spec.global_model is not None or len(self._members) == 1):
+            from p2pcodistill.simulation.virtual.exact_student import (
+                ExactStudent,  # late: few runs need SciPy
+            )
+
+            return ExactStudent(spec, join, self._members, lambda: clock.now_s)
         return ReferenceStudent(spec, join, clock=lambda: clock.now_s, staleness_steps=self._staleness_steps)
 
     def _note_event(self, time_s: float, site: str, event: Event) -> None:

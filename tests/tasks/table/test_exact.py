@@ -19,7 +19,7 @@ from lone_sites import spec_of, train_alone
 from p2pcodistill import load_table_model
 from p2pcodistill.cli.commands import main
 from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.site import FormerMembers, NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.config.sums import SumsConfig
 from p2pcodistill.errors import ConfigError, DataError
@@ -48,37 +48,50 @@ def patients(sizes: dict[str, int] = SIZES, seed: int = 0) -> pd.DataFrame:
     )
 
 
-def fit(
-    folder: Path,
-    frame: pd.DataFrame,
-    task: dict[str, Any],
-    faults: Sequence[dict[str, Any]] = (),
-    **sums: int,
-) -> dict[str, list[Any]]:
-    """Leaves a run folder for each site in `folder`. Returns the events by their names, each with its site."""
-    tables = {"sums": SumsConfig(**sums), "global_model": GlobalModelConfig(wait_s=60)}
-    sites, events = sorted({*frame["site"]}), defaultdict(list)
+class Sites:
+    """Each has its rows of `frame`, and a run folder in `folder`. `events` are kept by their names, each with its site."""
 
-    def student(name: str, join: Any) -> ExactStudent:
-        (folder / name / "training").mkdir(parents=True, exist_ok=True)
-        frame[frame["site"] == name].to_csv(folder / f"{name}.csv", index=False)
-        table = {"name": "table", "data": [str(folder / f"{name}.csv")], **task}
-        task_config = parse_model(NodeConfig, {"name": name, "task": table, "sums": {}}, source="test").task
-        (folder / name / CONFIG_FILE).write_text(json.dumps({"task": task_config.model_dump(mode="json")}))
-        spec = spec_of({"name": "table"}, folder / name).model_copy(
-            update={"site": name, "task": task_config, **tables}
+    def __init__(
+        self,
+        folder: Path,
+        frame: pd.DataFrame,
+        task: dict[str, Any],
+        faults: Sequence[dict[str, Any]] = (),
+        **sums: int,
+    ) -> None:
+        self.folder, self.frame, self._task, self._names = folder, frame, task, sorted({*frame["site"]})
+        self.tables: dict[str, Any] = {
+            "sums": SumsConfig(**sums),
+            "global_model": GlobalModelConfig(wait_s=60),
+        }
+        self.events: dict[str, list[Any]] = defaultdict(list)
+        self.copies = Copies(
+            build_topology("full", self._names),
+            self._student,
+            **self.tables,
+            faults=[parse_model(FaultConfig, fault, source="test") for fault in faults],
+            on_event=lambda _time_s, site, event: self.events[event.name].append((site, event)),
+            forget=lambda name: shutil.rmtree(folder / name),
         )
-        return ExactStudent(spec, join, sites, lambda: copies.now_s)
 
-    copies = Copies(
-        build_topology("full", sites),
-        student,
-        **tables,
-        faults=[parse_model(FaultConfig, fault, source="test") for fault in faults],
-        on_event=lambda _time_s, site, event: events[event.name].append((site, event)),
-    )
-    copies.run()
-    return events
+    def _student(self, name: str, join: Any) -> ExactStudent:
+        folder, data = self.folder / name, self.folder / f"{name}.csv"
+        (folder / "training").mkdir(parents=True, exist_ok=True)
+        self.frame[self.frame["site"] == name].to_csv(data, index=False)
+        table = {"name": "table", "data": [str(data)], **self._task}
+        task = parse_model(NodeConfig, {"name": name, "task": table, "sums": {}}, source="test").task
+        (folder / CONFIG_FILE).write_text(json.dumps({"task": task.model_dump(mode="json")}))
+        spec = spec_of({"name": "table"}, folder).model_copy(
+            update={"site": name, "task": task, **self.tables}
+        )
+        return ExactStudent(spec, join, self._names, lambda: self.copies.now_s)
+
+
+def fit(*arguments: Any, **sums: int) -> dict[str, list[Any]]:
+    """The events of such `Sites`, when they have finished."""
+    sites = Sites(*arguments, **sums)
+    sites.copies.run()
+    return sites.events
 
 
 def assert_pooled(folder: Path, sites: Sequence[str], frame: pd.DataFrame) -> None:
@@ -99,7 +112,7 @@ def test_all_end_with_the_model_of_the_pooled_rows_and_send_only_sums(fitted: tu
     folder, events = fitted
     assert_pooled(folder, [*SIZES], patients())
     assert 4 < sum(site == "lima" for site, _ in events["sum-taken"]) <= 10
-    assert not events["worker-warned"]
+    assert not events["worker-warned"] and not events["frame-published"]
     described = json.loads((folder / "lima/model/global-model.json").read_text())
     assert {event.digest for _, event in events["global-model-finished"]} == {described["digest"]}
     assert [*described["members"]] == [*SIZES]
@@ -238,7 +251,7 @@ def test_a_small_site_adds_nothing_and_gets_the_models(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("restart_s", [2.0, None])
 def test_a_member_is_killed_between_two_newton_steps(restart_s: float | None, tmp_path: Path) -> None:
-    faults = [{"kind": "kill", "sites": ["tokyo"], "at_s": KILL_S}]
+    faults = [{"kind": "kill", "sites": ["tokyo"], "at_s": 0.45}]
     faults += [{"kind": "restart", "sites": ["tokyo"], "at_s": restart_s}] if restart_s else []
     frame = patients()
     events = fit(tmp_path, frame, LOGISTIC, faults)
@@ -249,9 +262,6 @@ def test_a_member_is_killed_between_two_newton_steps(restart_s: float | None, tm
     assert any("newton-0" in event.title and "tokyo" in event.members for event in taken)
     assert {event.number for event in taken} == ({0} if restart_s else {0, 1})
     assert len(events["training-started"]) == 3 + bool(restart_s)
-
-
-KILL_S = 0.45
 
 
 def test_sites_are_warned_of_each_others_units_and_spellings(tmp_path: Path) -> None:
@@ -268,15 +278,55 @@ def test_sites_are_warned_of_each_others_units_and_spellings(tmp_path: Path) -> 
     )
 
 
-def test_rows_that_change_after_the_fit_are_not_taken_for_the_old_ones(tmp_path: Path) -> None:
-    frame = patients({"berlin": 100, "lima": 60})
+def test_the_fit_is_made_anew_after_a_revocation_and_in_a_new_stage(tmp_path: Path) -> None:
+    frame = patients({"berlin": 100, "lima": 60, "tokyo": 60})
+    sites, rest = Sites(tmp_path, frame, LOGISTIC), frame[frame["site"] != "tokyo"]
+    sites.copies.run()
+    sites.tables["former"] = FormerMembers(revoked=("tokyo",), withdrawals=("tokyo",))
+    sites.copies.revoke("tokyo")
+    sites.copies.run()
+    assert_pooled(tmp_path, ["berlin", "lima"], rest)
+    assert json.loads((tmp_path / "lima/model/global-model.json").read_text())["left_out"] == {
+        "tokyo": "it is revoked"
+    }
 
-    def changed() -> pd.DataFrame:
-        return frame.assign(age=frame["age"] + (frame.index == 0))
+    sites.frame = pd.concat([rest, patients({"lima": 50}, seed=1)])
+    sites.tables["global_model"] = GlobalModelConfig(wait_s=60, stage=2)
+    sites.copies.go_on()
+    sites.copies.run()
+    assert_pooled(tmp_path, ["berlin", "lima"], sites.frame)
+    assert not sites.events["worker-warned"]
 
-    fit(tmp_path, frame, LOGISTIC)
-    fit(tmp_path, changed(), LOGISTIC)  # as all are there, they sum anew
-    assert_pooled(tmp_path, ["berlin", "lima"], changed())
+
+def test_rows_that_change_during_the_fit_begin_it_again(tmp_path: Path) -> None:
+    faults = [
+        {"kind": kind, "sites": ["lima"], "at_s": at_s} for kind, at_s in (("kill", 0.45), ("restart", 5.0))
+    ]
+    sites = Sites(tmp_path, patients({"berlin": 100, "lima": 60}), LOGISTIC, faults)
+    more = pd.concat([sites.frame, patients({"lima": 10}, seed=1)])
+    sites.copies.network.clock.call_at(1.0, setattr, sites, "frame", more)
+    sites.copies.run()
+    assert_pooled(tmp_path, ["berlin", "lima"], more)
+
+
+def test_old_totals_are_never_taken_for_other_rows_in_silence(tmp_path: Path) -> None:
+    sites = Sites(tmp_path, patients({"berlin": 100, "lima": 60}), LOGISTIC)
+
+    def befall_lima(*kinds: str) -> None:
+        for kind in kinds:
+            sites.copies.network.apply(
+                parse_model(FaultConfig, {"kind": kind, "sites": ["lima"], "at_s": 1.0}, source="test")
+            )
+        sites.copies.run()
+
+    sites.copies.run()
+    befall_lima("replace")
+    assert_pooled(tmp_path, ["berlin", "lima"], sites.frame)
+    ((site, warning),) = sites.events["worker-warned"]
+    assert site == "lima" and "before it lost its run folder" in warning.why
+    sites.frame = patients({"berlin": 100, "lima": 70})
+    with pytest.raises(DataError, match=r"rows have changed .* raise global_model\.stage"):
+        befall_lima("kill", "restart")
 
 
 @pytest.mark.parametrize(
