@@ -253,7 +253,8 @@ def _require_pinned(
     if {member.seat for member in run_file.listed.members} <= {member.seat for member in pinned}:
         return
     why = f"{options.run_file} has other members than are pinned: `p2pcodistill members {path} --unpin` allows it"
-    if old is not None and (gone := old.listed.without(run_file.listed)) and not options.dry_run:
+    gone = old.listed.without(run_file.listed) if old is not None and old.run == run_file.run else []
+    if gone and not options.dry_run:
         remember(run_file.signed, before.run_file)
         why += f". That it revokes {', '.join(gone)} counts from now on"
     raise ConfigError(why)

@@ -88,7 +88,7 @@ class Signing:
         listed, wanted = self.former, self.former.keys[-1]
         if path is not None and not path.exists():
             raise ConfigError(f"no such file: {path}. It has to hold the lead's key {fingerprint(wanted)}")
-        own = self.config and identity_file_of(self.config, self.path.parent)
+        own = None if self.config is None else identity_file_of(self.config, self.path.parent)
         if (found := path or own) is not None and (key := Identity.load(found)).public == wanted:
             return key
         only = f"only the lead, {listed.lead_name}, can sign, with the key {fingerprint(wanted)}"

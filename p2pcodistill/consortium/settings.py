@@ -22,7 +22,7 @@ TABLES = ("task", "training", "codistillation", "global_model", "sums", "frames"
 SUPPLIED = "supplied_by_each_site"
 """The key that lists the keys of `[task]` for which each site needs its own copy of a file, such as `pretrained`."""
 _OF_THE_RUN = ("run", "topology", "last_day", SUPPLIED, *TABLES)
-_OF_THE_LIST = ("peers", "members", "relays")
+_OF_THE_LIST = ("peers", "members", "relays", "former_keys")
 _FILES_OF_THE_MODEL = ("pretrained", "architecture", "vocabulary", "chat_template")
 """Keys of `[task]` that decide the model, and may name a file or folder."""
 _OWN = {
