@@ -51,6 +51,7 @@ nav:
       - how-to/sizing.md
       - how-to/tasks.md
       - how-to/tables.md
+      - how-to/regression.md
       - how-to/entities.md
       - how-to/chats.md
       - how-to/pictures.md

@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from p2pcodistill.regression.design import shown
-from p2pcodistill.regression.estimates import RATIOS, REFERENCE, Coefficient, ratio_of
+from p2pcodistill.regression.estimates import RATIOS, REFERENCE, Coefficient
 
 MAX_LINES = 120
 _MAX_LABEL_CHARS = 48
@@ -87,10 +87,11 @@ def draw_forest(
 
 
 def _step(each: Coefficient) -> float:
-    """How much of a number its line is for: the power of ten nearest to its deviation, so that all lines can be seen."""
+    """How much of a number its line is for: the largest power of ten within two deviations, so that all lines can be
+    seen."""
     mean, deviation = each.term.centre, each.term.unit
     is_binary = math.isclose(deviation**2, mean * (1 - mean), rel_tol=1e-6)
-    return 1.0 if is_binary or deviation <= 0 else float(10.0 ** round(math.log10(deviation)))
+    return 1.0 if is_binary or deviation <= 0 else float(10.0 ** math.floor(math.log10(2 * deviation)))
 
 
 def _ends(each: Coefficient) -> list[float]:
@@ -118,9 +119,7 @@ def _label(each: Coefficient) -> str:
 def _figures(each: Coefficient, is_ratio: bool) -> str:
     if each.value is None or each.note == REFERENCE:
         return each.note.partition(":")[0]
-    value, low, high = (
-        f"{ratio_of(number) if is_ratio else number:#.3g}".rstrip(".") for number in _ends(each)
-    )
+    value, low, high = (_digits(_placed(number, is_ratio)) for number in _ends(each))
     test = (
         ""
         if each.p_value is None
@@ -129,3 +128,7 @@ def _figures(each: Coefficient, is_ratio: bool) -> str:
         else f"   p = {each.p_value:.3f}"
     )
     return f"{value} ({low} to {high}){test}"
+
+
+def _digits(number: float) -> str:
+    return f"{number:,.0f}" if 100 <= abs(number) < 1e9 else f"{number:#.3g}"

@@ -106,13 +106,18 @@ def test_from_an_empty_folder_to_a_prediction(
     reader: Reader, with_fourth: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert reader.follow(*SETTING_UP) == 7
-    assert reader.common_model("berlin", "tokyo", "lima") == dict.fromkeys(("berlin", "tokyo", "lima"), 500)
+    assert reader.common_model("berlin", "tokyo", "lima").keys() == {"berlin", "tokyo", "lima"}
+    for site in reader.nodes:
+        for file in ("model/forest.png", "model/coefficients.csv", "own-model/model.safetensors"):
+            assert (reader.run_folder(site) / file).is_file()
+    for row in (reader.run_folder("tokyo") / "table1.csv").read_text().splitlines():
+        assert not row.startswith(("rows", "mean radius")) or f"| {row.replace(',', ' | ')}".rstrip() in PAGE
 
     capsys.readouterr()
     reader.follow("See all sites")
     seen = capsys.readouterr().out
-    assert seen.count("finished, step 500/500") == 3 and seen.count("  gain  ") == 2
-    assert "not known: lima." in seen and "Ended with the same global model" in seen
+    assert seen.count("finished, step") == 3 and seen.count("  gain  ") == 3
+    assert "Ended with the same global model" in seen
 
     reader.follow("Evaluate and predict")
     with (reader.root / "tokyo/predictions.csv").open(encoding="utf-8-sig", newline="") as file:
@@ -123,7 +128,8 @@ def test_from_an_empty_folder_to_a_prediction(
 
     if with_fourth:
         reader.follow("A fourth hospital joins")
-        assert reader.common_model(*reader.nodes) == dict.fromkeys(reader.nodes, 500)
+        assert reader.common_model(*reader.nodes).keys() == reader.nodes.keys()
+        assert "rows,n,469," in (reader.run_folder("oslo") / "table1.csv").read_text()
 
 
 @pytest.mark.soak
@@ -133,7 +139,9 @@ def test_a_site_that_is_admitted_half_way_needs_no_lead(
 ) -> None:
     monkeypatch.setenv("STEP_PAUSE_S", "0.04")
     patience = "--set global_model.wait_s=60 --set linger_s=15"  # for the lead, which never comes back
-    reader.follow(*SETTING_UP[:-1])
+    ((lead, new),) = reader.commands(SETTING_UP[0])
+    reader.type(lead, f"{new} --set task.hidden_sizes=[8] --steps 500")  # a regression would be over at once
+    reader.follow(*SETTING_UP[1:-1])
     for site, line in reader.commands("Train"):
         reader.type(site, f"{line} {patience}")
     reader.until("tokyo", "step-measured", step=250)

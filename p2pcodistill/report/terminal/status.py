@@ -229,6 +229,9 @@ class SiteStatus:
             yield "outcome", shortfall
 
     def _teacher_in_words(self, name: str, teacher: TeacherState) -> str:
+        end = self.state.global_model and self.state.global_model.finished
+        if end and name in end.steps and not end.weights:  # an exact fit
+            return "has added its rows to the sums"
         if teacher.in_use is None:
             if teacher.num_refused:
                 return teacher.refused_in_words
