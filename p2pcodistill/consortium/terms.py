@@ -35,7 +35,10 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
         "it is stopped" if config.last_day is None else f"the end of {config.last_day} (UTC) at the latest",
     )
     if config.only_relays:
-        yield "does", "trains nothing, and passes on what the members send each other, which it can read"
+        yield (
+            "does",
+            "trains nothing, and passes on what the members send each other; it can only read that of older releases",
+        )
         yield from _under("card", _on_its_card(config) if config.cards else ())
         return
     if config.uses_task:
