@@ -14,7 +14,7 @@ from pathlib import Path
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.data.folders import unreadable
 from p2pcodistill.data.formats.records import has_columns
-from p2pcodistill.data.tables import MAYBE_DELIMITED, is_table, suffix_of
+from p2pcodistill.data.tables import MAYBE_DELIMITED, is_export, is_table, suffix_of
 from p2pcodistill.data.unpacking import opened
 from p2pcodistill.errors import DataError, NotTextError
 from p2pcodistill.files.encoding import MAX_MARK_BYTES, declared_encoding, packed_as, to_utf8
@@ -71,7 +71,7 @@ def holds_rows(path: Path, format: TableFormat | None = None, *, is_named: bool 
         return True
     if suffix in (".json", *MAYBE_DELIMITED) and path.exists():
         return why_not_text(path) == IS_TABLE
-    return is_table(path)
+    return is_table(path) if is_named else is_export(path)
 
 
 def _has_objects(text: str, *, is_cut: bool) -> bool:

@@ -31,7 +31,7 @@ from p2pcodistill.data.hub import HubSource
 from p2pcodistill.data.unpacking import content_name, opened_table
 from p2pcodistill.errors import DataError
 
-__all__ = ["MAYBE_DELIMITED", "Table", "is_table", "open_table", "suffix_of", "table_files"]
+__all__ = ["MAYBE_DELIMITED", "Table", "is_export", "is_table", "open_table", "suffix_of", "table_files"]
 
 _DELIMITED = (".csv", ".tsv", ".tab")
 MAYBE_DELIMITED = (".txt", ".data", ".dat", ".psv")
@@ -113,6 +113,12 @@ def is_table(path: Path) -> bool:
     return suffix_of(path) in _TABLES and not is_lock
 
 
+def is_export(path: Path) -> bool:
+    """Whether a file is a table that counts in any folder. One of a statistics program usually lies beside its export, and
+    only counts if it is named, or if the folder has nothing else."""
+    return is_table(path) and suffix_of(path) not in (*_FEATHER, *_R, *READERS)
+
+
 def suffix_of(path: Path) -> str:
     """The ending of a file's name in lower case, apart from `.gz`."""
     return Path(path.name.lower().removesuffix(".gz")).suffix
@@ -132,13 +138,13 @@ def table_files(paths: Iterable[Path]) -> list[Path]:
         if not path.exists():
             raise DataError(f"no such file or folder: {path}")
         if path.is_dir():
-            inside = [file for file in files_in(path) if is_table(file)]
+            inside = [file for file in files_in(path) if is_export(file)]
             if not inside:
                 inside = [
                     file
                     for file in files_in(path)
                     if suffix_of(file) in MAYBE_DELIMITED and has_columns(file)
-                ]
+                ] or [*filter(is_table, files_in(path))]
             if not inside:
                 raise DataError(f"{path} has no tables ({_ENDINGS}): add some, or name the files")
         for file in inside:

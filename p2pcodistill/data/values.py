@@ -193,7 +193,7 @@ def is_number(text: str) -> bool:
 
 def decimal_mark_of(cells: Iterable[object]) -> str | None:
     """The decimal mark of these cells; None if they have both, or only numbers like 1,234 that leave it open."""
-    marks = set()
+    marks: set[str] = set()
     for cell in cells:
         if isinstance(cell, str) and (
             "," in cell or ("." in cell and (marks != {"."} or cell.count(".") > 1))

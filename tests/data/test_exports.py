@@ -21,7 +21,7 @@ from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.data.batches import row_batches
 from p2pcodistill.data.labels import ClassFinder
 from p2pcodistill.data.plain_text import holds_rows
-from p2pcodistill.data.tables import open_table
+from p2pcodistill.data.tables import open_table, table_files
 from p2pcodistill.errors import DataError
 
 NAMES = ["age", "ward", "crp", "ill"]
@@ -127,6 +127,13 @@ def test_labels_and_codes_for_gaps_count(tmp_path: Path, name: str) -> None:
     assert [*open_table(tmp_path / name, TableFormat(values={"ill": {"2": "x"}})).rows(["ill"])][1][1] == [
         "x"
     ]
+
+
+def test_a_file_beside_its_export_is_not_read_twice(tmp_path: Path) -> None:
+    pyreadstat.write_sav(FRAME, tmp_path / "a.sav")
+    assert table_files([tmp_path]) == [tmp_path / "a.sav"]
+    export = save(tmp_path, "a.csv", CSV)
+    assert table_files([tmp_path]) == [export]
 
 
 def r_text(kind: int, values: list[Any], **attributes: str) -> str:

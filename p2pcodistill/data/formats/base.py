@@ -62,9 +62,8 @@ class Table(ABC):
             if (number := parse_number(text, format.decimal or ".")) is not None
         )
         """The numbers among `format.missing`, which are gaps however they are spelt."""
-        values, units = (
-            {simplified(name): given for name, given in key.items()} for key in (format.values, format.units)
-        )
+        values = {simplified(name): given for name, given in format.values.items()}
+        units = {simplified(name): given for name, given in format.units.items()}
         self._recodings = {
             name: Recoding(name, values.get(name, {}), units.get(name)) for name in (*values, *units)
         }
