@@ -64,6 +64,14 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
         "to",
         f"every member that {listed.lead_name} or a successor admits, also later, unless this site pins the members",
     )
+    if relays := [member.name for member in listed.members if member.only_relays]:
+        yield from _under("relays", _what_relays_see(relays, config))
+
+
+def _what_relays_see(relays: Iterable[str], config: NodeConfig) -> Iterator[str]:
+    yield f"not to {' or '.join(relays)}, which only sees who sends how many bytes to whom, and when"
+    if config.relays_may_read:
+        yield "unless it or a member runs an older release: the node then warns; relays_may_read = false refuses that"
 
 
 def _under(heading: str, texts: Iterable[str]) -> Iterator[tuple[str, str]]:

@@ -16,6 +16,7 @@ from p2pcodistill.consortium.request import PREFIX, Request, parse_requests, ter
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.standing import Standing
 from p2pcodistill.consortium.statement_store import StatementStore
+from p2pcodistill.consortium.terms import describe_terms
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.members import MemberWatch
@@ -286,6 +287,12 @@ def test_a_lead_without_data_relays_for_sites_that_only_dial_out(desks: Any) -> 
 
     plan = SitePlan(config_of(desks, "lima"), base_folder=desks.folder("lima"))
     assert (plan.training_members, plan.relays, plan.out_of_reach) == (("tokyo", "lima"), ("berlin",), {})
+
+    run_file, config = RunFile.read(desks.mail("lima")), config_of(desks, "lima")
+    for may_read in (True, False):
+        terms = list(describe_terms(run_file, config.model_copy(update={"relays_may_read": may_read})))
+        assert dict(terms)["relays"].startswith("not to berlin, which only sees who sends how many bytes")
+        assert ("older release" in terms[-1][1]) == may_read
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 from transport.proxies import PASSWORD, SmallProxy
-from transport.zeromq_sites import ANYWHERE, HIGH, LOW, TIMING, Stranger, next_event, next_of
+from transport.zeromq_sites import ANYWHERE, TIMING, Stranger, next_event, next_of
 
 from p2pcodistill.config.proxy import Proxy
 from p2pcodistill.identity import Identity
@@ -21,8 +21,12 @@ from p2pcodistill.transport.shaper import BURST_S, UploadCaps
 from p2pcodistill.transport.zeromq import Detours, PeerEndpoint, ZeroMQTransport
 
 QUICK = replace(TIMING, splice_after_s=0.02)
-KEYS = {"north": LOW, "south": HIGH, "west": Identity.generate(), "hub": Identity.generate()}
-"""Of `north` and `south`, the former calls."""
+_IDENTITIES = sorted(
+    (Identity.from_secrets(bytes([number]) * 32, bytes([number + 100]) * 32) for number in range(1, 5)),
+    key=lambda identity: identity.public.curve_key,
+)
+KEYS = dict(zip(("west", "north", "hub", "south"), _IDENTITIES, strict=True))
+"""The lower key calls: `north` calls `south`, and no site calls `west`."""
 ID = b"12345678"
 
 
