@@ -23,14 +23,19 @@ class Absences:
     def __init__(self, site: str, before: Mapping[str, Tensor]) -> None:
         self._site = site
         self.before = dict(before)
-        """For each member that is away: this site's amounts when it left."""
+        """For each member that is away: this site's amounts as it last had them."""
+        self._shared: dict[str, Tensor] = {}  # the same for those that are not known to be away yet
 
-    def count(self, own: Contribution, absent: Collection[str]) -> Note:
-        """The note of `own`, which is about to grow by an interval without the `absent`."""
+    def count(self, own: Contribution, absent: Collection[str], level: Collection[str]) -> Note:
+        """The note of `own`, which is about to grow by an interval without the `absent`. The members that are `level` with it
+        are taken to have it as it is."""
         apart = dict(own.note.history.apart)
-        if leaving := [name for name in absent if not apart.get(name, Apart()).num_open]:
-            amounts_N = own.amounts_N.half() if own.note.num_exchanges else own.amounts_N.new_zeros(())
-            self.before |= dict.fromkeys(leaving, amounts_N)
+        amounts_N = own.amounts_N.half() if own.note.num_exchanges else own.amounts_N.new_zeros(())
+        self._shared |= dict.fromkeys(level, amounts_N)
+        for name in absent:
+            shared_N = self._shared.pop(name, amounts_N)
+            if not apart.get(name, Apart()).num_open:
+                self.before[name] = shared_N
         for name in {*absent, *apart}:
             known = apart.get(name, Apart())
             if name in absent:

@@ -344,13 +344,18 @@ class Member:
     ) -> None:
         """Add this site's share of what it has learnt in `num_steps` updates to its contribution, and publish that."""
         if num_steps:
+            level = [
+                name for name, lead in self._leads().items() if lead <= 0 or not self._num_unanswered[name]
+            ]
             self.note_training()
             self.has_trained, now = True, self.origin.empty.note
             note = replace(self.own.note, step=self.own.note.step + num_steps, digest="")
             self.own = replace(
                 self.own, note=replace(note, weight=now.weight, class_rarities=now.class_rarities)
             )
-            self._add(progress_N, buffers, second_moments_N, is_only=is_final and not note.num_exchanges)
+            self._add(
+                progress_N, buffers, second_moments_N, level, is_only=is_final and not note.num_exchanges
+            )
             self._num_unanswered.update(self.roster.others)
             self._returned_s.clear()
         self.own = replace(self.own, note=replace(self.own.note, is_final=is_final))
@@ -362,6 +367,7 @@ class Member:
         progress_N: Tensor,
         buffers: Mapping[str, Tensor],
         second_moments_N: Tensor | None,
+        level: Sequence[str],
         *,
         is_only: bool,
     ) -> None:
@@ -393,7 +399,7 @@ class Member:
             )
             return
         importance_N = None if second_moments_N is None or not vetted else importance_of(second_moments_N)
-        note = self.absences.count(own, absent)
+        note = self.absences.count(own, absent, level)
         note = replace(
             note if note.history.line else note.with_history(line=digest_of(amounts_N, {})[:8]),
             num_exchanges=note.num_exchanges + 1,
