@@ -41,13 +41,18 @@ _MAX_UNITS_RATIO = 2.0
 class PrivateTraining:
     """A site's private rows, and the steps that its table `[privacy]` allows on them. Pass it to `join` as `private`.
 
-    `losses(rows)` runs the model on the rows with these indices (int64, on the CPU), and returns the loss of each. A row's
-    loss must depend neither on other rows nor on chance. Give `units`, such as the patient of each row, if the site's file
-    has `unit_column`, and otherwise `num_rows`. The parameters in `untrained` belong to the global model, but this site
-    leaves them to others and adds no noise to them, as is best for the first matrix of LoRA.
+    Args:
+        losses: `losses(rows)` runs the model on the rows with these indices (int64, on the CPU), and returns the loss of
+            each. A row's loss must depend neither on other rows nor on chance.
+        num_rows: The number of rows, if the site's file protects each by itself.
+        units: In place of that, the unit of each row, such as its patient, if the site's file has `unit_column`.
+        units_are_rows: Set it if `unit = "row"`, long rows of the data are cut into several, and `units` has the row that
+            each piece is from.
+        untrained: Parameters that belong to the global model, but that this site leaves to others and adds no noise to, as
+            is best for the first matrix of LoRA.
 
-    If `unit = "row"` and long rows of the data are cut into several, give the row that each piece is from as `units`, and
-    set `units_are_rows`.
+    Raises:
+        ConfigError: Both or neither of `num_rows` and `units` are given, there are no rows, or one has no unit.
     """
 
     def __init__(
@@ -86,8 +91,11 @@ class PrivateTraining:
     def backward(self) -> Tensor:
         """Charge a step to the ledger, draw a batch, and leave its clipped and noisy gradient in the parameters.
 
-        Returns the batch's mean loss, a scalar that is not private: show it at this site, and let it decide nothing. Raises
-        ConfigError if the budget is spent.
+        Returns:
+            The batch's mean loss, a scalar that is not private: show it at this site, and let it decide nothing.
+
+        Raises:
+            ConfigError: The budget is spent, or this has not been passed to `join`.
         """
         if (codistiller := self._joined()).is_held:
             codistiller.wait()

@@ -27,8 +27,8 @@ class Absences:
         self._shared: dict[str, Tensor] = {}  # the same for those that are not known to be away yet
 
     def count(self, own: Contribution, absent: Collection[str], level: Collection[str]) -> Note:
-        """The note of `own`, which is about to grow by an interval without the `absent`. The members that are `level` with it
-        are taken to have it as it is."""
+        """The note of `own`, which is about to grow by an interval without the `absent`. The members that are `level`
+        with it are taken to have it as it is."""
         apart = dict(own.note.history.apart)
         amounts_N = own.amounts_N.half() if own.note.num_exchanges else own.amounts_N.new_zeros(())
         self._shared |= dict.fromkeys(level, amounts_N)

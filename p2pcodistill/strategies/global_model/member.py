@@ -23,7 +23,7 @@ from p2pcodistill.strategies.global_model.fellows import Fellows
 from p2pcodistill.strategies.global_model.history import Roster as Roster
 from p2pcodistill.strategies.global_model.pace import Waiting, leads
 from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
-from p2pcodistill.strategies.global_model.shares import importance_of, share_of
+from p2pcodistill.strategies.global_model.shares import importance_of, share_of, sparing
 from p2pcodistill.strategies.global_model.soundness import MAX_UNVETTED_RATIO, progress_limit
 from p2pcodistill.strategies.global_model.total import Total, digest_of
 from p2pcodistill.telemetry.training_events import (
@@ -298,6 +298,15 @@ class Member:
 
         return [name for name in self.roster.others if is_absent(name)]
 
+    def _gone(self, absent: Sequence[str]) -> list[str]:
+        """Those of the `absent` that have left sound training behind."""
+        fellows, counted = self.fellows, self.total.counted
+        return [
+            name
+            for name in absent
+            if name in counted and not (name in fellows.refused or fellows.is_diverging(name))
+        ]
+
     def far_ahead(self, before: Sequence[str]) -> list[str]:
         """The members that are too far ahead to train along with this site. Those of `before` that have finished stay among
         them, and so do all that have finished if this site does not know how long it will go on."""
@@ -378,6 +387,8 @@ class Member:
             limit = math.inf
         present = [self.total.counted[name] for name in self.others if name not in absent]
         share_N, vetted = share_of(own, present, self.config.max_share), size
+        if gone := [self.total.counted[name] for name in self._gone(absent)]:
+            share_N = sparing(share_N, own, gone, self.config.max_share)
         unvetted_limit = MAX_UNVETTED_RATIO * self._start_rms
         if (
             limit == math.inf

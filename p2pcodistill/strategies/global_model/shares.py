@@ -10,6 +10,8 @@ from torch import Tensor
 
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note
 
+_MIN_EXCESS = 2
+"""Importance stands out from this power of two on; rounding alone makes a difference of one."""
 _PIECE = 1 << 16
 """Under a cap, all members are compared for this many weights at a time."""
 _EXPONENTS = (-32, 8)
@@ -56,6 +58,22 @@ def share_of(own: Contribution, others: Collection[Contribution], max_share: flo
         pieces = [slice(at, at + _PIECE) for at in range(0, max(1, len(own.importance_N)), _PIECE)]
         share_N = torch.cat([_capped_share(own, others, piece, max_share) for piece in pieces])
     return (_step_ratio([own.note, *(other.note for other in others)], max_share) * share_N).clamp(max=1.0)
+
+
+def sparing(
+    share_N: Tensor, own: Contribution, gone: Collection[Contribution], max_share: float | None
+) -> Tensor:
+    """`share_N`, with the members that are `gone` still counting for the weights that stand out in their importance, such as
+    those of their own classes. All other weights are learnt at full pace."""
+    ratio_N = torch.zeros((), device="cpu")
+    for other in gone:
+        if own.note.has_importance and other.note.has_importance and len(own.importance_N):
+            excess_N = other.importance_N.clamp(*_EXPONENTS) - own.importance_N
+            excess_N = (excess_N - excess_N.median()).float()
+            ratio_N = ratio_N + other.note.weight / own.note.weight * excess_N.exp2() * (
+                excess_N >= _MIN_EXCESS
+            )
+    return share_N * (1 / (1 + share_N * ratio_N)).clamp(min=0.0 if max_share is None else 1 - max_share)
 
 
 def _ratio(own: Contribution, other: Contribution, piece: slice) -> Tensor:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -117,12 +118,16 @@ def test_only_what_trains_changes_and_travels(
 
 def test_pictures_are_decoded_when_they_are_needed(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     decoded = []
+
+    def decode(*given: Any) -> Any:
+        decoded.append(threading.current_thread())
+        return decode_picture(*given)
+
+    earlier = {*threading.enumerate()} - {threading.current_thread()}  # another test's may still read ahead
     monkeypatch.setattr(image_data, "_NUM_CHECKED_IMAGES", 1)
-    monkeypatch.setattr(
-        image_data, "decode_picture", lambda *given: decoded.append(1) or decode_picture(*given)
-    )
+    monkeypatch.setattr(image_data, "decode_picture", decode)
     load_task(spec_of(keys_of(folder), batch_size=4), rank=0, num_ranks=1, device=CPU)
-    assert len(decoded) == 2
+    assert sum(thread not in earlier for thread in decoded) == 2
 
 
 @pytest.mark.parametrize("has_flags", [False, True])
