@@ -188,6 +188,14 @@ def _parser() -> argparse.ArgumentParser:
         help="train nothing: together with the other members, describe the pooled rows of a table (Table 1); needs [sums]",
     )
     node.add_argument(
+        "--evaluate",
+        metavar="PATH",
+        type=Path,
+        nargs="+",
+        help="train nothing: score a model (the first PATH) on this site's data (the others), together with the other "
+        "members; needs [sums]",
+    )
+    node.add_argument(
         "--job-key",
         metavar="KEY",
         type=Path,
@@ -292,6 +300,7 @@ def _node(options: argparse.Namespace) -> int:
         import asyncio
 
         from p2pcodistill.cli.describe import describing, print_table_one, require_describable
+        from p2pcodistill.cli.evaluate_together import evaluating, print_evaluation, require_evaluable
         from p2pcodistill.node import Node
         from p2pcodistill.node.process import RESTARTING
         from p2pcodistill.report.terminal.live import make_view
@@ -306,7 +315,9 @@ def _node(options: argparse.Namespace) -> int:
         return _write_job_key(config, base_folder, options.job_key)
     if options.describe:
         require_describable(config)
-    if config.uses_task:
+    if options.evaluate:
+        require_evaluable(config, options.evaluate)
+    elif config.uses_task:
         require_own_data(config, base_folder)
         for warning in overview_of(config.task.located_in(base_folder)).warnings:
             print(f"p2pcodistill: {escaped(warning)}", file=sys.stderr)
@@ -323,6 +334,9 @@ def _node(options: argparse.Namespace) -> int:
                 print(f"p2pcodistill: {node.warning}", file=sys.stderr)
             while (outcome := await node.run()) is RESTARTING:
                 node = node.successor()
+        if outcome.reason == "finished" and options.evaluate:
+            print_evaluation(node.run_folder)
+            return 0
         if outcome.reason == "finished":
             for told in tell_endings(config.name, node.state):
                 print(f"p2pcodistill: {told}", file=sys.stderr)
@@ -340,7 +354,7 @@ def _node(options: argparse.Namespace) -> int:
             _drop_output()
         return outcome.exit_status
 
-    with describing(options.describe):
+    with describing(options.describe), evaluating(options.evaluate):
         return asyncio.run(run())
 
 

@@ -65,7 +65,7 @@ def describe_scores(scores: Scores) -> Iterator[str]:
     few = ": too few for reliable figures" if few_rows_caveat(scores.num_rows) else ""
     yield f"{scores.num_rows:,} row{'s' * (scores.num_rows != 1)}{few}. In brackets are 95 % confidence intervals."
     yield ""
-    yield from _aligned([[_name_of(name), str(estimate)] for name, estimate in scores.metrics.items()])
+    yield from aligned([[name_of(name), str(estimate)] for name, estimate in scores.metrics.items()])
     if scores.by_class and len(scores.confusion) != 2:
         names = [*dict.fromkeys(name for metrics in scores.by_class.values() for name in metrics)]
         rows = [
@@ -73,7 +73,7 @@ def describe_scores(scores: Scores) -> Iterator[str]:
             for label, metrics in scores.by_class.items()
         ]
         yield ""
-        yield from _aligned([["class", *map(_name_of, names)], *rows])
+        yield from aligned([["class", *map(name_of, names)], *rows])
         if any(estimate.caveat for metrics in scores.by_class.values() for estimate in metrics.values()):
             yield "* rests on few rows"
     if scores.confusion:
@@ -82,7 +82,7 @@ def describe_scores(scores: Scores) -> Iterator[str]:
     if scores.calibration:
         rows = [[show(part.predicted), str(part.observed)] for part in scores.calibration]
         yield ""
-        yield from _aligned([["predicted probability", "how often it came true"], *rows])
+        yield from aligned([["predicted probability", "how often it came true"], *rows])
     if scores.notes:
         yield ""
         yield from scores.notes
@@ -91,7 +91,7 @@ def describe_scores(scores: Scores) -> Iterator[str]:
 def _confusion(scores: Scores) -> Iterator[str]:
     if len(scores.confusion) <= _MAX_MATRIX_CLASSES:
         rows = [[label, *(f"{count:,}" for count in row.values())] for label, row in scores.confusion.items()]
-        return _aligned([["true \\ predicted", *scores.confusion], *rows], has_counts=True)
+        return aligned([["true \\ predicted", *scores.confusion], *rows], has_counts=True)
     mistakes = [
         (count, label, other)
         for label, row in scores.confusion.items()
@@ -102,10 +102,11 @@ def _confusion(scores: Scores) -> Iterator[str]:
         [f"{label} for {other}", f"{count:,}"]
         for count, label, other in sorted(mistakes, reverse=True)[:_MAX_CONFUSIONS]
     ]
-    return _aligned([["most often taken", "rows"], *rows], has_counts=True)
+    return aligned([["most often taken", "rows"], *rows], has_counts=True)
 
 
-def _name_of(metric: str) -> str:
+def name_of(metric: str) -> str:
+    """How tables call it."""
     return _NAMES.get(metric, metric.replace("_", " "))
 
 
@@ -116,7 +117,8 @@ def _brief(estimate: Estimate | None) -> str:
     return f"{estimate.value:.2f}{interval}{'*' if estimate.caveat else ''}"
 
 
-def _aligned(rows: Sequence[Sequence[str]], *, has_counts: bool = False) -> Iterator[str]:
+def aligned(rows: Sequence[Sequence[str]], *, has_counts: bool = False) -> Iterator[str]:
+    """The lines of a table."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         cells = enumerate(zip(row, widths, strict=True))

@@ -154,6 +154,7 @@ def _whole_table(options: argparse.Namespace, run: str) -> dict[str, Any]:
         table["task"] = task
     if options.steps is not None:
         table["training"] = {"num_steps": options.steps}
+        table |= {} if options.steps else {"sums": {}}
     if options.last_day is not None:
         table["last_day"] = options.last_day
     table = override(table, options.set)

@@ -15,6 +15,11 @@ if TYPE_CHECKING:
     from p2pcodistill.config.site import NodeConfig
 
 
+EVALUATE_VARIABLE = "P2PCODISTILL_EVALUATE"
+"""Set for the ranks by `node --evaluate`: the paths of the model and the data, in JSON."""
+EVALUATION_FILE = "evaluation.json"
+
+
 class SumsConfig(StrictModel):
     """The site agrees to add masked parts to sums across members. The table switches this on, even if it is empty; every
     member needs it."""

@@ -190,7 +190,7 @@ def join(
         run=spec.run,
         shared=predictions,
         teacher_models=others,
-        sums=spec.sums and SumSetup(spec.sums, exchange.sums, privacy is not None, weight),
+        sums=None if spec.sums is None else SumSetup(spec.sums, exchange.sums, privacy is not None, weight),
         **options,
         own_model_share=spec.global_model.own_model_share if spec.global_model else 0.0,
     )

@@ -173,7 +173,12 @@ class SitePlan:
         """What to do if the site would finish before it may learn from its teachers. A script does not tell its steps."""
         config = self._config
         num_steps, burn_in_steps = config.training.num_steps, config.codistillation.burn_in_steps
-        if config.has_own_training or config.global_model or not self.teachers or num_steps > burn_in_steps:
+        if (
+            config.has_own_training
+            or config.global_model
+            or not self.teachers
+            or not 0 < num_steps <= burn_in_steps
+        ):
             return None
         return (
             f"{config.name} will learn from nobody: all of its {num_steps} steps are burn-in; raise training.num_steps, or "

@@ -347,6 +347,7 @@ class _TrainingRanks:
     def _join(self, model: nn.Module, **options: Any) -> Codistiller:
         name = self._site.name
         self._device = _device_of(model)
+        link = None if self._exchange is None else self._exchange.sums
         self._codistiller = make_codistiller(
             model,
             self._codistillation,
@@ -358,8 +359,7 @@ class _TrainingRanks:
             global_model=self._global_model,
             former=self._former,
             sleep=None,
-            sums=self._sums
-            and SumSetup(self._sums, self._exchange and self._exchange.sums, num_rows=options.get("weight")),
+            sums=None if self._sums is None else SumSetup(self._sums, link, num_rows=options.get("weight")),
             **options,
         )
         return self._codistiller

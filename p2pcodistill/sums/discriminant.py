@@ -58,7 +58,7 @@ class Moments:
     def unpacked(self, vector: Tensor) -> Moments:
         """The inverse of `packed`, in the shapes of these."""
         parts, upper_DD = (self.count, self.counts_K, self.sum_D, self.sums_KD), self._upper_DD()
-        *values, half = vector.double().split([*(part.numel() for part in parts), int(upper_DD.sum())])
+        *values, half = torch.split(vector.double(), [*(part.numel() for part in parts), int(upper_DD.sum())])
         gram_DD = torch.zeros_like(self.gram_DD).masked_scatter(upper_DD, half)
         count, counts_K, sum_D, sums_KD = (new.view_as(old) for new, old in zip(values, parts, strict=True))
         return Moments(count, counts_K, sum_D, sums_KD, gram_DD + gram_DD.triu(1).T)

@@ -193,7 +193,7 @@ def fit_head(
     losses_G = counts_K.new_zeros(len(fit.grid))
     if sample:
         features_ND, targets_NK = (
-            torch.cat(parts).split(_LOSS_BATCH_SIZE) for parts in zip(*sample, strict=True)
+            torch.split(torch.cat(parts), _LOSS_BATCH_SIZE) for parts in zip(*sample, strict=True)
         )
         for features_BD, targets_BK in zip(features_ND, targets_NK, strict=True):
             losses_G += stride * fit.losses(features_BD.double(), targets_BK.double())

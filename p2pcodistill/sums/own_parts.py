@@ -54,7 +54,7 @@ class OwnParts:
         own, held = tally.own, tally.entries.get(self.name)
         adds = bool(asked.data) and self.name in self._among(asked)
         terms = asked.form, self.rules.min_members if adds else 0, asked.is_private
-        seats = [entry.seat for entry in (own and own.says, held) if entry is not None]
+        seats = [entry.seat for entry in (None if own is None else own.says, held) if entry is not None]
         is_published = own is not None and own.published is not None
         if (
             own is None

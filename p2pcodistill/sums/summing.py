@@ -37,6 +37,8 @@ class Total:
     """The members that have added nothing because of `[privacy]`."""
     has_own_part: bool = False
     """Whether this site is among the `members`."""
+    has_changed: bool = False
+    """Whether that part is one that it has published before, with other numbers than this time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,11 +140,11 @@ class Sums:
         if number is None:
             number = self._counts.get(name, 0)
             self._counts[name] = number + 1
-        if not isinstance(number, numbers.Integral) or not 0 <= number <= MAX_NUMBER:
+        if not _is_number(number):
             raise ConfigError(
                 f"number= of the sum {name!r} is a whole number from 0, and cannot be {number!r}"
             )
-        if isinstance(among, str):
+        if type(among) is str:
             raise ConfigError(f"among= of the sum {name!r} takes a list of members, not the text {among!r}")
         part = whole(tensor.detach()).to("cpu", fixed_point.dtype_of_total(tensor), copy=True).contiguous()
         if adds_ranks:
@@ -210,8 +212,8 @@ class Sums:
             if link is not None:
                 answer = answer or link.answer(asked.name, asked.number)
                 news = [self._hears_stop(), *(self._read(asked, answer, part) if answer else (None, "", ""))]
-                news.append(answer is not None and answer.has_own_part)
-            stop, members, private, error, has_own_part = self._repeat(news)
+                news += [answer.has_own_part, answer.has_changed] if answer else [False, False]
+            stop, members, private, error, *flags = self._repeat(news)
             if error:
                 raise ConfigError(str(error))
             if members is not None:
@@ -220,7 +222,7 @@ class Sums:
                     part.to(device),
                     tuple(str(members).split()),
                     tuple(str(private).split()),
-                    bool(has_own_part),
+                    *map(bool, flags),
                 )
             self.stop_requested |= bool(stop)
             yield
@@ -262,6 +264,10 @@ class Sums:
     def load_state_dict(self, counts: Mapping[str, int]) -> None:
         """Count on from there."""
         self._counts.update(counts)
+
+
+def _is_number(number: object) -> bool:
+    return isinstance(number, numbers.Integral) and 0 <= int(number) <= MAX_NUMBER
 
 
 def _at_once(total: Total) -> Steps[Total]:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import json
 import logging
 import os
 import signal
 import sys
 import traceback
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import NoReturn
 
 import torch
@@ -17,6 +19,7 @@ import torch.distributed as dist
 
 from p2pcodistill.codistill.codistiller import COLLECTIVE_TIMEOUT
 from p2pcodistill.config.site import MAY_DIVERGE_VARIABLE, GroupSpec
+from p2pcodistill.config.sums import EVALUATE_VARIABLE
 from p2pcodistill.config.tasks.table import DESCRIBE_VARIABLE, TableConfig
 from p2pcodistill.errors import GroupError, UserError
 from p2pcodistill.group.device import choose_device
@@ -45,7 +48,13 @@ def main() -> int:
             raise GroupError(
                 "only a node can start this training loop: run `p2pcodistill node` or `p2pcodistill simulate`"
             )
-        train(spec)
+        if EVALUATE_VARIABLE not in os.environ:
+            train(spec)
+        elif not _local_rank():
+            from p2pcodistill.trainer.evaluating import evaluate_together  # late: training needs none of it
+
+            model, *data = map(Path, json.loads(os.environ[EVALUATE_VARIABLE]))
+            evaluate_together(spec, model, data)
     except UserError as error:
         print(f"p2pcodistill: {error}", file=sys.stderr)
         if spec is not None:

@@ -54,7 +54,11 @@ def test_order_and_initialisation_can_have_seeds_of_their_own():
             "unknown key 'training.num_step': did you mean 'num_steps'",
         ),
         ({"name": "b", "training": {"num_steps": "3"}}, "training.num_steps: .* got '3'"),
-        ({"name": "b", "training": {"num_steps": 0}}, "training.num_steps: .* greater than or equal to 1"),
+        ({"name": "b", "training": {"num_steps": -1}}, "training.num_steps: .* greater than or equal to 0"),
+        (
+            {"name": "b", "training": {"num_steps": 0}},
+            "num_steps = 0 is for a pretrained classifier.*: raise it",
+        ),
         ({"name": "b", "training": {"learning_rate": float("inf")}}, "training.learning_rate"),
         ({"name": "b", "codistillation": {"gate_margin": -0.5}}, "codistillation.gate_margin: .* equal to 0"),
         ({"name": "b", "codistillation": {"gate_margin": float("inf")}}, "codistillation.gate_margin"),

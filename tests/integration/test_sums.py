@@ -1,13 +1,16 @@
-"""Masked sums at real nodes: a job of two ranks whose node is killed, and a launched script."""
+"""Masked sums at real nodes: of scripts and jobs, for a head, and for an evaluation."""
 
 import asyncio
 import json
 import os
+import re
 import sys
+import tomllib
 from pathlib import Path
 
 from patience import GENEROUS_S
 from ports import free_ports
+from tiny_models import save_encoder, write_rows
 
 from p2pcodistill.cli import commands as cli
 
@@ -48,3 +51,33 @@ async def test_a_job_and_a_script_sum_although_a_node_is_killed(sites, monkeypat
     assert (
         "waits for tokyo to add to the sum 'count', as too few" in (sites.folder / "berlin.log").read_text()
     )
+
+
+async def test_sites_get_a_head_without_a_step_and_then_evaluate_it_together(sites):
+    task = {
+        "name": "text-classification",
+        "pretrained": str(save_encoder(sites.folder / "base")),
+        "classes": [*"abc"],
+    }
+    made = sites.make("berlin", "tokyo")
+    for site, labels in zip(made, ("ab", "c"), strict=True):
+        rows = [{"text": f"{label * 5} {row}", "label": label} for row in range(40) for label in labels]
+        data = [str(write_rows(sites.folder / f"{site.name}.jsonl", rows))]
+        table = tomllib.loads(site.file.read_text())
+        site.write(
+            table
+            | {"task": task | {"data": data}, "training": {"num_steps": 0}, "sums": {}, "global_model": {}}
+        )
+        await site.start()
+    assert [await site.wait() for site in made] == [0, 0], made[0].log()
+    assert len({(site.run_folder / "model" / "adapter_model.safetensors").read_bytes() for site in made}) == 1
+
+    for site in made:
+        await site.start("--evaluate", str(site.run_folder), str(sites.folder / f"{site.name}.jsonl"))
+    assert [await site.wait() for site in made] == [0, 0], made[0].log()
+    berlin, tokyo = (json.loads((site.run_folder / "evaluation.json").read_text()) for site in made)
+    assert (
+        berlin["all_sites"] == tokyo["all_sites"] and berlin["all_sites"]["metrics"]["accuracy"]["value"] == 1
+    )
+    assert re.search(r"rows +120 +40\n", (sites.folder / "tokyo.log").read_text())
+    assert not any(site.all("frame-published") for site in made)

@@ -1,6 +1,8 @@
 """The protocol of masked sums: what it hides, and how members agree whatever fails."""
 
 import random
+import shutil
+from pathlib import Path
 
 import pytest
 import torch
@@ -334,3 +336,14 @@ def test_a_damaged_message_is_read_or_refused(messages, which, at, inserted, num
     except RefusedError:
         return
     assert isinstance(decoded, Wanted) or all(each.sum.name.isprintable() for each in decoded)
+
+
+def test_stored_sums_of_version_1_are_read(tmp_path):
+    """a has published its part of 'open', for which b has entered; both have the total of 'x'."""
+    shutil.copytree(Path(__file__).with_name("stored"), tmp_path, dirs_exist_ok=True)
+    net = asked("ab", shelf=lambda name: FolderShelf(tmp_path / name))
+    assert totals(net, "ab") == [([11], "ab")] * 2
+    net.ask("a", torch.tensor([7]), "open")
+    net.ask("b", PARTS["b"], "open")
+    net.run()
+    assert totals(net, "ab", title="open") == [([11], "ab")] * 2

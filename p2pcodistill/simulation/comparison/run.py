@@ -13,6 +13,7 @@ import tomli_w
 
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import override, parse_model
+from p2pcodistill.config.sums import is_of_use
 from p2pcodistill.config.table_format import TableFormat, simplified
 from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.errors import ConfigError, DataError
@@ -61,6 +62,10 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     config = parse_model(
         NodeConfig, {"name": "site", "global_model": {}, **tables}, source=str(comparison.file)
     )
+    if (
+        is_of_use(config.task) and "global_model" not in file
+    ):  # otherwise it is a site's file, and compared as it is
+        tables.setdefault("sums", {})
     task = config.task.located_in(comparison.file.parent.absolute())
     table_format = getattr(task, "format", None)
     if not isinstance(table_format, TableFormat) or offered(task.name, "saved", "load") is None:
@@ -145,7 +150,10 @@ def _scenario(
         folder / "validation.jsonl", (row for rows in sites.values() for row in rows.validation)
     )
     num_steps = config.training.num_steps
-    rarely = {"evaluation_interval_steps": max(1, num_steps // 3), "checkpoint_interval_steps": num_steps}
+    rarely = {
+        "evaluation_interval_steps": max(1, num_steps // 3),
+        "checkpoint_interval_steps": max(1, num_steps),
+    }
     training = rarely | {key: value for key, value in tables.get("training", {}).items() if key != "seed"}
     # The baselines exchange as often as the global model, whose default may be another.
     interval = {"exchange_interval_steps": config.codistillation.exchange_interval_steps}

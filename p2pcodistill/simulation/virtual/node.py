@@ -109,7 +109,9 @@ class VirtualNode:
             verify=around.verify,
         )
         role, rules = self._role, self.sum_rules
-        party = rules and Party(role.name, role.run, role.identity, role.members, rules, self._shelf)
+        party = None
+        if rules is not None:
+            party = Party(role.name, role.run, role.identity, role.members, rules, self._shelf)
         self._site = Site(role, world, party=party)
         neighbours = list(dict.fromkeys((*self.teachers, *self.students)))
         self.report(NodeStarted(self.name, self._role.run, "virtual", self.store.incarnation, neighbours, 0))

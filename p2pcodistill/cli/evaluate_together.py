@@ -1,0 +1,68 @@
+"""`node --evaluate`: the ranks only score a saved model with the other members, and the command prints the table."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from p2pcodistill.cli.evaluate import aligned, name_of
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.sums import EVALUATE_VARIABLE, EVALUATION_FILE
+from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.metrics.scores import Estimate
+
+
+def require_evaluable(config: NodeConfig, paths: Sequence[Path]) -> None:
+    """Raise UserError unless the site has agreed to sums, and `paths` are a model and data."""
+    if not config.uses_task:
+        raise ConfigError("--evaluate is for sites whose node runs a built-in task itself: leave it out here")
+    if config.sums is None:
+        raise ConfigError("--evaluate needs the table [sums]: add it to the files of all members")
+    if len(paths) < 2:
+        raise ConfigError("--evaluate takes a model's folder or a run folder, and then this site's data")
+    if missing := [path for path in paths if not path.exists()]:
+        raise DataError(f"no such file or folder: {missing[0]}")
+
+
+@contextlib.contextmanager
+def evaluating(paths: Sequence[Path] | None) -> Iterator[None]:
+    """Tell the ranks that are launched within this context what they only evaluate, if anything."""
+    os.environ.pop(EVALUATE_VARIABLE, None)
+    if paths:
+        os.environ[EVALUATE_VARIABLE] = json.dumps([str(path.absolute()) for path in paths])
+    try:
+        yield
+    finally:
+        os.environ.pop(EVALUATE_VARIABLE, None)
+
+
+def print_evaluation(run_folder: Path) -> None:
+    """Print the table that the ranks have written. Raises OSError."""
+    result = json.loads((run_folder / EVALUATION_FILE).read_bytes())
+    pooled, own, within = result["all_sites"], result["this_site"], result["within_sites"]
+    rows = [["", "all sites", "this site"], ["rows", f"{pooled['num_rows']:,}", f"{own['num_rows']:,}"]]
+    rows += [
+        [name_of(name) + "*" * (name in within), _cell(each), _cell(own["metrics"].get(name))]
+        for name, each in pooled["metrics"].items()
+    ]
+    print(
+        f"\nThe model {result['model']} at {', '.join(result['members'])}, with 95 % confidence intervals:\n"
+    )
+    print("\n".join(aligned(rows)))
+    if within:
+        print("* the mean of the sites' own figures, weighted by their rows")
+    if result["has_earlier_part"]:
+        print(
+            "These are the totals of an earlier evaluation on other data. For new ones, raise global_model.stage."
+        )
+    print(f"\nThe figures are in the run folder, as {EVALUATION_FILE}.")
+
+
+def _cell(metric: dict[str, Any] | None) -> str:
+    if metric is None or metric["value"] is None:
+        return "-"
+    return str(Estimate(metric["value"], metric["low"], metric["high"], metric["num_rows"]))

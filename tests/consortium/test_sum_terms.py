@@ -1,0 +1,51 @@
+"""A site is told what it adds to sums, decides on its own thresholds, and adds nothing that it has not agreed to."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from consortium.standings import config_of
+
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import parse_model
+from p2pcodistill.consortium.sum_terms import what_is_missed, what_is_summed
+from p2pcodistill.errors import RunFolderError
+from p2pcodistill.identity import Identity
+from p2pcodistill.node.plan import SitePlan
+
+TASK = {"name": "text-classification", "pretrained": "some/model", "classes": ["no", "yes"]}
+
+
+def site(**tables: Any) -> NodeConfig:
+    return parse_model(NodeConfig, {"name": "berlin", "task": TASK, **tables}, source="berlin.toml")
+
+
+def test_a_new_run_has_sums_and_a_site_is_told_so_with_its_own_thresholds(desks: Any) -> None:
+    desks.lead()
+    command = f"accept {desks.mail('tokyo')} --name tokyo --data notes.csv --set sums.min_members=3"
+    said = " ".join(desks.do("tokyo", command).err.split())
+    for words in (
+        "the sum of their embeddings",
+        "at least 5 rows and among at least 3 members",
+        "masks do not hide",
+    ):
+        assert words in said
+    assert [config_of(desks, name).sums.min_members for name in ("berlin", "tokyo")] == [2, 3]
+
+
+def test_a_file_without_the_table_is_told_what_it_misses() -> None:
+    assert "last layer starts at random" in what_is_missed(site()) and not [*what_is_summed(site())]
+    assert what_is_missed(site(sums={})) is None and what_is_missed(site(task={})) is None
+
+
+def test_the_table_changes_the_hello_and_cannot_be_added_to_a_run_that_has_begun(tmp_path) -> None:
+    Identity.generate().save(tmp_path / "berlin.key")
+    without, with_sums = (SitePlan(config, base_folder=tmp_path) for config in (site(), site(sums={})))
+    assert without.topology_digest != with_sums.topology_digest
+    folder = without.open_run_folder()
+    (folder.training / "step-1").mkdir()
+    folder.close()
+    assert without.party(folder) is None
+    with pytest.raises(RunFolderError, match="head_from_sums"):
+        with_sums.check_run_folder()
