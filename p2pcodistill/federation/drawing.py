@@ -45,10 +45,10 @@ class Chart:
 
 
 def chart_of(overview: Overview) -> Chart | None:
-    """Of the members that tell a curve of the same metric as this site, or as the first one; None if none does."""
+    """Of the members that tell a curve of the same metric as this site, or as the first one; None if none has a line."""
     members = sorted(overview.members, key=lambda member: not member.is_here)
     told = {member.name: member.card.curve for member in members if member.card and member.card.curve}
-    if not told:
+    if all(len(curve.points) < 2 for curve in told.values()):
         return None
     metric = next(iter(told.values())).metric
     curves = {name: curve.points for name, curve in told.items() if curve.metric == metric}

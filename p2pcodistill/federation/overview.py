@@ -73,6 +73,8 @@ class Member:
     def share_done(self) -> float | None:
         """Of its steps, from 0 to 1."""
         progress = self.card and self.card.progress
+        if progress and progress.state == "finished":
+            return 1.0
         return min(1.0, progress.step / progress.num_steps) if progress and progress.num_steps else None
 
     @property
@@ -210,12 +212,10 @@ class Overview:
     def outcome(self) -> str:
         """Whether this site has gained, and which model it should use; empty if it has compared none."""
         here = [member for member in self.members if member.is_here and member.verdict]
-        sentences = [f"Against training alone: {of.verdict}, with {of.evidence}." for of in here]
-        if self.advice is not None:
-            sentences.append(
-                f"Use the {self.advice.name_of(self.advice.compared.recommended)} at {self.site}."
-            )
-        return " ".join(sentences)
+        if self.advice is None:  # the log of an earlier release
+            return "".join(f"Against training alone: {of.verdict}, with {of.evidence}." for of in here)
+        gain = "".join(f"Against training alone: {of.verdict}. " for of in here)
+        return f"{gain}Use the {self.advice.name_of(self.advice.compared.recommended)} at {self.site}."
 
     def as_json(self) -> dict[str, Any]:
         """For programs. What is not told is null."""

@@ -61,8 +61,9 @@ def _load(module: nn.Module, saved: dict[str, Tensor], needed: list[str]) -> Non
 def _load_adapters(network: Any, saved: dict[str, Tensor]) -> None:
     import peft
 
+    # The digests that mark a model are bytes, and are not saved.
     expected = peft.get_peft_model_state_dict(network, save_embedding_layers=False)
-    if missing := [name for name, tensor in expected.items() if tensor.numel() and name not in saved]:
+    if missing := [name for name, own in expected.items() if own.is_floating_point() and name not in saved]:
         raise KeyError(missing[0])
     peft.set_peft_model_state_dict(network, saved)
 

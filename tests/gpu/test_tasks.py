@@ -11,7 +11,12 @@ from privacy import wards
 from p2pcodistill.config.tasks import TASKS
 from p2pcodistill.group.device import choose_device
 from p2pcodistill.privacy.ledger import write_ledger
+from p2pcodistill.telemetry.training_events import ModelsCompared
+from p2pcodistill.trainer.at_home import finish_at_home
+from p2pcodistill.trainer.loading import load_weights
 from p2pcodistill.trainer.loop import Training
+from p2pcodistill.trainer.model_file import saved_as
+from p2pcodistill.trainer.verdict import measure
 
 NUM_STEPS = INTERVAL_STEPS
 RESTART_STEP = NUM_STEPS - 2
@@ -90,6 +95,11 @@ VARIANTS = {
         lambda folder: {"data": write_rows(folder, lambda row, _: {"age": row % 7, "label": 0.37 * row})},
         {},
     ),
+    "all weights of an encoder": (
+        "text-classification",
+        lambda folder: text_classification(folder) | {"adapter_rank": 0},
+        {},
+    ),
     "shared pictures": ("images", lambda _: {"width": 2, **FEW_IMAGES, "shared": {"max_examples": 8}}, {}),
     "a pretrained model of images": ("images", pretrained_images, {}),
     "a transformer with smoothed labels and an average": (
@@ -98,6 +108,7 @@ VARIANTS = {
         {"label_smoothing": 0.1, "label_smoothing_prior": "unigram", "average_decay": 0.5},
     ),
 }
+GLOBAL_VARIANTS = ("a number to predict", "a pretrained model of images", "all weights of an encoder")
 CASES = {name: (name, table, {}) for name, table in TABLES.items()} | VARIANTS
 
 
@@ -121,11 +132,17 @@ def test_two_sites_codistil(case, sites, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "case", [name if name == "table" else pytest.param(name, marks=pytest.mark.soak) for name in TABLES]
+    "case",
+    [
+        name if name == "table" else pytest.param(name, marks=pytest.mark.soak)
+        for name in [*TABLES, *GLOBAL_VARIANTS]
+    ],
 )
 def test_two_sites_train_a_global_model(case, sites, tmp_path):
     berlin, tokyo = train(sites, tmp_path, case, global_model={"weight": 1})
     assert berlin["GlobalModelFinished"].digest == tokyo["GlobalModelFinished"].digest
+    losses = berlin["ModelsCompared"].losses
+    assert losses["own"] != losses["global"]
 
 
 def train(sites, folder, case, **tables):
@@ -170,7 +187,14 @@ def train(sites, folder, case, **tables):
     wait()
     for site, training in trainings.items():
         training.end()
+        finish_at_home(training)
         sites.wires[site].close()
+        if "global_model" in tables:  # what the command own-model does first
+            compared = next(event for event in sites.wires[site].events if isinstance(event, ModelsCompared))
+            load_weights(training.model, saved_as(folder / site / "own-model.safetensors"))
+            assert measure(training.learner, training.model).loss == pytest.approx(
+                compared.losses["own"], rel=1e-4
+            )
         assert all(weights.is_cuda for weights in training.model.parameters())
         assert list((folder / site).glob("model*"))
     assert sites.num_plain_steps >= NUM_STEPS
