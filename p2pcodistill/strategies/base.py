@@ -332,9 +332,9 @@ class Exchanging(Teaching):
         """Before the first `poll`: a `digest` of the site's training data, by which it notices when they change. It stays at
         the site."""
 
-    def take_start(self, made_with: Sequence[str] = ()) -> None:
+    def take_start(self) -> None:
         """Before the first `poll`, on every rank: the model's weights as they are now are the start, in place of those with
         which it joined. All members need the same. A start that a training checkpoint holds is kept.
 
-        If one of the members that the weights were `made_with` is revoked, training begins again.
+        Such a start is taken to come from the members' data, so training begins again whenever one is revoked.
         """

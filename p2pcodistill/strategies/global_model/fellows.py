@@ -31,7 +31,11 @@ class Fellows:
     """Judges what the members of `roster` send, and keeps the `total` of what counts. A version that is refused leaves the
     one before it in place."""
 
-    def __init__(self, roster: Roster, config: GlobalModelConfig, total: Total, start_rms: float) -> None:
+    def __init__(
+        self, roster: Roster, config: GlobalModelConfig, total: Total, start_rms: float, *, owes_all: bool
+    ) -> None:
+        """A model that `owes_all` members something does so from its start, whether they have trained or not."""
+        self._owes_all = owes_all
         self._roster, self._config, self._total, self._start_rms = roster, config, total, start_rms
         self.told: dict[str, Note] = {}
         """The newest note of each member, whether it counts or not."""
@@ -54,6 +58,8 @@ class Fellows:
         """Without whom the site has to train, whose notes are `own` and those in its training checkpoint."""
         history, roster = own.history, self._roster
         owed = set().union(*map(self._owed_by, (own, *also)))
+        if self._owes_all:
+            owed |= {*(Counter(roster.withdrawals) - Counter(history.without))}
         for note in self.told.values():
             if note.history.without == history.without:
                 owed |= self._owed_by(note) - {*history.without}

@@ -48,15 +48,15 @@ _MAX_AMOUNT = torch.finfo(torch.float16).max
 @dataclass(frozen=True, slots=True)
 class Origin:
     """What a site begins with: the trained weights of all members, the samples of them that travel for comparison, and its
-    `empty` contribution. Of the steps that this plans, `num_spent` cannot be made any more. The weights and buffers were
-    computed with the help of the members in `made_with`."""
+    `empty` contribution. Of the steps that this plans, `num_spent` cannot be made any more. If it `is_pooled`, the
+    weights were computed from the data of all members."""
 
     layout: Layout
     weights_N: Tensor
     samples: Start
     empty: Contribution
     num_spent: int = 0
-    made_with: Sequence[str] = ()
+    is_pooled: bool = False
 
 
 class Member:
@@ -81,7 +81,7 @@ class Member:
         """What the newest of this site's own frames decode to."""
         self._start_rms = rms(origin.weights_N)
         self.total = Total(origin.weights_N, config.max_share, roster.retired)
-        self.fellows = Fellows(roster, config, self.total, self._start_rms)
+        self.fellows = Fellows(roster, config, self.total, self._start_rms, owes_all=origin.is_pooled)
         self.absences = Absences(roster.site, {} if saved is None else saved.before)
         self.waiting = Waiting(config.wait_s, exchange.report)
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
@@ -335,11 +335,8 @@ class Member:
 
     def note_training(self) -> None:
         """The site has made steps from the global model as it is now, and so owes something to all who are in it."""
-        versions = dict.fromkeys(self.origin.made_with, Note().version)
-        versions |= {name: note.version for name, note in self.fellows.notes.items()}
-        heard = (self.own.note.history.heard or {}) | {
-            self.roster.alias(name): one for name, one in versions.items()
-        }
+        versions = {self.roster.alias(name): note.version for name, note in self.fellows.notes.items()}
+        heard = (self.own.note.history.heard or {}) | versions
         self.own = replace(self.own, note=self.own.note.with_history(heard=heard))
 
     def contribute(

@@ -73,7 +73,7 @@ class GlobalModel(Exchanging):
         self._teaching: dict[str, float] = {}
         """The members that teach instead of training along, each with its share in that."""
         self._pooled: list[tuple[str, int, float]] = []
-        self._made_with: Sequence[str] = ()
+        self._is_start_pooled = False
         self._gone: list[str] = []
         """Members that had finished far ahead when the training checkpoint was written."""
         self._has_polled = self._has_begun = self._has_published_last = self._is_stale = False
@@ -100,11 +100,14 @@ class GlobalModel(Exchanging):
         self._inference = Inference(context, distils=self.distils)
         self._layout = Layout(self._part.read())
         self._weights = Weights(self._part, self._layout)
-        self.take_start()
+        self._read_start()
 
-    def take_start(self, made_with: Sequence[str] = ()) -> None:
+    def take_start(self) -> None:
         assert not self._has_polled, "nothing has been built on the start yet"
-        self._made_with = made_with
+        self._is_start_pooled = True
+        self._read_start()
+
+    def _read_start(self) -> None:
         samples, (start_N, buffers) = Start(self._part.read()), self._weights.read()
         if self._has_saved_start:
             return
@@ -199,7 +202,7 @@ class GlobalModel(Exchanging):
         empty = Contribution(note, layout.zeros(), layout.zeros(torch.int8), self._buffers)
         saved = None if self._saved is None else Saved.of(self._saved, empty, unpublished)
         context.report(GlobalModelJoined([*self._roster.others], self._weight, counts is not None))
-        origin = Origin(layout, self._start_N, self._samples, empty, self._num_spent(), self._made_with)
+        origin = Origin(layout, self._start_N, self._samples, empty, self._num_spent(), self._is_start_pooled)
         return Member(self._roster, self._config, origin, saved, context.exchange, context.clock)
 
     def _num_spent(self) -> int:
@@ -386,6 +389,7 @@ class GlobalModel(Exchanging):
             "samples": self._samples.state_dict(),
             "own": self._saved,
             "gone": self._gone,
+            "is_start_pooled": self._is_start_pooled,
             "data_digest": self._trained_digest,
         }
         if (member := self._member) is not None and member.has_greeted:
@@ -426,6 +430,7 @@ class GlobalModel(Exchanging):
         if self._is_lead and self._member is None:
             self._start_N, self._saved = state["start"].cpu(), state["own"]
             self._gone, self._has_saved_start = state.get("gone", []), True
+            self._is_start_pooled = state.get("is_start_pooled", False)
             self._trained_digest = state.get("data_digest", "")
             self._samples.load_state_dict(state["samples"])
 
