@@ -27,6 +27,7 @@ from p2pcodistill.runfolder import CONFIG_FILE
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.exact_student import ExactStudent
+from p2pcodistill.sums.summing import SumSetup
 from p2pcodistill.topology.build import build_topology
 
 SIZES = {"berlin": 400, "lima": 60, "tokyo": 140}
@@ -57,6 +58,7 @@ class Sites:
         frame: pd.DataFrame,
         task: dict[str, Any],
         faults: Sequence[dict[str, Any]] = (),
+        on_failure: Any = None,
         **sums: int,
     ) -> None:
         self.folder, self.frame, self._task, self._names = folder, frame, task, sorted({*frame["site"]})
@@ -71,6 +73,7 @@ class Sites:
             **self.tables,
             faults=[parse_model(FaultConfig, fault, source="test") for fault in faults],
             on_event=lambda _time_s, site, event: self.events[event.name].append((site, event)),
+            on_failure=on_failure,
             forget=lambda name: shutil.rmtree(folder / name),
         )
 
@@ -327,6 +330,56 @@ def test_old_totals_are_never_taken_for_other_rows_in_silence(tmp_path: Path) ->
     sites.frame = patients({"berlin": 100, "lima": 70})
     with pytest.raises(DataError, match=r"rows have changed .* raise global_model\.stage"):
         befall_lima("kill", "restart")
+
+
+def test_sites_whose_columns_differ_are_told_and_fit_once_that_is_corrected(tmp_path: Path) -> None:
+    frame, failures = patients({"berlin": 100, "lima": 60}), {}
+    wrong = frame.assign(ward=frame["ward"].where(frame["site"] == "berlin", "1"))
+    sites = Sites(tmp_path, wrong, LOGISTIC, on_failure=failures.__setitem__)
+    sites.copies.run()
+    assert "not all members have the column 'ward' with categories" in str(failures.pop("berlin"))
+    assert "not all members have the column 'ward' with numbers" in str(failures.pop("lima"))
+
+    sites.frame = frame
+    for site in sites.copies.network.sites.values():
+        site.start()
+    sites.copies.run()
+    assert_pooled(tmp_path, ["berlin", "lima"], frame)
+
+
+def test_a_member_with_privacy_makes_the_others_train_by_steps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def setup(*arguments: Any, num_rows: float) -> SumSetup:
+        return SumSetup(*arguments, is_private=num_rows < 70, num_rows=num_rows)
+
+    monkeypatch.setattr("p2pcodistill.simulation.copies.SumSetup", setup)
+    events = fit(
+        tmp_path, patients(), {key: LOGISTIC[key] for key in ("label_column", "classes", "features")}
+    )
+    assert "all train by steps because of [privacy] at lima" in dict(events["worker-warned"])["berlin"].why
+    assert len(events["sum-taken"]) == 3 and not (tmp_path / "berlin/model").exists()
+
+
+def test_compare_finds_the_global_model_equal_to_the_pooled_one(tmp_path: Path) -> None:
+    patients({"berlin": 200, "lima": 100}).drop(columns="visits").to_csv(tmp_path / "all.csv", index=False)
+    task = 'name = "table"\nlabel_column = "died"\nclasses = [0, 1]\ntime_column = "days"\npenalty = 1'
+    (tmp_path / "task.toml").write_text(f"[sums]\n[task]\n{task}\n")
+    files = [str(tmp_path / name) for name in ("task.toml", "all.csv")]
+    assert main(["compare", *files, "--site-column", "site", "--runs", str(tmp_path / "runs")]) == 0
+    found = json.loads(next((tmp_path / "runs").glob("compare-*/comparison.json")).read_text())
+    by_arm = found["values"]["all sites"]
+    assert found["metric"] == "c_index" and "fedavg" not in by_arm
+    assert by_arm["global-model"] == pytest.approx(by_arm["pooled"], abs=0.02) and by_arm["pooled"][0] > 0.6
+
+
+def test_a_stored_regression_still_predicts_the_same(tmp_path: Path) -> None:
+    folder, row = Path(__file__).with_name("stored-regression"), {"age": [70], "ward": ["East"]}
+    assert load_table_model(folder).predict_proba(row)[0, 1] == pytest.approx(0.6422007, abs=1e-6)
+    shutil.copytree(folder, tmp_path / "model")
+    (tmp_path / "model/model.safetensors").write_bytes((folder / "model.safetensors").read_bytes()[:-8])
+    with pytest.raises(ConfigError, match="copy the whole folder again"):
+        load_table_model(tmp_path / "model")
 
 
 @pytest.mark.parametrize(
