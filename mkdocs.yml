@@ -59,6 +59,7 @@ nav:
       - how-to/training-loop.md
       - how-to/outputs.md
       - how-to/global-model.md
+      - how-to/own-model.md
       - how-to/sums.md
       - how-to/shared-examples.md
       - how-to/differential-privacy.md
