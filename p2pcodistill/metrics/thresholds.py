@@ -14,7 +14,7 @@ from p2pcodistill.metrics.scores import Estimate, proportion
 def chosen_classes(probabilities_NK: Array, threshold: float | None) -> Array:
     """The index of each row's most probable class; or of two, the second if its probability is at least `threshold`."""
     if threshold is None:
-        return np.argmax(probabilities_NK, axis=1)
+        return np.asarray(probabilities_NK.argmax(axis=1))
     return (probabilities_NK[:, 1].astype(np.float64) >= threshold).astype(np.int64)
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.regression.likelihood import Quadratic, Sample, means_of
@@ -195,7 +196,7 @@ def _sum_at(name: str, sample: Sample, point_P: Array, has_site_intercepts: bool
             own = Quadratic(
                 point_P, own.value, gradient_P, own.hessian_PP - follows_PK @ own.hessian_PP[is_own_P]
             )
-        parts = [[own.value, min(pearson, 1e12)], own.gradient_P, upper(own.hessian_PP)]
+        parts: list[ArrayLike] = [[own.value, min(pearson, 1e12)], own.gradient_P, upper(own.hessian_PP)]
         parts += [weights_KK, weights_KK @ own_P[is_own_P]]
     overflows = not fits(*parts)
     if overflows:
@@ -234,7 +235,7 @@ def _choose_penalty(loss: Quadratic, problem: Problem, sample: Sample, is_free_P
 
     def surprise(penalty: float) -> float:
         objective = _restricted(loss + ridge * penalty, is_free_P)
-        least = objective.value + objective.gradient_P @ objective.step() / 2
+        least = objective.value + float(objective.gradient_P @ objective.step()) / 2
         if sample.family == "gaussian":  # with the best variance of the errors
             least = (problem.num_rows - 1) / 2 * math.log(max(least, 1e-12))
         return float(

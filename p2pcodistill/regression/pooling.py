@@ -107,7 +107,7 @@ def _marginal(loss: Quadratic, precision_PP: Array) -> Quadratic:
     """Minus the log evidence of a site's rows, as a function of the common parameters: its deviation is integrated out."""
     hessian_PP = loss.hessian_PP + precision_PP
     solved = np.linalg.solve(hessian_PP, np.column_stack([loss.gradient_P, loss.hessian_PP]))
-    value = (_log_ratio(hessian_PP, precision_PP) - loss.gradient_P @ solved[:, 0]) / 2
+    value = (_log_ratio(hessian_PP, precision_PP) - float(loss.gradient_P @ solved[:, 0])) / 2
     return Quadratic(loss.point_P, value, precision_PP @ solved[:, 0], precision_PP @ solved[:, 1:])
 
 

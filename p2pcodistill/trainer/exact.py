@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -126,7 +126,7 @@ class ExactFit:
         self._training.report(TaskDescribed([f"{what}; it has {len(rows.rows)} rows{held_out}"]))
         self._training.report(TrainingStarted(0, 0, len(rows.features.names), 1, "cpu", "float64"))
 
-    def _note(self, summed: Summed[object]) -> dict[str, str]:
+    def _note(self, summed: Summed[Any]) -> dict[str, str]:
         """Tell whose rows are missing, and return why."""
         spec = self._spec
         lacking = [

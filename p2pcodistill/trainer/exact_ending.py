@@ -192,7 +192,9 @@ class ExactEnding:
             losses, loss_name=_LOSSES.get(family, "log loss"), num_folds=num_folds, metrics=metrics
         )
         figures = choice.metrics.get(GLOBAL, {})
-        shown = {key: figures[key] for key in ("accuracy", "auc", "rmse", "mae", "c_index") if key in figures}
+        shown: dict[str, float] = {
+            key: figures[key] for key in ("accuracy", "auc", "rmse", "mae", "c_index") if key in figures
+        }
         loss = choice.losses[GLOBAL]
         if family == "gaussian":  # in the unit that training by steps has
             loss /= unit**2 * (float(sample.labels_N.var()) or 1.0)
