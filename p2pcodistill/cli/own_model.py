@@ -85,6 +85,11 @@ def _own_model(options: argparse.Namespace) -> int:
     if others := [key for key in options.set if not key.startswith(("task.", "training."))]:
         raise ConfigError(f"--set {others[0]}: only keys of [task] and [training] count here")
     task, model = find_model(options.model, [key for key in options.set if key.startswith("task.")])
+    if (model / "regression.json").is_file():
+        raise ConfigError(
+            f"{model} is an exact regression, whose own model comes from the run's sums: take own-model in the run "
+            "folder, or run the site's node again with global_model.own_model_share above 0"
+        )
     spec = _spec_of(options, task, model)
     spec.training_folder.mkdir(parents=True, exist_ok=True)
     with lock_folder(spec.model_path.parent, "node or command"):

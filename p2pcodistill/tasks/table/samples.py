@@ -10,7 +10,9 @@ from p2pcodistill.data.formats.base import Table
 from p2pcodistill.data.values import Labelled, answer_of
 
 MIN_ROWS_OF_IDS = 20
-_NAME_OF_IDS = re.compile(r"(?:^|[\W_])(?:id|mrn|index)$|^unnamed: \d+$|^(?:patient|subject|record|case)id$")
+_NAME_OF_IDS = re.compile(
+    r"(?:^|[\W_])(?:id|mrn)$|^unnamed: \d+$|^(?:patient|subject|record|case|row)(?:id|[\W_]?index)$|^index$"
+)
 
 
 class Sample:

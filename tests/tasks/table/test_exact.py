@@ -18,6 +18,7 @@ from lone_sites import spec_of, train_alone
 
 from p2pcodistill import load_table_model
 from p2pcodistill.cli.commands import main
+from p2pcodistill.cli.describe import print_table_one
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import FormerMembers, NodeConfig
 from p2pcodistill.config.strict import parse_model
@@ -29,6 +30,7 @@ from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.exact_student import ExactStudent
 from p2pcodistill.sums.summing import SumSetup
 from p2pcodistill.topology.build import build_topology
+from p2pcodistill.trainer.exact import ExactFit
 
 SIZES = {"berlin": 400, "lima": 60, "tokyo": 140}
 LOGISTIC = {"label_column": "died", "classes": [0, 1], "features": ["age", "ward"], "penalty": 0}
@@ -373,9 +375,29 @@ def test_compare_finds_the_global_model_equal_to_the_pooled_one(tmp_path: Path) 
     assert by_arm["global-model"] == pytest.approx(by_arm["pooled"], abs=0.02) and by_arm["pooled"][0] > 0.6
 
 
-def test_a_stored_regression_still_predicts_the_same(tmp_path: Path) -> None:
+def test_the_cohort_is_described_without_a_fit_and_again_after_a_correction(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(ExactFit, "fit", ExactFit.describe)
+    frame = patients({"berlin": 100, "lima": 60}).rename(columns={"age": "age at index"})  # which is no id
+    sites = Sites(tmp_path, frame, {"label_column": "died", "classes": [0, 1], "ignored_columns": ["site"]})
+    for num_rows in (160, 150):
+        sites.frame = frame[:num_rows]
+        for site in sites.copies.network.sites.values() if num_rows < 160 else ():
+            site.kill()
+            site.start()
+        sites.copies.run()
+        print_table_one(tmp_path / "berlin")
+        assert capsys.readouterr().out.splitlines()[2].split()[:3] == ["rows", "n", str(num_rows)]
+    assert len(sites.events["sum-taken"]) == 2 * 2 * 2 and not (tmp_path / "berlin/model").exists()
+
+
+def test_a_stored_regression_still_predicts_the_same(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     folder, row = Path(__file__).with_name("stored-regression"), {"age": [70], "ward": ["East"]}
     assert load_table_model(folder).predict_proba(row)[0, 1] == pytest.approx(0.6422007, abs=1e-6)
+    assert main(["own-model", str(folder)]) == 2 and "is an exact regression" in capsys.readouterr().err
     shutil.copytree(folder, tmp_path / "model")
     (tmp_path / "model/model.safetensors").write_bytes((folder / "model.safetensors").read_bytes()[:-8])
     with pytest.raises(ConfigError, match="copy the whole folder again"):
