@@ -24,8 +24,9 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
         yield "the counts, means and deviations of its columns, in all and by class, and its categories: rare ones as hashes"
         yield "the loss, gradient and Hessian of a regression, also under priors on how far sites differ"
     else:
-        yield "nothing: this task has no use for sums"
-        return
+        yield "nothing for training"
+    if config.uses_task:
+        yield "a model's scores on its rows, if it runs `node --evaluate`"
     yield (
         f"masked, and only from at least {sums.min_rows} rows and among at least {sums.min_members} members; every member "
         "sees the totals"

@@ -29,6 +29,7 @@ MAX_FEATURES = 4096
 MAX_KEPT_NUMBERS = 1 << 24
 """Of the features and targets that a rank keeps to choose the temperature. With more, it keeps an even sample."""
 _LOSS_BATCH_SIZE = 1024
+_LOSS_TOLERANCE = 1e-4
 
 Batch: TypeAlias = tuple[Callable[[], Tensor], Tensor]
 """A function that runs the model on some rows and returns their logits_BK, and the labels of these rows."""
@@ -198,7 +199,9 @@ def fit_head(
         for features_BD, targets_BK in zip(features_ND, targets_NK, strict=True):
             losses_G += stride * fit.losses(features_BD.double(), targets_BK.double())
     lost = yield from sums.add("head: losses", losses_G.float(), among=summed.members, **options)
-    weights = fit.layer(int(lost.tensor.argmin()), has_bias=layer.linear.bias is not None)
+    # If the classes lie far apart, ever more confidence gains next to nothing, and rounding would decide.
+    is_best_G = lost.tensor <= lost.tensor.min() + _LOSS_TOLERANCE * float(moments.count)
+    weights = fit.layer(int(is_best_G.byte().argmax()), has_bias=layer.linear.bias is not None)
     weight_KD, bias_K = (tensor.float().contiguous() for tensor in weights)
     for tensor in (weight_KD, bias_K):  # machines may differ in the last bits
         sums.ranks.repeat(tensor)

@@ -1,5 +1,6 @@
 """Each task in the reference loop on the pretended GPU: two sites teach each other, evaluate, resume and save models."""
 
+import functools
 import sys
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from privacy import wards
 
 from p2pcodistill.config.tasks import TASKS
 from p2pcodistill.group.device import choose_device
+from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.privacy.ledger import write_ledger
 from p2pcodistill.telemetry.training_events import ModelsCompared
 from p2pcodistill.trainer.at_home import finish_at_home
@@ -143,6 +145,17 @@ def test_two_sites_train_a_global_model(case, sites, tmp_path):
     assert berlin["GlobalModelFinished"].digest == tokyo["GlobalModelFinished"].digest
     losses = berlin["ModelsCompared"].losses
     assert losses["own"] != losses["global"]
+
+
+def test_a_head_comes_from_sums(sites, tmp_path):
+    task = {"name": "text-classification", **text_classification(tmp_path)}
+    spec = sites.launch("berlin", task=task, training={"num_steps": 0}, sums={})
+    device = choose_device(spec.group, num_local_ranks=1, local_rank=0)
+    alone = functools.partial(make_codistiller, config=spec.codistillation, exchange=None, teachers=[])
+    training = Training(spec, device, None, join=alone)
+    training.run()
+    assert all(weights.is_cuda for weights in training.model.parameters())
+    assert training.evaluate(training.model).metrics["accuracy"] == 1
 
 
 def train(sites, folder, case, **tables):

@@ -1,11 +1,14 @@
 """The head from sums: against scikit-learn, for any dealing of the rows, and in the reference loop."""
 
+import io
 import json
 import random
 
 import pytest
+import tomli_w
 import torch
 from lone_sites import spec_of
+from safetensors.torch import load_file
 from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
 from tiny_models import save_causal_model, save_encoder, save_image_model, write_rows
 from torch import nn
@@ -17,6 +20,7 @@ from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.config.sums import SumsConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
 from p2pcodistill.sums.discriminant import Moments, OneOfClasses, SeveralLabels
@@ -211,3 +215,29 @@ def test_other_classifiers_are_good_without_a_step(tmp_path, kind):
     training.run()
     assert training.evaluate(training.model).metrics["accuracy"] > 0.9
     assert json.loads((tmp_path / "run" / "model" / "config.json").read_text())["id2label"]
+
+
+def test_fedavg_gets_the_same_head_as_the_global_model_in_a_scenario(tmp_path):
+    encoder = save_encoder(tmp_path / "encoder")
+    tasks = [text_task(tmp_path, name, labels, encoder) for name, labels in (("a", "xy"), ("b", "z"))]
+    table = {
+        "name": "heads",
+        "mode": "virtual",
+        "sites": [{"name": name, "data": task.pop("data")} for name, task in zip("ab", tasks, strict=True)],
+        "data": {"held_out": text_task(tmp_path, "test", "xyz", encoder)["data"]},
+        "task": tasks[0],
+        "training": {"num_steps": 1, "learning_rate": 1e-9, "precision": "float32"},
+        "sums": {},
+        "global_model": {"own_model_share": 0.0},
+        "arms": [{"name": kind, "kind": kind} for kind in ("fedavg", "global-model")],
+    }
+    (tmp_path / "heads.toml").write_text(tomli_w.dumps(table))
+    assert simulate(tmp_path / "heads.toml", run_root=tmp_path / "runs", stream=io.StringIO()) == 0
+    files = [*(tmp_path / "runs" / "latest").resolve().rglob("model/adapter_model.safetensors")]
+    first, *others = (
+        next(tensor for name, tensor in load_file(file).items() if name.endswith("classifier.weight"))
+        for file in files
+    )
+    assert len(others) == 3 and first.std() > 1
+    # The features of this untrained encoder differ so little that the rounding of their sums shows.
+    assert all((first - other).norm() < 0.5 * first.norm() for other in others)
