@@ -13,7 +13,7 @@ import tomli_w
 
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import override, parse_model
-from p2pcodistill.config.sums import is_of_use
+from p2pcodistill.config.sums import is_of_use, takes_head
 from p2pcodistill.config.table_format import TableFormat, simplified
 from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.errors import ConfigError, DataError
@@ -62,9 +62,9 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     config = parse_model(
         NodeConfig, {"name": "site", "global_model": {}, **tables}, source=str(comparison.file)
     )
-    if (
-        is_of_use(config.task) and "global_model" not in file
-    ):  # otherwise it is a site's file, and compared as it is
+    # A site's file, or a study with arms of its own, is compared as it is. An exact fit would disregard [training].
+    decided = {"global_model", *_OF_A_SCENARIO, *(() if takes_head(config.task) else ["training"])}
+    if is_of_use(config.task) and decided.isdisjoint(file):
         tables.setdefault("sums", {})
     task = config.task.located_in(comparison.file.parent.absolute())
     table_format = getattr(task, "format", None)
