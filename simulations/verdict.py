@@ -9,7 +9,7 @@ cross-validation over all of them. Its lone model has the best of four penalties
 from __future__ import annotations
 
 import argparse
-from collections import Counter
+from collections import defaultdict
 from dataclasses import dataclass
 from typing import Any
 
@@ -96,10 +96,19 @@ def judge(case: Case, rows: Rows, truth: Any, of_others: tuple[Any, Any], folds:
     )
 
 
-def verdicts(case: Case, num_consortia: int) -> dict[str, Counter[str]]:
+def verdict_of(interval: list[float]) -> str:
+    if not interval:
+        return "cannot tell"
+    return "gained" if interval[1] < 0 else "lost" if interval[0] > 0 else "no clear difference"
+
+
+def verdicts(case: Case, num_consortia: int) -> dict[str, dict[str, float]]:
     """How often each verdict is given, by each way of measuring; and the sum of the shares of the loss `saved`."""
     random = np.random.default_rng(0)
-    counts: dict[str, Counter[str]] = {"held out": Counter(), "cross-validated": Counter()}
+    counts: dict[str, dict[str, float]] = {
+        "held out": defaultdict(float),
+        "cross-validated": defaultdict(float),
+    }
     for _ in range(num_consortia):
         truth, other = (
             np.r_[case.intercept, random.normal(size=case.num_columns) * case.signal / case.num_columns**0.5]
@@ -113,14 +122,7 @@ def verdicts(case: Case, num_consortia: int) -> dict[str, Counter[str]]:
             choice = judge(case, rows, truth, of_others, folds)
             _, *interval = choice.differences[f"{choice.joint}-lone"]
             counts[way]["saved"] += 1 - choice.losses[choice.joint] / choice.losses["lone"]
-            unclear = "no clear difference" if interval else "cannot tell"
-            counts[way][
-                "gained"
-                if interval and interval[1] < 0
-                else "lost"
-                if interval and interval[0] > 0
-                else unclear
-            ] += 1
+            counts[way][verdict_of(interval)] += 1
     return counts
 
 
@@ -135,7 +137,7 @@ def main() -> None:
         for way, counts in verdicts(case, num_consortia).items():
             saved = counts.pop("saved") / num_consortia
             shares = ", ".join(
-                f"{verdict} {count / num_consortia:.1%}" for verdict, count in counts.most_common()
+                f"{verdict} {count / num_consortia:.1%}" for verdict, count in sorted(counts.items())
             )
             print(f"{name} ({case.num_rows} rows), {way}: loss {-saved:+.0%}; {shares}", flush=True)
 

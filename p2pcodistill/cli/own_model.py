@@ -9,7 +9,7 @@ import json
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.cli.using import data_of
@@ -104,7 +104,11 @@ def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path) -> Grou
     from p2pcodistill.tasks.model_folder import read_json
 
     paths = RunPaths(options.out or model.parent)
-    places = {"training_folder": paths.training, "model_path": paths.model, "error_path": paths.group_error}
+    places: dict[str, Any] = {
+        "training_folder": paths.training,
+        "model_path": paths.model,
+        "error_path": paths.group_error,
+    }
     if options.out is None:
         if not paths.group_spec.is_file() or not (table := read_json(paths.group_spec)).get("global_model"):
             raise ConfigError(

@@ -74,7 +74,7 @@ def find_recommended(run_folder: Path) -> Path:
         raise ConfigError(f"--recommended: {file} recommends the model that your script has saved: name that")
     if digest != digest_in(run_folder / "model", run_folder):
         raise ConfigError(f"{file} is about another global model: run the site again, which writes it anew")
-    return place
+    return Path(place)
 
 
 def digest_in(*folders: Path) -> str:

@@ -61,8 +61,10 @@ def paired_loss_difference(one: RowLosses, other: RowLosses, *, num_folds: int =
     skew, and at least the normal one. In cross-validation with `num_folds`, each row has also trained the models of the
     other folds. That about doubles the variance, which is corrected as by Nadeau and Bengio (2003).
     """
-    differences_U = np.asarray(one.losses_N, np.float64) - other.losses_N
-    counts_U = np.ones(len(differences_U)) if one.counts_N is None else np.asarray(one.counts_N, np.float64)
+    differences_U: Array = np.asarray(one.losses_N, np.float64) - other.losses_N
+    counts_U: Array = (
+        np.ones(len(differences_U)) if one.counts_N is None else np.asarray(one.counts_N, np.float64)
+    )
     if one.groups_N is not None:
         unit_N = np.unique(one.groups_N, return_inverse=True)[1]
         differences_U, counts_U = np.bincount(unit_N, differences_U), np.bincount(unit_N, counts_U)
