@@ -38,9 +38,12 @@ def choose_checkpoint(folder: Path, asked: str | bool | None, site: str | None) 
         checkpoint = folder / f"checkpoint-{step}"
         if not _is_complete(checkpoint):
             _logger.warning("%s is not complete, and is not used", checkpoint)
-        elif asked is not None or (
-            (checkpoint / STATE_FILE).exists() and load_state(checkpoint)["site"] == site
-        ):
+            continue
+        owner = load_state(checkpoint)["site"] if site and (checkpoint / STATE_FILE).exists() else None
+        is_stale = owner and site and owner != site and owner.split("/")[:2] == site.split("/")[:2]
+        if is_stale:
+            _logger.warning("%s is from before training began again, and is not used: delete it", checkpoint)
+        elif asked is not None or owner == site:
             _logger.warning("training resumes from %s", checkpoint)
             return str(checkpoint)
     return None if site else asked

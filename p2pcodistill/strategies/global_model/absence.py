@@ -20,8 +20,8 @@ from p2pcodistill.strategies.global_model.history import Apart
 class Absences:
     """Of the other members, as `site` sees them."""
 
-    def __init__(self, site: str, before: Mapping[str, Tensor]) -> None:
-        self._site = site
+    def __init__(self, site: str, before: Mapping[str, Tensor], max_share: float | None) -> None:
+        self._site, self._max_share = site, max_share
         self.before = dict(before)
         """For each member that is away: this site's amounts as it last had them."""
         self._shared: dict[str, Tensor] = {}  # the same for those that are not known to be away yet
@@ -41,7 +41,7 @@ class Absences:
             if name in absent:
                 apart[name] = known._replace(num_own=known.num_own + 1, num_open=known.num_open + 1)
             else:
-                apart[name] = known._replace(num_open=0, num_met=0)
+                apart[name] = known._replace(num_open=0, num_met=0.0)
                 self.before.pop(name, None)
         return own.note.with_history(apart=dict(sorted(apart.items())))
 
@@ -61,12 +61,18 @@ class Absences:
                 weight * (apart[each].num_met if apart[each].num_open else known.num_open)
                 for each, weight in weights.items()
             )
-            kept_share = ours / (ours + weights[name] * num_new)
+            num_met = known.num_met + num_new
+            if self._max_share is not None:  # whatever it claims
+                of_others = ours / weights[name] - known.num_met
+                num_met = max(
+                    known.num_met, min(num_met, of_others * self._max_share / (1 - self._max_share))
+                )
+            kept_share = ours / (ours + weights[name] * (num_met - known.num_met))
             if name not in self.before:  # no training checkpoint has it, so take the growth to have been even
                 self.before[name] = amounts_N * max(0.0, 1 - known.num_open / own.note.num_exchanges)
             before_N = self.before[name].float()
             amounts_N = (before_N + kept_share * (amounts_N - before_N)).half().float()
-            known = known._replace(num_met=known.num_met + num_new)
+            known = known._replace(num_met=num_met)
         known = known._replace(num_settled=known.num_settled + num_new)
         note = own.note.with_history(apart=dict(sorted((own.note.history.apart | {name: known}).items())))
         return replace(own, note=note, amounts_N=amounts_N)

@@ -59,7 +59,8 @@ class Note:
     @property
     def version(self) -> Heard:
         """What others remember of the contribution when they train on it."""
-        return Heard(self.history.line, self.num_exchanges)
+        branches = self.history.branches
+        return Heard(self.history.line, self.num_exchanges, branches[-1].name if branches else "")
 
     @property
     def done_share(self) -> float:

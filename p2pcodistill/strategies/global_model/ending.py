@@ -129,14 +129,17 @@ class Ending:
     def _find_flaw(self) -> str | None:
         """Why the sum is no model, and what to do; None if it is one."""
         member, fellows = self._member, self._member.fellows
-        if lost := fellows.lost():
-            name = lost[0]
+        for name, witnesses in sorted(fellows.lost().items()):
             if name in fellows.refused and "replaced" not in fellows.refused[name]:
                 return f"the contribution of {name} is refused: {fellows.refused[name]}"
+            advice = (
+                f"it is lost: revoke {name}, so that the others train again, or begin a run with another name"
+            )
+            if len(witnesses) == 1 and len(fellows.notes) > 2:
+                advice = f"check {witnesses[0]}, since no other member says so"
             return (
-                f"the members have trained on a contribution of {name} that this site does not have. Run the same command "
-                f"again while the other members' nodes run. If that does not help, it is lost: revoke {name}, so that the "
-                "others train again"
+                f"{', '.join(witnesses)} trained on a contribution of {name} that this site does not have. Run the same "
+                f"command again while the other members' nodes run. If that does not help, {advice}"
             )
         if names := unsettled(fellows.notes):
             return (
@@ -148,8 +151,18 @@ class Ending:
             return (
                 f"the contribution of {names[0]} is too large to be training: check that site, or revoke it"
             )
-        if member.origin.num_spent and not any(note.num_exchanges for note in fellows.notes.values()):
-            return "no member has steps left in its privacy budget. A run with another name spends a new one"
+        history, origin = member.own.note.history, member.origin
+        most_steps = max(note.step for note in fellows.notes.values())
+        if origin.num_spent and history.without and 2 * most_steps < origin.empty.note.num_steps:
+            return (
+                f"the members' privacy budgets only had {most_steps} steps left to train again. The saved model still owes "
+                "something to the revoked member. A run with another name spends a new budget"
+            )
+        if not most_steps and (history.without or history.stage > 1):
+            return (
+                "no member has made a step, although they had to train again. A script has to begin without its training "
+                "checkpoints, and a private site needs a run with another name"
+            )
         return None
 
     def describe(self, result: Result) -> GlobalModelFinished:

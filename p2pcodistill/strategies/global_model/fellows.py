@@ -11,7 +11,7 @@ from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.errors import RefusedError, SchemaMismatchError
 from p2pcodistill.strategies.global_model.arrivals import OtherStartError
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note, rms
-from p2pcodistill.strategies.global_model.history import Roster, agreed_without, lacking, num_lacking
+from p2pcodistill.strategies.global_model.history import Roster, agreed_without, name_of, num_lacking
 from p2pcodistill.strategies.global_model.soundness import size_limit
 from p2pcodistill.strategies.global_model.total import Total
 
@@ -71,9 +71,16 @@ class Fellows:
     def is_outdated(self, name: str, own: Note) -> bool:
         """Whether `name` has yet to begin again, as this site has."""
         note = self.told.get(name)
-        return note is not None and bool(
+        if note is None or not (
             Counter(own.history.without) - Counter(note.history.without) or self._owed_by(note)
-        )
+        ):
+            return False
+        self.refused.pop(name, None)
+        if note.history.heard is None and name not in self._roster.retired:
+            self.refused[name] = (
+                "its release cannot train again without a revoked member: update it, and run it again"
+            )
+        return True
 
     def judge(
         self, name: str, arrived: Contribution | RefusedError, own: Note, now_s: float
@@ -109,7 +116,10 @@ class Fellows:
         if history.stage > own.history.stage:
             return f"it has gone on to stage {history.stage} of the run: see `p2pcodistill continue --help`"
         heard = (own.history.heard or {}).get(self._roster.alias(name))
-        if heard is not None and num_lacking(heard, arrived.note.version) > MAX_LACKING_EXCHANGES:
+        if (
+            heard is not None
+            and num_lacking(heard, history, arrived.note.num_exchanges) > MAX_LACKING_EXCHANGES
+        ):
             return "it has replaced the contribution on which this site has trained"
         if held is None or rms(arrived.amounts_N) <= (limit := self._limit(name, arrived.note)):
             return None
@@ -134,16 +144,16 @@ class Fellows:
             if name != self._roster.site and rms(each.amounts_N) > self._limit(name, each.note)
         ]
 
-    def lacking(self) -> dict[str, int]:
-        """The members of whom more has been trained on than counts here, each with the number of exchanges."""
+    def lost(self) -> dict[str, list[str]]:
+        """The members of whom far more has been trained on than counts here, each with those who say that they have."""
         notes = self.notes
-        return lacking(
-            (note.history for note in notes.values()), {name: note.version for name, note in notes.items()}
-        )
-
-    def lost(self) -> list[str]:
-        """Those of them without whom the sum makes no sense."""
-        return sorted(name for name, count in self.lacking().items() if count > MAX_LACKING_EXCHANGES)
+        found: dict[str, list[str]] = {}
+        for witness, note in notes.items():
+            for alias, heard in (note.history.heard or {}).items():
+                held = notes.get(name_of(alias), Note())
+                if num_lacking(heard, held.history, held.num_exchanges) > MAX_LACKING_EXCHANGES:
+                    found.setdefault(name_of(alias), []).append(witness)
+        return found
 
     def worth_awaiting(self, members: Iterable[str], now_s: float) -> list[str]:
         """These `members`, without those whose models have been refused for a while."""

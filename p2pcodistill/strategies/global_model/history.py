@@ -8,7 +8,7 @@ whole. Everything here is pure.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, NamedTuple
 
@@ -20,6 +20,8 @@ from p2pcodistill.errors import MalformedError
 MAX_COUNT = 1 << 48
 MAX_LINEAGE = 32
 """Of more stages, the oldest are forgotten."""
+MAX_BRANCHES = 16
+"""Likewise for launches."""
 _MAX_NAMES = 1024
 
 _Count = Annotated[int, Field(ge=0, lt=MAX_COUNT)]
@@ -28,10 +30,19 @@ _Stage = Annotated[int, Field(ge=1, le=MAX_STAGE)]
 
 
 class Heard(NamedTuple):
-    """A version of a contribution: its `History.line`, and how often it had changed."""
+    """A version of a contribution: its `History.line`, how often it had changed, and the `Branch` that it was on."""
 
     line: _Word
     num_exchanges: _Count
+    branch: _Word = ""
+
+
+class Branch(NamedTuple):
+    """What one launch has added to a contribution after `num_before` exchanges, named by a digest of its first version. A
+    launch from a backup does not go on with what the others have heard, and this shows it."""
+
+    name: _Word
+    num_before: _Count
 
 
 class Apart(NamedTuple):
@@ -43,7 +54,7 @@ class Apart(NamedTuple):
     """Those of its own since the two last trained together."""
     num_settled: _Count = 0
     """All of the other's that it knows of."""
-    num_met: _Count = 0
+    num_met: Annotated[float, Field(ge=0, lt=MAX_COUNT)] = 0.0
     """Those of the other's for which it has made room since they last trained together."""
 
 
@@ -69,6 +80,7 @@ class History:
     apart: Annotated[dict[_Word, Apart], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
     recipe: _Word = ""
     """A digest of the versions that went into the model with which the member has ended."""
+    branches: Annotated[tuple[Branch, ...], Field(max_length=MAX_BRANCHES)] = ()
     lineage: Annotated[tuple[PastStage, ...], Field(max_length=MAX_LINEAGE)] = ()
 
     def encode(self) -> bytes:
@@ -121,31 +133,31 @@ def agreed_without(
 ) -> tuple[str, ...]:
     """Without whom this site has to train. If that is not what its `own` history says, it has to begin again.
 
-    Some contribution is `owed` to these revoked members. Other members' word is only taken for a member that this site has
-    revoked too, or if most of them agree, as when a revoked member has been restored.
+    Some contribution is `owed` to these revoked members. Other members' word is taken for a member that this site has
+    revoked too. A revoked member that has been restored is only known from their word, so most of them have to agree. A
+    single one is not believed by a site that has trained, unless that is the restored member.
     """
     without = Counter(own.without) + Counter(owed)
     told = Counter(history.without for history in others.values())
     for names, num_members in told.items():
-        if 2 * num_members > len(roster.others) - len(roster.retired):
-            without |= Counter(names)
+        is_credible = num_members > 1 or not own.heard or names == (roster.site,)
+        if is_credible and 2 * num_members > len(roster.others) - len(roster.retired):
+            without |= Counter(
+                name for name in names if name in (roster.site, *roster.others, *roster.withdrawals)
+            )
         without |= Counter({*names} & {*roster.withdrawals})
     return tuple(sorted(without.elements()))
 
 
-def lacking(histories: Iterable[History], held: Mapping[str, Heard]) -> dict[str, int]:
-    """The members of whom somebody has trained on more than is `held`, each with the number of missing exchanges."""
-    missing: dict[str, int] = {}
-    for history in histories:
-        for alias, heard in (history.heard or {}).items():
-            name = name_of(alias)
-            if (num_missing := num_lacking(heard, held.get(name))) > missing.get(name, 0):
-                missing[name] = num_missing
-    return missing
-
-
-def num_lacking(heard: Heard, held: Heard | None) -> int:
-    """How many exchanges of what was `heard` are not in the version that is `held`."""
-    if held is None or (held.line and heard.line and held.line != heard.line):
+def num_lacking(heard: Heard, history: History, num_exchanges: int) -> int:
+    """How many exchanges of what was `heard` are not in the version of that contribution with this `history`."""
+    if history.line and heard.line and history.line != heard.line:
         return heard.num_exchanges
-    return max(0, heard.num_exchanges - held.num_exchanges)
+    ends = [*(branch.num_before for branch in history.branches[1:]), num_exchanges]
+    for branch, end in zip(history.branches, ends, strict=False):
+        if branch.name == heard.branch:
+            return max(0, heard.num_exchanges - end)
+    is_remembered = history.branches and heard.num_exchanges > history.branches[0].num_before
+    if heard.branch and is_remembered and heard.num_exchanges <= num_exchanges:
+        return heard.num_exchanges  # the two have parted, who knows when
+    return max(0, heard.num_exchanges - num_exchanges)

@@ -20,6 +20,7 @@ from p2pcodistill.strategies.global_model.absence import Absences
 from p2pcodistill.strategies.global_model.arrivals import Arrivals, OtherStartError
 from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note, are_finite, rms
 from p2pcodistill.strategies.global_model.fellows import Fellows
+from p2pcodistill.strategies.global_model.history import MAX_BRANCHES, Branch
 from p2pcodistill.strategies.global_model.history import Roster as Roster
 from p2pcodistill.strategies.global_model.pace import Waiting, leads
 from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
@@ -80,15 +81,15 @@ class Member:
         self.echo: Contribution | None = None
         """What the newest of this site's own frames decode to."""
         self._start_rms = rms(origin.weights_N)
-        self.total = Total(origin.weights_N, config.max_share, roster.retired)
+        self.total = Total(origin.weights_N, config.max_share)
         self.fellows = Fellows(roster, config, self.total, self._start_rms, owes_all=origin.is_pooled)
-        self.absences = Absences(roster.site, {} if saved is None else saved.before)
+        self.absences = Absences(roster.site, {} if saved is None else saved.before, config.max_share)
         self.waiting = Waiting(config.wait_s, exchange.report)
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
         self.stop_requested = self.has_trained = False
         self.has_greeted = False
         """Whether this launch has published anything."""
-        self._has_started = self._has_read_own = False
+        self._has_started = self._has_read_own = self._has_branched = False
         self._own_refusal: RefusedError | None = None
         self._unjudged: dict[str, tuple[Offer, Contribution | RefusedError]] = {}
         self._num_unanswered: Counter[str] = Counter()  # this site's exchanges since each member's last
@@ -175,6 +176,12 @@ class Member:
         without = self.fellows.without(own.note, *([] if saved is None else [saved.own.note]))
         if without == own.note.history.without:
             self.repeat()
+        elif own.note.history.heard is None and origin.num_spent:
+            raise ConfigError(
+                f"an earlier release has spent this site's privacy budget, and did not record whether it trained on "
+                f"{', '.join(without)}. If not, list that member under `retired` instead; otherwise begin a run with "
+                "another name"
+            )
         else:
             self._begin_again(without)
             if saved is not None:
@@ -408,8 +415,12 @@ class Member:
             return
         importance_N = None if second_moments_N is None or not vetted else importance_of(second_moments_N)
         note = self.absences.count(own, absent, level)
+        if not self._has_branched:
+            self._has_branched, name = True, digest_of(amounts_N, {})[:8]
+            branches = (*note.history.branches, Branch(name, note.num_exchanges))[-MAX_BRANCHES:]
+            note = note.with_history(line=note.history.line or name, branches=branches)
         note = replace(
-            note if note.history.line else note.with_history(line=digest_of(amounts_N, {})[:8]),
+            note,
             num_exchanges=note.num_exchanges + 1,
             largest_progress=max(note.largest_progress, vetted),
             discarded_progress=size - vetted,

@@ -263,6 +263,10 @@ class GlobalModel(Exchanging):
         if not member.has_greeted:
             return orders, []
         global_N, vectors = member.total.weights_N, []
+        if not self._has_begun and member.own.note.step > (self._saved or {}).get("step", 0):
+            self._weights.write_running_statistics(
+                member.own.buffers
+            )  # its last frame is later than any checkpoint
         self._is_stale |= bool(changed)
         is_due = self._is_stale and not is_held and not self._has_published_last
         if (

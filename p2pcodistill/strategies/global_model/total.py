@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 import statistics
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 import torch
 from torch import Tensor
@@ -21,14 +21,11 @@ class Total:
     """Follows the contributions of all members. Without a cap, taking one is one pass over the weights, however many members
     there are.
 
-    With `max_share`, a contribution that is longer than that share of all is shortened to it. The `retired` are not held
-    to that, and do not set it for the others: theirs no longer grow.
+    With `max_share`, a contribution that is longer than that share of all is shortened to it.
     """
 
-    def __init__(
-        self, start_N: Tensor, max_share: float | None = None, retired: Collection[str] = ()
-    ) -> None:
-        self._start_N, self._max_share, self._retired = start_N, max_share, retired
+    def __init__(self, start_N: Tensor, max_share: float | None = None) -> None:
+        self._start_N, self._max_share = start_N, max_share
         self._lengths: dict[str, float] = {}
         self.counted: dict[str, Contribution] = {}
         """The contributions that are part of the global model, in the order of the members' names."""
@@ -43,7 +40,7 @@ class Total:
         self.counted = dict(sorted((self.counted | {member: contribution}).items()))
         if before is not None and torch.equal(before.amounts_N, contribution.amounts_N):
             return False
-        if self._max_share is not None and member not in self._retired:
+        if self._max_share is not None:
             self._lengths[member] = _length(contribution.amounts_N)
             lengths = self._lengths
             least = statistics.median_high(lengths.values())  # so that most members are never held

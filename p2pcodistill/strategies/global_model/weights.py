@@ -15,6 +15,7 @@ from p2pcodistill.teachers.part import ModelPart
 
 _SECOND_MOMENT = "exp_avg_sq"
 """Where Adam, AdamW and their relatives keep the moving average of squared gradients."""
+_RUNNING = ("running_mean", "running_var", "num_batches_tracked")
 
 
 class Weights:
@@ -76,6 +77,13 @@ class Weights:
                 own[name].copy_(values)
         if not self._part.is_sharded:
             self._written = own
+
+    @torch.no_grad()
+    def write_running_statistics(self, buffers: Mapping[str, Tensor]) -> None:
+        """On this rank alone: replace those of batch normalisation and its relatives by their values in `buffers`."""
+        for name, own in self._part.state().items():
+            if name in buffers and name.rpartition(".")[2] in _RUNNING and type(own) is Tensor:
+                own.copy_(buffers[name])
 
     @torch.no_grad()
     def add(self, vector_N: Tensor) -> None:

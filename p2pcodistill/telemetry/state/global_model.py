@@ -141,13 +141,16 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
                 True,
             )
         )
+    # If the cap holds all who have finished, it was set by members that hardly trained.
+    finished = end.steps.keys() - {*end.unfinished, *end.retired}
+    holds_all = all(end.capped.get(name, 1.0) < _MIN_KEPT_SHARE for name in finished)
     for name, kept_share in end.capped.items():
         if kept_share < _MIN_KEPT_SHARE:
             advice = "check that site, and that most members have trained"
             found.append(
                 (
                     f"global_model.max_share holds {name} to {kept_share:.2g} of its contribution; {advice}",
-                    False,
+                    holds_all,
                 )
             )
     for name, event in state.left_out.items():

@@ -7,9 +7,11 @@ from typing import Any
 import pytest
 import torch
 from strategies.global_model import hospitals
-from strategies.global_model.consortia import NUM_STEPS, SIZES, WAIT_S, Consortium
+from strategies.global_model.consortia import NUM_STEPS, SIZES, WAIT_S, Consortium, Student
 
-from p2pcodistill.strategies.global_model.contribution import Contribution, Layout
+from p2pcodistill.strategies.global_model.absence import Absences
+from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note
+from p2pcodistill.strategies.global_model.history import Apart, Heard, History, Roster, agreed_without
 from p2pcodistill.telemetry.node_events import ContributionSought
 from p2pcodistill.telemetry.training_events import ContributionLeftOut, TrainingBegunAgain
 
@@ -80,7 +82,8 @@ def test_what_it_trains_alone_on_an_empty_disk_never_replaces_that() -> None:
     assert consortium.run("cabd").agreed("cabd").finished.digest == digest
 
 
-def test_a_disk_from_a_backup_goes_on_from_what_the_others_hold() -> None:
+def restored() -> tuple[Consortium, str]:
+    """A run that has ended with this digest, after which c has put an early backup back."""
     consortium = Consortium()
     consortium.start("abcd")
     consortium.wait(10.0)
@@ -95,7 +98,19 @@ def test_a_disk_from_a_backup_goes_on_from_what_the_others_hold() -> None:
     for origin, schema in schemas.items():
         node.store.pin_schema(origin, schema)
     consortium.checkpoints["c"] = checkpoint
+    return consortium, digest
+
+
+def test_a_disk_from_a_backup_goes_on_from_what_the_others_hold() -> None:
+    consortium, digest = restored()
     assert consortium.run("c").agreed("cabd").finished.digest == digest
+
+
+def test_what_is_trained_on_from_a_backup_without_peers_makes_no_model_with_theirs() -> None:
+    consortium, _ = restored()
+    consortium.kill("abd")
+    consortium.run("c").run("abcd").run("abcd")
+    assert [consortium.outcomes[name].finished for name in "abcd"] == [None] * 4
 
 
 def test_no_model_is_made_of_a_sum_that_lacks_what_others_have_trained_on() -> None:
@@ -217,3 +232,40 @@ def test_under_a_cap_a_huge_member_that_sends_noise_costs_little(monkeypatch: py
     run = hospitals.train(names="abcde", sites=honest | {"e": hospitals.Site(num_rows=77)}, max_share=0.25)
     assert run.differ("abcd") == []
     assert hospitals.accuracy(run.students["a"].model) > without - 0.05
+
+
+def test_a_member_that_retires_stays_under_the_cap() -> None:
+    consortium = Consortium(SIZES | {"e": 100}, max_share=0.25).run("abcde")
+    before = consortium.agreed("abcde").finished
+    assert before.capped
+    retired = min(before.capped, key=before.capped.get)
+    consortium.copies.revoke(retired, keeps_contribution=True)
+    consortium.settle()
+    assert consortium.agreed("abcde".replace(retired, "")).finished.digest == before.digest
+
+
+def test_under_a_cap_no_claim_to_have_trained_apart_takes_more_than_that_share() -> None:
+    note = Note(num_exchanges=5, history=History(apart={"d": Apart(5, 5)}))
+    own = Contribution(note, torch.ones(3), torch.zeros(3), {})
+    absences = Absences("a", {"d": torch.zeros(())}, 0.25)
+    for claimed in (10**9, 10**12):
+        own = absences.meet(
+            own, "d", Note(history=History(apart={"a": Apart(claimed)})), dict.fromkeys("abd", 1.0)
+        )
+        assert own.amounts_N.tolist() == [0.75] * 3
+
+
+def test_one_members_word_does_not_make_a_site_give_up_its_training() -> None:
+    roster, trained = Roster("a", ["b"]), History(heard={"b": Heard("x", 3)})
+    for names, expected in [(("nobody",), ()), (("b",), ()), (("a", "a"), ()), (("a",), ("a",))]:
+        assert agreed_without(roster, trained, (), {"b": History(without=names)}) == expected
+
+
+def test_a_script_that_makes_no_step_after_a_revocation_gets_no_model(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    consortium = Consortium().run("abcd")
+    monkeypatch.setattr(Student, "update", lambda student: student.codistiller.finish())
+    consortium.copies.revoke("c")
+    consortium.settle()
+    assert all("no member has made a step" in consortium.outcomes[name].said for name in "abd")

@@ -36,14 +36,11 @@ class History:
         self.check()
 
     def check(self) -> None:
-        """No site that ends well has a bad model."""
-        outcomes = {name: self.consortium.outcomes.get(name) for name in self.members}
-        wrong = {
-            name: each.loss
-            for name, each in outcomes.items()
-            if each and each.is_well and each.loss > MAX_LOSS
-        }
-        assert not wrong, self.told
+        """No site that ends well has a bad model, and if all do, they have the same."""
+        outcomes = [self.consortium.outcomes[name] for name in self.members]
+        assert all(each.loss < MAX_LOSS for each in outcomes if each.is_well), self.told
+        if all(each.is_well for each in outcomes):
+            assert len({each.finished.digest for each in outcomes}) == 1, self.told
 
     def _leaves(self, name: str) -> bool:
         if len(self.members) > 2:

@@ -245,3 +245,13 @@ def test_a_late_site_that_resumes_near_its_end_still_distils_from_those_who_have
     resumed = members.resume("a", saved).codistiller
     resumed.wait()
     assert resumed.num_running_teachers == 1
+
+
+def test_a_site_without_a_checkpoint_goes_on_with_the_running_statistics_of_its_last_frame() -> None:
+    members = Members()
+    first = members.launch("a", Site(has_norm=True))
+    first.codistiller.wait()
+    checkpoint_after(first, 2 * INTERVAL_STEPS)
+    again = members.launch("a", Site(has_norm=True))
+    again.codistiller.wait()
+    assert torch.equal(again.model[1].running_var, first.model[1].running_var)
