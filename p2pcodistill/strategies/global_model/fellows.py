@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.errors import RefusedError, SchemaMismatchError
+from p2pcodistill.errors import OtherColumnsError, RefusedError, SchemaMismatchError
 from p2pcodistill.strategies.global_model.arrivals import OtherStartError
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note, rms
 from p2pcodistill.strategies.global_model.history import Roster, agreed_without, name_of, num_lacking
@@ -90,9 +90,9 @@ class Fellows:
             arrived = UnfitError(why)
         if isinstance(arrived, RefusedError):
             self.refused[name] = str(arrived)
-            if isinstance(
-                arrived, SchemaMismatchError
-            ):  # damaged frames are fetched again, however long that takes
+            # Damaged frames are fetched again, however long that takes. A table can be corrected before training.
+            may_pass = isinstance(arrived, OtherColumnsError) and not own.step
+            if isinstance(arrived, SchemaMismatchError) and not may_pass:
                 self._refused_s.setdefault(name, now_s)
             return arrived
         self.refused.pop(name, None)

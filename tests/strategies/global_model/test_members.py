@@ -16,7 +16,13 @@ from strategies.global_model.hospitals import (
 )
 
 from p2pcodistill.checkpoint.codec.reference import Reference
-from p2pcodistill.errors import ConfigError, MalformedError, RefusedError, SchemaMismatchError
+from p2pcodistill.errors import (
+    ConfigError,
+    MalformedError,
+    OtherColumnsError,
+    RefusedError,
+    SchemaMismatchError,
+)
 from p2pcodistill.strategies.global_model.arrivals import Arrivals
 from p2pcodistill.strategies.global_model.contribution import Contribution
 from p2pcodistill.strategies.global_model.fellows import REPAIR_WAIT_S
@@ -279,7 +285,12 @@ def test_a_member_with_another_start_is_refused_with_the_cause() -> None:
 
 
 @pytest.mark.parametrize(
-    ("refusal", "waits_s"), [(SchemaMismatchError, REPAIR_WAIT_S), (MalformedError, 3 * REPAIR_WAIT_S)]
+    ("refusal", "waits_s"),
+    [
+        (SchemaMismatchError, REPAIR_WAIT_S),
+        (MalformedError, 3 * REPAIR_WAIT_S),
+        (OtherColumnsError, 3 * REPAIR_WAIT_S),
+    ],
 )
 def test_a_member_is_awaited_briefly_if_its_model_does_not_fit_and_fully_if_its_frames_are_corrupted(
     refusal: type[RefusedError], waits_s: float, monkeypatch: pytest.MonkeyPatch
