@@ -27,6 +27,7 @@ BENCHMARKS = (
     "fine_tuned_pair",
     "teachers",
     "global_model_cost",
+    "departures",
     "masked_sum",
     "skewed_labels",
     "virtual_1000",
