@@ -34,6 +34,8 @@ from p2pcodistill.trainer.exact_sums import PrivateMembersError, Series, Summed
 if TYPE_CHECKING:
     from p2pcodistill.trainer.loop import Training
 
+_POLL_S = 0.05
+"""A fit has few sums, so it need not look for their totals often."""
 _REST = "the other sites"
 
 
@@ -173,11 +175,14 @@ def run_exactly(training: Training, spec: GroupSpec, *, only_describes: bool) ->
     if not only_describes and (codistils or not is_exact(spec.task, spec.sums)):
         return False
     exact, codistiller = ExactFit(training, members), training.codistiller
+    steps = exact.describe() if only_describes else exact.fit()
     try:
-        if not codistiller.sums.wait(exact.describe() if only_describes else exact.fit()):
+        while not codistiller.stop_requested:
+            next(steps)
+            time.sleep(_POLL_S)
+    except StopIteration as end:
+        if not end.value:
             return False
-    except SystemExit:  # the node is being stopped
-        pass
     except BaseException:
         codistiller.close()
         raise

@@ -14,6 +14,7 @@ import pandas as pd
 import pytest
 import statsmodels.api as sm
 import statsmodels.formula.api as smf
+import torch
 from lone_sites import spec_of, train_alone
 
 from p2pcodistill import load_table_model
@@ -30,7 +31,8 @@ from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.exact_student import ExactStudent
 from p2pcodistill.sums.summing import SumSetup
 from p2pcodistill.topology.build import build_topology
-from p2pcodistill.trainer.exact import ExactFit
+from p2pcodistill.trainer.exact import ExactFit, run_exactly
+from p2pcodistill.trainer.loop import Training
 
 SIZES = {"berlin": 400, "lima": 60, "tokyo": 140}
 LOGISTIC = {"label_column": "died", "classes": [0, 1], "features": ["age", "ward"], "penalty": 0}
@@ -390,6 +392,21 @@ def test_the_cohort_is_described_without_a_fit_and_again_after_a_correction(
         print_table_one(tmp_path / "berlin")
         assert capsys.readouterr().out.splitlines()[2].split()[:3] == ["rows", "n", str(num_rows)]
     assert len(sites.events["sum-taken"]) == 2 * 2 * 2 and not (tmp_path / "berlin/model").exists()
+
+
+def test_a_lone_site_fits_its_own_rows_even_if_it_has_one_class(tmp_path: Path) -> None:
+    patients({"lima": 12}).assign(died=0).to_csv(tmp_path / "a.csv", index=False)
+    task = {
+        "name": "table",
+        "data": [str(tmp_path / "a.csv")],
+        "label_column": "died",
+        "classes": [0, 1],
+        "features": ["age"],
+    }
+    spec = spec_of(task, tmp_path).model_copy(update={"sums": SumsConfig(), "num_students": 0})
+    spec.training_folder.mkdir()
+    assert run_exactly(Training(spec, torch.device("cpu"), None), spec, only_describes=False)
+    assert 0 < load_table_model(tmp_path / "model").predict_proba({"age": [60]})[0, 1] < 0.05
 
 
 def test_a_stored_regression_still_predicts_the_same(
