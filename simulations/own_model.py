@@ -26,11 +26,11 @@ from p2pcodistill.simulation.comparison.units import Columns, read_units, write_
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.topology.build import build_topology
-from p2pcodistill.trainer.at_home import finish_at_home
+from p2pcodistill.trainer.home.after_run import finish_at_home
+from p2pcodistill.trainer.home.loading import load_weights
+from p2pcodistill.trainer.home.verdict import measure
 from p2pcodistill.trainer.learner import Learner
-from p2pcodistill.trainer.loading import load_weights
 from p2pcodistill.trainer.loop import Join, Training
-from p2pcodistill.trainer.verdict import measure
 
 CPU = torch.device("cpu")
 PLACES = {"lone": "baseline/model", "global": "model", "own": "own-model"}

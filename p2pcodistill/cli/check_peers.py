@@ -31,7 +31,7 @@ from p2pcodistill.gossip.messages import (
     Refusal,
     Terms,
 )
-from p2pcodistill.node.members import is_key_unknown
+from p2pcodistill.node.membership.lists import is_key_unknown
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.runfolder import is_locked

@@ -24,7 +24,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pcodistill.cli.consortium import add_consortium
+from p2pcodistill.cli.consortium.arguments import add_consortium
 from p2pcodistill.cli.tools import add_tools
 from p2pcodistill.errors import ConfigError, MachineError, UserError, escaped, may_pass
 

@@ -153,9 +153,9 @@ def _make(options: argparse.Namespace, spec: GroupSpec, model: Path) -> int:
     from p2pcodistill.telemetry.log import EventLog
     from p2pcodistill.telemetry.records import from_record, to_record
     from p2pcodistill.telemetry.training_events import ModelsCompared, OwnModelAdvanced
-    from p2pcodistill.trainer.baseline import finished_baseline
-    from p2pcodistill.trainer.later import codistil_saved
-    from p2pcodistill.trainer.verdict import announce, choose, measure
+    from p2pcodistill.trainer.home.baseline import finished_baseline
+    from p2pcodistill.trainer.home.later import codistil_saved
+    from p2pcodistill.trainer.home.verdict import announce, choose, measure
 
     folder, is_run = spec.model_path.parent, options.out is None
     share = (spec.global_model and spec.global_model.own_model_share) or GlobalModelConfig().own_model_share

@@ -6,7 +6,6 @@ fields include their unit, and `docs/reference/configuration.md` lists them with
 
 from __future__ import annotations
 
-import hashlib
 import itertools
 from datetime import date
 from pathlib import Path
@@ -15,6 +14,8 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, PrivateAttr, model_validator
 
 from p2pcodistill.config.cards import FIGURES, CardsConfig
+from p2pcodistill.config.codistillation import CodistillationConfig as CodistillationConfig
+from p2pcodistill.config.codistillation import FramesConfig as FramesConfig
 from p2pcodistill.config.consortium import ConsortiumConfig, PublicIdentityText
 from p2pcodistill.config.departures import Departures
 from p2pcodistill.config.global_model import MAX_MEMBERS, GlobalModelConfig
@@ -32,211 +33,9 @@ from p2pcodistill.config.strict import (
 )
 from p2pcodistill.config.sums import SumsConfig, check_sums
 from p2pcodistill.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
+from p2pcodistill.config.training import TrainingConfig as TrainingConfig
 from p2pcodistill.errors import ConfigError, IdentityError
 from p2pcodistill.identity import PublicIdentity, check_site_name, tidy_address
-
-
-class CodistillationConfig(StrictModel):
-    """When and how the student learns from its teachers (Anil et al. 2018, Algorithm 1)."""
-
-    start: Literal["fresh", "teacher"] = "fresh"
-    """How a site with nothing to resume starts. `fresh`: with a new model; `teacher`: wait for a teacher's checkpoint, then
-    start from its weights and step."""
-    burn_in_steps: NonNegativeInt = 200
-    """Steps before distillation starts: early teachers do harm, and models should stay diverse."""
-    ramp_steps: NonNegativeInt = 0
-    """Steps after burn-in over which the distillation weight grows from 0; 0: full weight at once, as in the paper."""
-    exchange_interval_steps: PositiveInt = 50
-    """Steps between published checkpoints. The first one is published at the end of burn-in, if there is any."""
-    weight: NonNegativeFloat = 1.0
-    """Factor by which the distillation loss is multiplied; the paper uses 1. With 0 and an `averaging_share`, sites only
-    average."""
-    averaging_share: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """Also learn from weights: move by this share of the way towards the mean of the teachers' when newer ones arrive. Only
-    for sites that start from the same weights, as in fine-tuning; 0: learn from predictions alone."""
-    final_average_wait_s: NonNegativeFloat = 60.0
-    """With `averaging_share`: after the last step, wait at most this long for the teachers' last weights, and end with the
-    mean of all if it is better on held-out data; 0: end with the site's own."""
-    loss: Literal["soft-cross-entropy", "kl", "squared-error"] = "soft-cross-entropy"
-    """The distillation loss: soft cross-entropy with the teachers' mean prediction, KL(teacher || student), or squared error
-    on logits."""
-    aggregation: Literal["mean-probabilities", "mean-logits", "mean-losses"] = "mean-probabilities"
-    """How several teachers are combined: by the mean of their probabilities (Anil et al.), of their logits, or of the
-    separate losses against each of them (Sodhani et al.)."""
-    temperature: PositiveFloat = 1.0
-    """Divides the student's and the teachers' logits in the distillation loss, which is then multiplied by the square of the
-    temperature; the paper uses 1."""
-    agreement_interval_steps: PositiveInt = 5
-    """Steps between the ranks' votes on taking up new teachers and on stopping; steps of more than two seconds are each
-    followed by a vote."""
-    teacher_precision: Literal["float32", "float16", "bfloat16", "int8"] = "float32"
-    """How teachers' weights are kept in memory, however they were sent. `float32`: in the student's own dtypes."""
-    teacher_batch_share: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """Teachers only run on this share of each batch, its first rows. With 0.5, they take half of the time, and the student
-    learns almost as much from them."""
-    published_average_decay: Annotated[float, Field(ge=0, lt=1)] = 0.0
-    """Publish a moving average of the student with this decay per step (0.98 averages about 50 steps); 0: publish the
-    student itself."""
-    gate_margin: NonNegativeFloat = 1.0
-    """Ignore a teacher while its loss on local batches exceeds the student's by more than this (nats); 0: do not compare."""
-    max_staleness_steps: PositiveInt | None = None
-    """Ignore a teacher whose version in use is more than this many steps behind the newest one announced; none: no limit."""
-    max_age_s: PositiveFloat | None = None
-    """Ignore a teacher whose version in use was announced here more than this many seconds ago; none: no limit."""
-    age_half_life_s: PositiveFloat | None = None
-    """A teacher's weight, relative to the other teachers', halves with every such period of age; none: ignore age."""
-    measures_diversity: bool = False
-    """Whether evaluations also measure how far predictions are from each teacher's (`teacher_distance`). This costs a
-    forward pass per teacher."""
-
-    @model_validator(mode="after")
-    def _check(self) -> Self:
-        if self.averaging_share and self.teacher_precision != "float32":
-            raise ConfigError(
-                "averaging_share needs teachers as exact as the student's own weights: leave out teacher_precision"
-            )
-        return self
-
-    def require_no_weights(self) -> None:
-        """Raise ConfigError for settings that do not suit an exchange of predictions on shared examples."""
-        needing_weights = {
-            "averaging_share": self.averaging_share > 0,
-            "published_average_decay": self.published_average_decay > 0,
-            'start = "teacher"': self.start == "teacher",
-            "teacher_batch_share": self.teacher_batch_share < 1,
-        }
-        for key, is_set in needing_weights.items():
-            if is_set:
-                raise ConfigError(
-                    f"codistillation.{key} needs the neighbours' weights, but with shared examples, only predictions "
-                    "travel: remove one of the two"
-                )
-        if self.loss == "squared-error":
-            raise ConfigError(
-                'codistillation.loss = "squared-error" compares numbers, but shared examples are for classifiers: remove '
-                "one of the two"
-            )
-
-
-class FramesConfig(StrictModel):
-    """How this site's checkpoints travel: first a keyframe, then delta frames relative to what its students already hold."""
-
-    delta: Literal["adaptive", "ternary", "3-bit", "4-bit", "8-bit", "lossless", "off"] = "adaptive"
-    """How delta frames are coded. `adaptive`: as coarsely as `target_error` allows; `lossless`: to the last bit of the
-    keyframe's precision; `off`: keyframes only."""
-    keyframe: Literal["fp16", "bf16", "fp32", "int8"] = "fp16"
-    """Precision of the first keyframe of a chain. The delta frames that follow make up for what it loses."""
-    target_error: Annotated[float, Field(gt=0, lt=1)] = 0.11
-    """Constant quality: the rms error of the weights that students decode, relative to the rms of the weights."""
-    device: Literal["cpu", "model"] = "cpu"
-    """Where the sender keeps its snapshot and reference. `model`: beside the model on the GPU, which takes 1.5 times the
-    memory of the weights; then only codes cross the bus."""
-    delta_budget_bytes: PositiveInt | None = None
-    """Constant rate instead of constant quality: make each delta frame as exact as this many bytes allow."""
-
-
-class TrainingConfig(StrictModel):
-    """The reference training loop."""
-
-    num_steps: NonNegativeInt = 2000
-    """Length of the run in optimizer steps. With 0 and `[sums]`, a pretrained classifier only gets its head from sums."""
-    batch_size: PositiveInt = 32
-    """Examples (documents, for the language model) per step and rank."""
-    optimizer: Literal["adam", "sgd", "adagrad"] = "adam"
-    """The optimizer. With weight decay, `adam` is AdamW."""
-    momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
-    """Momentum of `sgd`."""
-    nesterov: bool = False
-    """Whether `sgd` uses Nesterov momentum."""
-    learning_rate: PositiveFloat = 2e-3
-    """Peak learning rate."""
-    reference_batch_size: PositiveInt | None = None
-    """Linear scaling rule (Goyal et al. 2017): `learning_rate` is meant for this many examples per step, and is scaled to
-    the batch of all ranks together; none: no scaling."""
-    learning_rate_schedule: Literal["cosine", "linear", "constant"] = "cosine"
-    """`cosine` and `linear` decay to zero over the run. With a constant rate, codistillation seems to gain
-    more than it does."""
-    learning_rate_drops: tuple[tuple[PositiveInt, PositiveFloat], ...] = ()
-    """`[[step, factor], ...]`: from each of these steps on, also multiply the rate by the factor. Factors accumulate, on top
-    of the schedule."""
-    warmup_steps: NonNegativeInt = 0
-    """Steps of linear warm-up at the start: from 0 or, with `reference_batch_size`, from `learning_rate`."""
-    weight_decay: NonNegativeFloat = 0.0
-    """Weight decay: part of the gradient, or decoupled from it with `adam` (AdamW)."""
-    weight_decay_changes: tuple[tuple[PositiveInt, NonNegativeFloat], ...] = ()
-    """`[[step, value], ...]`: weight decay from each of these steps on (Sodhani et al. 2020: 1e-4, then 1e-5, then 0)."""
-    decay_norms_and_biases: bool = True
-    """Whether weight decay also applies to one-dimensional tensors: biases and norm scales (Goyal et al. 2017: false)."""
-    label_smoothing: Annotated[float, Field(ge=0, lt=1)] = 0.0
-    """Share of the target probability that is taken from the label and spread over the classes; 0: no smoothing."""
-    label_smoothing_prior: Literal["uniform", "unigram"] = "uniform"
-    """How that share is spread: evenly (`uniform`), or by how often each class has been the label so far (`unigram`)."""
-    average_decay: Annotated[float, Field(ge=0, lt=1)] = 0.0
-    """Evaluate and save a moving average of the weights with this decay per step (0.99 averages about 100 steps); 0: the
-    current weights."""
-    max_gradient_norm: NonNegativeFloat = 1.0
-    """Clip the gradient's global norm to this; 0: no clipping."""
-    seed: NonNegativeInt = 0
-    """Seeds initialisation and order of examples, together with the site's name: sites with the same seed still differ."""
-    initialisation_seed: NonNegativeInt | None = None
-    """Seeds the initialisation alone: sites that share it start from the same model; none: use `seed`."""
-    order_seed: NonNegativeInt | None = None
-    """Seeds the order of examples alone, together with the site's name, so that retrained models differ only in their
-    initialisation; none: use `seed`."""
-    precision: Literal["auto", "float32", "bfloat16"] = "auto"
-    """Precision of forward passes (autocast). `auto`: bfloat16 if the processor supports it natively, else float32.
-    `bfloat16` is refused on x86 processors without AVX-512."""
-    evaluation_interval_steps: PositiveInt = 50
-    """Steps between evaluations on held-out data."""
-    checkpoint_interval_steps: PositiveInt = 250
-    """Steps between training checkpoints, from which restarted workers resume. The last two are kept. With more than ten
-    million parameters, some are left out if writing them would take over a twentieth of the time."""
-    kept_checkpoint_interval_steps: PositiveInt | None = None
-    """Also keep training checkpoints at multiples of this many steps (at most ten, evenly spread over the run), in case
-    training goes wrong unnoticed. To go back to one, stop the node and delete the later ones from `training/` in the run
-    folder."""
-    report_interval_steps: PositiveInt = 10
-    """Steps between `step-measured` events."""
-
-    @model_validator(mode="after")
-    def _check(self) -> Self:
-        if self.optimizer != "sgd" and (self.momentum or self.nesterov):
-            raise ConfigError(
-                f'momentum and nesterov need optimizer = "sgd", not {self.optimizer!r}: remove them, or change it'
-            )
-        if self.nesterov and not self.momentum:
-            raise ConfigError("nesterov needs momentum: set momentum, or remove nesterov")
-        if (self.kept_checkpoint_interval_steps or 0) % self.checkpoint_interval_steps:
-            raise ConfigError(
-                f"kept_checkpoint_interval_steps must be a multiple of checkpoint_interval_steps "
-                f"({self.checkpoint_interval_steps}), not {self.kept_checkpoint_interval_steps}"
-            )
-        for key in ("learning_rate_drops", "weight_decay_changes"):
-            steps = [step for step, _ in getattr(self, key)]
-            if steps != sorted(set(steps)):
-                raise ConfigError(f"{key} must list each step once, in ascending order, not {steps}")
-        return self
-
-    def of_site(self, name: str, *, starts_alike: bool = False) -> TrainingConfig:
-        """This configuration for one site. Seeds that sites do not share are derived from the run's and the site's name.
-
-        New models need to start from different weights to learn from each other (Anil et al. 2018, section 2). With
-        `starts_alike`, what is new in pretrained ones is the same at all sites.
-        """
-        update = {"seed": _site_seed(self.seed, name)}
-        if self.order_seed is not None:  # tasks only read `seed`, which decides their order of examples
-            update = {"seed": _site_seed(self.order_seed, name), "initialisation_seed": update["seed"]}
-        if starts_alike:
-            update["initialisation_seed"] = self.seed
-        if self.initialisation_seed is not None:
-            update["initialisation_seed"] = self.initialisation_seed
-        return self.model_copy(update={**update, "order_seed": None})
-
-
-def _site_seed(seed: int, name: str) -> int:
-    text = f"p2pcodistill-seed/{seed}/{name}"
-    # Hashed (to 31 bits), because ranks add their number to it: sites with neighbouring seeds would overlap.
-    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4], "big") >> 1
 
 
 class GroupConfig(StrictModel):

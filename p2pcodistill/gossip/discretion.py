@@ -1,8 +1,9 @@
 """What a member that only relays gets to know, and how older releases still work through it.
 
-Such a relay splices the connections of other members (`transport.splicing`), so it has no need to hear of their frames. But
-a release before version 9 cannot use that, and an older relay cannot offer it. Then the relay has to follow sites, and pass
-on their frames and cards as any member would (`relaying`). It can read these, so each site says so, or refuses.
+Such a relay splices the connections of other members (`transport.splicing.splicer`), so it has no need to hear of their
+frames. But a release before version 9 cannot use that, and an older relay cannot offer it. Then the relay has to follow
+sites, and pass on their frames and cards as any member would (`relaying`). It can read these, so each site says so, or
+refuses.
 
 A relay can pretend that it or a member is older. Only the refusal holds against that.
 """

@@ -32,7 +32,7 @@ from p2pcodistill.gossip.announcements import Accepted, Announcements, Verify
 from p2pcodistill.gossip.codec import send
 from p2pcodistill.gossip.discretion import Discretion, OlderMembers
 from p2pcodistill.gossip.events import Action, Report
-from p2pcodistill.gossip.fetching import Transfers
+from p2pcodistill.gossip.fetching.transfers import Transfers
 from p2pcodistill.gossip.finishing import Finishing
 from p2pcodistill.gossip.membership import Membership, common_version
 from p2pcodistill.gossip.messages import Announce, Hello

@@ -10,7 +10,7 @@ from p2pcodistill.checkpoint.manifest import SignedManifest, Version
 from p2pcodistill.gossip.announcements import Announcements
 from p2pcodistill.gossip.codec import send
 from p2pcodistill.gossip.events import Action, DropOwnChain, OfferOwnChain, Report
-from p2pcodistill.gossip.fetching import Transfers
+from p2pcodistill.gossip.fetching.transfers import Transfers
 from p2pcodistill.gossip.messages import Announce, CatchUp
 from p2pcodistill.gossip.publishing import Publishing
 from p2pcodistill.identity import PublicIdentity

@@ -16,8 +16,8 @@ from p2pcodistill.gossip.events import (
     OfferFrame,
     Report,
 )
-from p2pcodistill.gossip.fetch_plan import Download
-from p2pcodistill.gossip.fetching import Transfers
+from p2pcodistill.gossip.fetching.plan import Download
+from p2pcodistill.gossip.fetching.transfers import Transfers
 from p2pcodistill.gossip.finishing import Finishing
 from p2pcodistill.gossip.messages import (
     Announce,

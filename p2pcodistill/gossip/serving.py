@@ -14,7 +14,7 @@ from p2pcodistill.gossip.events import (
     Action,
     ServeChunk,
 )
-from p2pcodistill.gossip.fetch_plan import Download
+from p2pcodistill.gossip.fetching.plan import Download
 from p2pcodistill.gossip.messages import Gone, Want
 
 READER_GRACE_S = 3600.0

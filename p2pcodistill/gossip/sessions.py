@@ -38,7 +38,7 @@ from p2pcodistill.errors import (
 from p2pcodistill.gossip import messages
 from p2pcodistill.gossip.codec import decode_message, is_about_session, is_about_statements, send, terms_in
 from p2pcodistill.gossip.events import Action, HearOfSums, Report
-from p2pcodistill.gossip.fetching import Transfers
+from p2pcodistill.gossip.fetching.transfers import Transfers
 from p2pcodistill.gossip.membership import Membership, common_version
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
 from p2pcodistill.gossip.statements import Statements

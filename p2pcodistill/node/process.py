@@ -41,13 +41,13 @@ from p2pcodistill.group.link_messages import (
     Welcome,
 )
 from p2pcodistill.node.cards import CardKeeper
-from p2pcodistill.node.former_keys import FormerKeys
 from p2pcodistill.node.http_server import MetricsServer, open_metrics
 from p2pcodistill.node.linger import linger, wait_until_told
-from p2pcodistill.node.members import MemberWatch
+from p2pcodistill.node.membership.former_keys import FormerKeys
+from p2pcodistill.node.membership.lists import MemberWatch
+from p2pcodistill.node.membership.trust import Trust
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.site import TICK_S, Site
-from p2pcodistill.node.trust import Trust
 from p2pcodistill.node.workers import NodeHooks, RankNews, Workers, workers_of
 from p2pcodistill.node.workers.absent import NoWorkers
 from p2pcodistill.node.workers.supervise import StopSwitch, first_of

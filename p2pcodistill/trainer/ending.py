@@ -11,11 +11,11 @@ from p2pcodistill.metrics.scores import FEW_ROWS
 from p2pcodistill.runfolder import PREDICTIONS_FILE
 from p2pcodistill.strategies.global_model import harm
 from p2pcodistill.strategies.global_model.description import describe_global_model
+from p2pcodistill.trainer.home.own_loop import keep_logit_shift
+from p2pcodistill.trainer.home.verdict import forget_own_model
 from p2pcodistill.trainer.learner import Learner
 from p2pcodistill.trainer.model_file import folder_of, save_model
-from p2pcodistill.trainer.own_loop import keep_logit_shift
 from p2pcodistill.trainer.predictions import save_predictions
-from p2pcodistill.trainer.verdict import forget_own_model
 
 
 class Ending:

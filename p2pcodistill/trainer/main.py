@@ -27,7 +27,7 @@ from p2pcodistill.group.joining import read_group_spec, tell_node
 from p2pcodistill.group.orphans import die_with_parent
 from p2pcodistill.runfolder import blame_machine_if_trained
 from p2pcodistill.telemetry.training_events import WorkerWarned
-from p2pcodistill.trainer.at_home import finish_at_home
+from p2pcodistill.trainer.home.after_run import finish_at_home
 from p2pcodistill.trainer.loop import Training
 
 _FULL_COLLECTION_THRESHOLD = 200
@@ -95,7 +95,7 @@ def _has_fitted(training: Training, spec: GroupSpec) -> bool:
     """Whether sums have done what the site was started for, in place of training."""
     if not isinstance(spec.task, TableConfig) or spec.sums is None:
         return False
-    from p2pcodistill.trainer.exact import run_exactly  # late: other tasks need none of it
+    from p2pcodistill.trainer.exact.fit import run_exactly  # late: other tasks need none of it
 
     return run_exactly(training, spec, only_describes=DESCRIBE_VARIABLE in os.environ)
 

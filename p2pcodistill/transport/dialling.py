@@ -28,7 +28,6 @@ from p2pcodistill.transport.backoff import Backoff
 from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import split_address
 from p2pcodistill.transport.channels import Channel
-from p2pcodistill.transport.circuits import Circuits
 from p2pcodistill.transport.lanes import Lanes
 from p2pcodistill.transport.sockets import (
     Route,
@@ -38,6 +37,7 @@ from p2pcodistill.transport.sockets import (
     monitor_socket,
     resolve_address,
 )
+from p2pcodistill.transport.splicing.circuits import Circuits
 from p2pcodistill.transport.tunnels import Tunnels
 
 LAST_WORDS_S = 0.05

@@ -25,7 +25,6 @@ from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport import wire
 from p2pcodistill.transport.bandwidth import Lane, LinkEstimate
 from p2pcodistill.transport.base import Closed, Opened, Received, Rejected, Traffic, check_payload
-from p2pcodistill.transport.cells import Cell, CellHandler, decode_cell, encode_cell
 from p2pcodistill.transport.channels import Channel, Drop, PeerChannels, Pick, Step
 from p2pcodistill.transport.inbox import Inbox
 from p2pcodistill.transport.rate_limit import TokenBucket
@@ -33,6 +32,7 @@ from p2pcodistill.transport.reading import content_of, keep_reading, size_bytes
 from p2pcodistill.transport.receipts import RECEIPT_INTERVAL_S, Deliveries
 from p2pcodistill.transport.refusals import RefusalLog
 from p2pcodistill.transport.sockets import Route, cut_connection, send_now
+from p2pcodistill.transport.splicing.cells import Cell, CellHandler, decode_cell, encode_cell
 
 FRAME_ENVELOPE_BYTES = 42
 """What CURVE and ZMTP add to each part of a message (7 less for one below 256 bytes)."""

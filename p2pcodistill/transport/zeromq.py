@@ -29,7 +29,6 @@ from p2pcodistill.errors import AddressError, MalformedError, QuarantinedError, 
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import Traffic, TransportEvent, check_address, check_sendable
-from p2pcodistill.transport.circuits import Circuits
 from p2pcodistill.transport.dialling import Dialler, PeerEndpoint
 from p2pcodistill.transport.inbox import Inbox
 from p2pcodistill.transport.lanes import Lanes, revoked
@@ -45,7 +44,8 @@ from p2pcodistill.transport.sockets import (
     open_zap,
     scramble_routing_ids,
 )
-from p2pcodistill.transport.splicing import Splicer
+from p2pcodistill.transport.splicing.circuits import Circuits
+from p2pcodistill.transport.splicing.splicer import Splicer
 from p2pcodistill.transport.tunnels import Tunnels
 
 __all__ = ["MAX_INBOX_BYTES", "Detours", "PeerEndpoint", "ZeroMQTransport"]

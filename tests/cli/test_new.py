@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.cli.new import KINDS, write_sites
+from p2pcodistill.cli.consortium.new import KINDS, write_sites
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.errors import ConfigError, UserError

@@ -19,7 +19,7 @@ from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.consortium.terms import describe_terms
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.identity import Identity
-from p2pcodistill.node.members import MemberWatch
+from p2pcodistill.node.membership.lists import MemberWatch
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.telemetry.node_events import Refused
 

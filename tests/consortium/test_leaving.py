@@ -19,7 +19,7 @@ from p2pcodistill.consortium.members import NEWER, fingerprint
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.errors import ConfigError, ReplayedError, SignatureError
 from p2pcodistill.identity import Identity
-from p2pcodistill.node.former_keys import FormerKeys
+from p2pcodistill.node.membership.former_keys import FormerKeys
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.process import Node
 
@@ -227,7 +227,7 @@ def test_nothing_is_agreed_in_a_dry_run_or_before_it_has_been_shown(
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("p2pcodistill.cli.accept._tell_table", interrupt)
+    monkeypatch.setattr("p2pcodistill.cli.consortium.accept._tell_table", interrupt)
     assert desks.type("tokyo", f"accept {desks.run_file} --name tokyo").status
     assert desks.files() == before
 

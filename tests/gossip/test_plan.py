@@ -8,7 +8,7 @@ import pytest
 
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.checkpoint.manifest import MIN_CHUNK_BYTES, Version
-from p2pcodistill.gossip.fetch_plan import MAX_REQUESTS_WITHOUT_NEWS, Download, Plan
+from p2pcodistill.gossip.fetching.plan import MAX_REQUESTS_WITHOUT_NEWS, Download, Plan
 from p2pcodistill.gossip.messages import CatchUp
 
 FROM_NOTHING = CatchUp(None)

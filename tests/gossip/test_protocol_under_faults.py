@@ -37,7 +37,7 @@ from p2pcodistill.gossip.events import (
     Ticked,
     TrainingFinished,
 )
-from p2pcodistill.gossip.fetch_plan import MAX_BAD_CHUNKS
+from p2pcodistill.gossip.fetching.plan import MAX_BAD_CHUNKS
 from p2pcodistill.gossip.messages import (
     Announce,
     CatchUp,

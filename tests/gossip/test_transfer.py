@@ -18,8 +18,8 @@ from p2pcodistill.gossip.events import (
     SendPayload,
     StoreChunk,
 )
-from p2pcodistill.gossip.fetch_plan import MAX_BAD_CHUNKS
-from p2pcodistill.gossip.fetching import Transfers
+from p2pcodistill.gossip.fetching.plan import MAX_BAD_CHUNKS
+from p2pcodistill.gossip.fetching.transfers import Transfers
 from p2pcodistill.gossip.messages import MAX_WANT_INDICES, CatchUp, Chunk, Want
 from p2pcodistill.telemetry.node_events import Refused
 
@@ -126,7 +126,9 @@ def test_a_chunk_for_which_credit_is_short_waits(sites: Any) -> None:
 
 
 def test_a_large_want_is_split(sites: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pcodistill.gossip.window.FIRST_WINDOW_BYTES", 2 * MAX_WANT_INDICES * CHUNK)
+    monkeypatch.setattr(
+        "p2pcodistill.gossip.fetching.window.FIRST_WINDOW_BYTES", 2 * MAX_WANT_INDICES * CHUNK
+    )
     fetch = Fetch(window_chunks=2 * MAX_WANT_INDICES)
     frame = sites.frame("tokyo", 1, num_chunks=MAX_WANT_INDICES + 5)
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from p2pcodistill.gossip.window import FIRST_WINDOW_BYTES, MAX_PATIENCE_FACTOR, Window
+from p2pcodistill.gossip.fetching.window import FIRST_WINDOW_BYTES, MAX_PATIENCE_FACTOR, Window
 
 STALL_S = 10.0
 MBIT = 1e6 / 8

@@ -14,11 +14,11 @@ from p2pcodistill.group.device import choose_device
 from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.privacy.ledger import write_ledger
 from p2pcodistill.telemetry.training_events import ModelsCompared
-from p2pcodistill.trainer.at_home import finish_at_home
-from p2pcodistill.trainer.loading import load_weights
+from p2pcodistill.trainer.home.after_run import finish_at_home
+from p2pcodistill.trainer.home.loading import load_weights
+from p2pcodistill.trainer.home.verdict import measure
 from p2pcodistill.trainer.loop import Training
 from p2pcodistill.trainer.model_file import saved_as
-from p2pcodistill.trainer.verdict import measure
 
 NUM_STEPS = INTERVAL_STEPS
 RESTART_STEP = NUM_STEPS - 2

@@ -6,7 +6,7 @@ from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import NO_KEY_WHY, RETIRED_WHY, REVOKED_WHY, NodeConfig, PeerConfig
 from p2pcodistill.errors import AddressError, ConfigError
 from p2pcodistill.identity import Identity
-from p2pcodistill.node.reload import compare
+from p2pcodistill.node.membership.reload import compare
 
 TOKYO, OSLO, PARIS = (
     PeerConfig(

@@ -26,7 +26,7 @@ from p2pcodistill.telemetry.training_events import (
     PrivacySpent,
     WorkerWarned,
 )
-from p2pcodistill.trainer.at_home import finish_at_home
+from p2pcodistill.trainer.home.after_run import finish_at_home
 from p2pcodistill.trainer.loop import Training
 
 FAST = {"num_steps": 20, "learning_rate": 0.3}

@@ -25,7 +25,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.telemetry.records import is_training_record, to_record
 from p2pcodistill.telemetry.training_events import BaselineAdvanced, ModelsCompared, OwnModelAdvanced
-from p2pcodistill.trainer.at_home import finish_at_home
+from p2pcodistill.trainer.home.after_run import finish_at_home
 from p2pcodistill.trainer.loop import Training
 
 

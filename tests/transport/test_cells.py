@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.transport.bandwidth import Lane
-from p2pcodistill.transport.cells import MAX_PIECE_BYTES, Cell, Order, decode_cell, encode_cell
+from p2pcodistill.transport.splicing.cells import MAX_PIECE_BYTES, Cell, Order, decode_cell, encode_cell
 
 PIECE = Cell(Order.DATA, "south", b"12345678", Lane.BULK, data=b"x")
 some_cells = st.builds(

@@ -13,11 +13,13 @@ from transport.zeromq_sites import ANYWHERE, TIMING, Stranger, next_event, next_
 
 from p2pcodistill.config.proxy import Proxy
 from p2pcodistill.identity import Identity
-from p2pcodistill.transport import cells, splicing, wire
+from p2pcodistill.transport import wire
 from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import Closed, Opened, Received, Rejected, TransportEvent
-from p2pcodistill.transport.cells import Cell, Order, decode_cell, encode_cell
 from p2pcodistill.transport.shaper import BURST_S, UploadCaps
+from p2pcodistill.transport.splicing import cells
+from p2pcodistill.transport.splicing import splicer as splicing
+from p2pcodistill.transport.splicing.cells import Cell, Order, decode_cell, encode_cell
 from p2pcodistill.transport.zeromq import Detours, PeerEndpoint, ZeroMQTransport
 
 QUICK = replace(TIMING, splice_after_s=0.02)

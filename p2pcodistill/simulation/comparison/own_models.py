@@ -9,7 +9,7 @@ from p2pcodistill.runfolder import OWN_MODEL_FILE
 from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.specs import spec_of_node
-from p2pcodistill.trainer.later import codistil_saved
+from p2pcodistill.trainer.home.later import codistil_saved
 from p2pcodistill.trainer.model_file import saved_as
 
 OWN_ARM = "own-model"

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from p2pcodistill.config.site import GroupSpec
-from p2pcodistill.trainer.exact import ExactFit
+from p2pcodistill.trainer.exact.fit import ExactFit
 from p2pcodistill.trainer.loop import Join, Training
 
 

@@ -31,7 +31,7 @@ from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.exact_student import ExactStudent
 from p2pcodistill.sums.summing import SumSetup
 from p2pcodistill.topology.build import build_topology
-from p2pcodistill.trainer.exact import ExactFit, run_exactly
+from p2pcodistill.trainer.exact.fit import ExactFit, run_exactly
 from p2pcodistill.trainer.loop import Training
 
 SIZES = {"berlin": 400, "lima": 60, "tokyo": 140}

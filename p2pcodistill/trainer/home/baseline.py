@@ -21,9 +21,9 @@ from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.runfolder import BASELINE_FOLDER, CONFIG_FILE
 from p2pcodistill.tasks.base import pinned
 from p2pcodistill.telemetry.training_events import BaselineAdvanced
+from p2pcodistill.trainer.home.verdict import measure
 from p2pcodistill.trainer.loop import Training
 from p2pcodistill.trainer.model_file import save_model
-from p2pcodistill.trainer.verdict import measure
 
 _NUM_LENGTHS = 10
 _BEST_FILE = "best.safetensors"

@@ -25,9 +25,9 @@ from p2pcodistill.gossip.events import (
     Report,
     StoreChunk,
 )
-from p2pcodistill.gossip.fetch_plan import Download, Plan
+from p2pcodistill.gossip.fetching.plan import Download, Plan
+from p2pcodistill.gossip.fetching.window import Window
 from p2pcodistill.gossip.messages import MAX_WANT_INDICES, CatchUp, Chunk, Have, Want
-from p2pcodistill.gossip.window import Window
 from p2pcodistill.telemetry import node_events
 from p2pcodistill.transport.bandwidth import LinkEstimate
 

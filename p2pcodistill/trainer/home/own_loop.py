@@ -19,12 +19,12 @@ from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.runfolder import OWN_MODEL_FILE
 from p2pcodistill.teachers.bank import State, map_tensors
+from p2pcodistill.trainer.home.verdict import PRIVATE_NOTICE, PRIVATE_NOTICE_FILE, measure
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.learner import Learner
 from p2pcodistill.trainer.model_file import save_model
 from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_step
 from p2pcodistill.trainer.rng import random_states, restore_random_states, seed_random_states
-from p2pcodistill.trainer.verdict import PRIVATE_NOTICE, PRIVATE_NOTICE_FILE, measure
 
 PROGRESS_FOLDER = "own-model"
 _SHIFT_FILE = "logit-shift.json"

@@ -18,13 +18,14 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 
 from p2pcodistill.errors import FloodedError, MalformedError, OversizedError, UnansweredError
-from p2pcodistill.transport import cells, wire
+from p2pcodistill.transport import wire
 from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import split_address
-from p2pcodistill.transport.cells import Cell, Order
 from p2pcodistill.transport.lanes import LEAVE_WITHIN_S, Lanes
 from p2pcodistill.transport.rate_limit import TokenBucket
 from p2pcodistill.transport.sockets import Timing, readable
+from p2pcodistill.transport.splicing import cells
+from p2pcodistill.transport.splicing.cells import Cell, Order
 
 _Connect = Callable[[], Awaitable[socket.socket]]
 

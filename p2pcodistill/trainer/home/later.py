@@ -12,9 +12,9 @@ from p2pcodistill.config.site import CodistillationConfig, GroupSpec
 from p2pcodistill.config.tasks import CustomTaskConfig
 from p2pcodistill.group.device import choose_device
 from p2pcodistill.telemetry.event import Event
+from p2pcodistill.trainer.home.loading import load_weights
+from p2pcodistill.trainer.home.own_loop import PROGRESS_FOLDER, OwnLoop, read_logit_shift
 from p2pcodistill.trainer.learner import Learner
-from p2pcodistill.trainer.loading import load_weights
-from p2pcodistill.trainer.own_loop import PROGRESS_FOLDER, OwnLoop, read_logit_shift
 
 
 def codistil_saved(

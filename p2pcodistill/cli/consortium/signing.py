@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.cli.accept import tell
+from p2pcodistill.cli.consortium.accept import tell
 from p2pcodistill.config.consortium import ConsortiumConfig
 from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import load_toml, parse_model
@@ -30,7 +30,7 @@ from p2pcodistill.consortium.standing import (
 )
 from p2pcodistill.errors import ConfigError, UserError
 from p2pcodistill.identity import Identity
-from p2pcodistill.node.members import deliver
+from p2pcodistill.node.membership.lists import deliver
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.runfolder import is_locked
 

@@ -12,8 +12,15 @@ from typing import Any
 
 import tomli_w
 
-from p2pcodistill.cli.accept import OWN_FLAGS, agreement_with, check_new_site, flag_of, own_table, tell
-from p2pcodistill.cli.signed_commit import commit_to_sign
+from p2pcodistill.cli.consortium.accept import (
+    OWN_FLAGS,
+    agreement_with,
+    check_new_site,
+    flag_of,
+    own_table,
+    tell,
+)
+from p2pcodistill.cli.consortium.signed_commit import commit_to_sign
 from p2pcodistill.config.site import NodeConfig, identity_file_of
 from p2pcodistill.config.strict import override, parse_model
 from p2pcodistill.config.sums import is_of_use

@@ -14,12 +14,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from p2pcodistill.errors import FloodedError, MalformedError, OversizedError
-from p2pcodistill.transport import cells
 from p2pcodistill.transport.bandwidth import Lane
-from p2pcodistill.transport.cells import Cell, Order
 from p2pcodistill.transport.lanes import Lanes
 from p2pcodistill.transport.rate_limit import TokenBucket
 from p2pcodistill.transport.shaper import Shaper, UploadCaps
+from p2pcodistill.transport.splicing import cells
+from p2pcodistill.transport.splicing.cells import Cell, Order
 
 MAX_HELD_BYTES = 32 << 20
 """Of one member's bulk for all others, which sets the window in runs of ten members or more."""

@@ -9,9 +9,9 @@ import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from p2pcodistill.cli.accept import tell
-from p2pcodistill.cli.signed_commit import sign_new_commit
-from p2pcodistill.cli.signing import signing
+from p2pcodistill.cli.consortium.accept import tell
+from p2pcodistill.cli.consortium.signed_commit import sign_new_commit
+from p2pcodistill.cli.consortium.signing import signing
 from p2pcodistill.config.site import run_folder_of
 from p2pcodistill.consortium.handover import Handover
 from p2pcodistill.consortium.members import MAX_MEMBERS, MemberList, fingerprint

@@ -38,10 +38,10 @@ from p2pcodistill.tasks.table.exact_model import COEFFICIENTS_FILE, FOREST_FILE,
 from p2pcodistill.tasks.table.exact_rows import ExactRows
 from p2pcodistill.tasks.table.saved import describe_table_model
 from p2pcodistill.telemetry.training_events import Evaluated, GlobalModelFinished, TaskDescribed, WorkerWarned
-from p2pcodistill.trainer.exact_sums import Summed
+from p2pcodistill.trainer.exact.summing import Summed
+from p2pcodistill.trainer.home.verdict import announce, forget_own_model
 from p2pcodistill.trainer.model_file import save_model
 from p2pcodistill.trainer.predictions import save_predictions
-from p2pcodistill.trainer.verdict import announce, forget_own_model
 
 if TYPE_CHECKING:
     from p2pcodistill.trainer.loop import Training

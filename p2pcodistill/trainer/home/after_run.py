@@ -5,10 +5,10 @@ from __future__ import annotations
 from p2pcodistill.codistill.own_training import Measured, is_told_to_stop, make_own_model, own_steps
 from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN
 from p2pcodistill.telemetry.training_events import WorkerWarned
-from p2pcodistill.trainer.baseline import train_baseline
+from p2pcodistill.trainer.home.baseline import train_baseline
+from p2pcodistill.trainer.home.own_loop import PROGRESS_FOLDER, OwnLoop
+from p2pcodistill.trainer.home.verdict import announce, choose, measure
 from p2pcodistill.trainer.loop import Training
-from p2pcodistill.trainer.own_loop import PROGRESS_FOLDER, OwnLoop
-from p2pcodistill.trainer.verdict import announce, choose, measure
 
 
 def finish_at_home(training: Training) -> None:

@@ -28,8 +28,8 @@ from p2pcodistill.telemetry.training_events import (
     TrainingStarted,
     WorkerWarned,
 )
-from p2pcodistill.trainer.exact_ending import ExactEnding
-from p2pcodistill.trainer.exact_sums import PrivateMembersError, Series, Summed
+from p2pcodistill.trainer.exact.ending import ExactEnding
+from p2pcodistill.trainer.exact.summing import PrivateMembersError, Series, Summed
 
 if TYPE_CHECKING:
     from p2pcodistill.trainer.loop import Training

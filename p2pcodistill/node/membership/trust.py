@@ -16,9 +16,9 @@ from p2pcodistill.consortium import last_day
 from p2pcodistill.errors import UserError
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.group.link_messages import TrustChanged
-from p2pcodistill.node.members import MemberWatch, declare_revoked
+from p2pcodistill.node.membership.lists import MemberWatch, declare_revoked
+from p2pcodistill.node.membership.reload import Reload, compare
 from p2pcodistill.node.plan import SitePlan
-from p2pcodistill.node.reload import Reload, compare
 from p2pcodistill.node.site import TICK_S, Site
 from p2pcodistill.node.world import RankZero
 from p2pcodistill.telemetry.event import Event

@@ -1,0 +1,1 @@
+"""Fetching frames: which ones, in which chunks, and from whom. Begin with `transfers`."""

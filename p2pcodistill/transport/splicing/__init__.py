@@ -1,0 +1,1 @@
+"""Connections between two members through a relay that cannot read them. Begin with `cells`."""
