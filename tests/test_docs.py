@@ -101,7 +101,7 @@ def run_in_fork() -> Iterator[Run]:
 
 
 def run_as_a_user_does(folder: Path) -> tuple[int, str]:
-    """In a new interpreter with all of PyTorch, which other processes of tests do without."""
+    """In a new interpreter, and not in a fork."""
     environment = os.environ | ALONE | {"PYTHONPATH": ""}
     run = subprocess.run(
         [sys.executable, "train.py"], cwd=folder, env=environment, capture_output=True, text=True

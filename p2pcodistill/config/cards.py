@@ -12,7 +12,7 @@ FIELDS: dict[CardField, str] = {
     "progress": "its state and step, and the digest of its final model",
     "links": "the members to which it is connected",
     "waiting": "the members for which it waits, and why",
-    "scores": "the number of its validation rows, and the loss and main metric on them",
+    "scores": "the number of its validation rows (all rows, for an exact regression), and the loss and main metric on them",
     "curve": "that metric at earlier steps",
     "gain": "how the model compares with one that it has trained alone",
 }

@@ -1,9 +1,10 @@
 """A site that an earlier version began can go on: its identity, store, training checkpoint and event log still open.
 
 `stored/COMMIT.tar.xz` has the folder of a site that a node of this commit has stopped at step 416: its settings, key, texts
-and run folder.
+and run folder. `stored-member/` has the same for two members of a global model, which were stopped half-way.
 """
 
+import json
 import signal
 import tarfile
 from pathlib import Path
@@ -33,3 +34,21 @@ async def test_a_site_of_an_earlier_version_resumes_with_its_teacher(sites, path
     assert published["step"] > 416
     site.kill(signal.SIGINT)
     assert await site.wait() == 130, site.log()  # as a shell reports SIGINT
+
+
+async def test_members_of_an_earlier_version_finish_their_global_model(sites):
+    made = sites.make("berlin", "tokyo")
+    with tarfile.open(Path(__file__).parent / "stored-member" / "3f65695.tar.xz") as archive:
+        archive.extractall(sites.folder, filter="data")
+    for site, peer in (made, made[::-1]):
+        (sites.folder / "runs" / f"stored-{site.name}").rename(site.run_folder)
+        site.set(listen=f"tcp://127.0.0.1:{site.port}")
+        site.set_peer(peer.name, address=f"tcp://127.0.0.1:{peer.port}")
+        await site.start("--run-folder", str(site.run_folder))
+    for site in made:
+        assert await site.wait() == 0, site.log()
+    assert [site.all("training-started")[-1]["start_step"] for site in made] == [50, 51]
+    first, second = (
+        json.loads((site.run_folder / "model" / "global-model.json").read_text()) for site in made
+    )
+    assert first == second and [member["step"] for member in first["members"].values()] == [100, 100]

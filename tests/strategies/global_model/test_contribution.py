@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note
+from p2pcodistill.strategies.global_model.history import History
 from p2pcodistill.strategies.global_model.shares import class_rarities, importance_of, label_shift, share_of
 from p2pcodistill.strategies.global_model.total import Total
 
@@ -102,3 +103,25 @@ def test_a_note_in_the_first_version_of_its_format_is_read() -> None:
     assert Note.decode(as_tensor(written.ljust(256, b"\0"))) == Note(
         3, 75, 3, 300, 25, 1500.0, 0.02, True, False, b"\x01\x09", "abc"
     )
+
+
+def test_a_history_in_the_first_version_of_its_format_is_read() -> None:
+    written = (
+        b'{"stage":2,"without":["west"],"line":"0a1b2c3d","heard":{"south":["9f8e7d6c",12,"5a5a5a5a"]},'
+        b'"apart":{"south":[3,2,4,1.5]},"recipe":"","branches":[["0a1b2c3d",0]],"lineage":[[1,"2228e725973f763d"]]}'
+    )
+    history = History.decode(written)
+    assert (history.without, history.heard["south"].num_exchanges, history.apart["south"].num_met) == (
+        ("west",),
+        12,
+        1.5,
+    )
+    assert Note.decode(Note(history=history).encode()).history == history
+
+
+@pytest.mark.parametrize(
+    "wrong", [b'{"stage":0}', b'{"without":["\\u001b[2J"]}', b'{"heard":{"a":["",-1]}}', b"[" * 9999]
+)
+def test_an_absurd_history_is_refused(wrong: bytes) -> None:
+    with pytest.raises(MalformedError):
+        History.decode(wrong)
