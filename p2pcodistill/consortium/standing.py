@@ -130,9 +130,12 @@ def _beside(copy: Path) -> Path:
 def _lists_on_disk(
     config: NodeConfig, base_folder: Path, run_file: RunFile
 ) -> Iterator[tuple[SignedList, str]]:
-    """The lists that go back to the same key as `run_file`, each with the name of its run. The copy comes last."""
+    """The lists that have a key behind them in common with `run_file`, each with the name of its run. The copy comes last.
+
+    That need not be their first: a key that has had its turn could pose as the first one of a list without handovers.
+    """
     assert config.consortium is not None, "other sites list their peers themselves"
-    path, first_key, copy = base_folder / config.consortium.run_file, run_file.listed.keys[0], None
+    path, vouchers, copy = base_folder / config.consortium.run_file, {*run_file.signed.vouchers}, None
     with contextlib.suppress(ConfigError):
         copy = RunFile.read(path)
     stored = StatementStore(RunPaths(run_folder_of(config, base_folder)).store).load()
@@ -140,8 +143,11 @@ def _lists_on_disk(
         if statement is not None and statement.topic in (TOPIC, LATER_TOPIC):
             for run in {config.run, copy.run if copy else config.run}:
                 with contextlib.suppress(RefusedError):
-                    yield SignedList.read(statement, run, first_key), run
-    if copy is not None and copy.listed.keys[0] == first_key:
+                    signed = SignedList(MemberList.decode(statement.body), statement)
+                    signed.verify(run)
+                    if vouchers.intersection(signed.vouchers):
+                        yield signed, run
+    if copy is not None and vouchers.intersection(copy.signed.vouchers):
         yield copy.signed, copy.run
 
 
@@ -151,7 +157,8 @@ def _newest_of(lists: list[tuple[SignedList, str]]) -> SignedList:
     for signed, _ in lists:
         with contextlib.suppress(RefusedError):
             signed.require_in_line(newest, [one.run for one in signed.listed.handovers])
-            newest = signed if signed.rank > newest.rank else newest
+            if signed.rank > newest.rank and signed.listed.keys[0] == newest.listed.keys[0]:
+                newest = signed
     return newest
 
 
@@ -163,6 +170,11 @@ def require_newest(
     if not (lists := list(_lists_on_disk(config, base_folder, run_file))):
         return
     known, given = _newest_of(lists), run_file.signed
+    if given.listed.keys[0] != known.listed.keys[0]:
+        raise ConfigError(
+            f"{path} is forged, or of another run: it goes back to another first key than this site's list "
+            f"{known.number}. Tell {known.listed.lead_name}, or accept another run in another folder"
+        )
     try:
         given.require_in_line(known, [run_file.run, *(run for _, run in lists)])
     except RefusedError as error:

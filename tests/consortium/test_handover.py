@@ -111,6 +111,29 @@ def test_a_key_that_was_handed_on_signs_nothing_more(desks: Any, begun: RunFile,
     assert standing_of(desks, "lima").adopt(RunFile.read(desks.run_file).statement) != forks
 
 
+@pytest.mark.parametrize("forks", [False, True])
+def test_a_former_successor_cannot_pose_as_the_run_s_first_key(
+    desks: Any, begun: RunFile, forks: bool
+) -> None:
+    desks.do("berlin", "hand-over berlin.toml --new-key old.key")
+    desks.do("berlin", "revoke berlin.toml oslo --key old.key")
+    desks.accept("tokyo", "")  # it trusts old.key from now on
+    desks.do("berlin", "hand-over berlin.toml --new-key new.key --key old.key")
+    assert standing_of(desks, "tokyo").adopt(RunFile.read(desks.run_file).statement)
+    key = Identity.load(desks.folder("berlin") / "old.key")
+    first = begun.listed.members[0].model_copy(update={"public_identity": str(key.public)})
+    listed = begun.listed.model_copy(update={"members": (first, *begun.listed.members[1:])})
+    if forks:
+        fork = Handover.sign("trial", 3, "berlin", key, (key := Identity.generate()).public)
+        listed = listed.model_copy(update={"handovers": (fork,)})
+    stale = RunFile.sign(begun.settings, listed, 999, key)
+    stale.write(desks.folder("tokyo") / "stale.toml")
+
+    assert "another first key" in desks.refuse("tokyo", "accept stale.toml --name tokyo")
+    stale.write(desks.folder("tokyo") / "trial.run.toml")
+    assert names_at(desks, "tokyo") == ["berlin", "tokyo", "lima"]
+
+
 def test_a_handover_only_counts_from_the_lead_and_for_its_run(desks: Any, begun: RunFile) -> None:
     heir, stranger, standing = key_of(desks, "lima"), Identity.generate(), standing_of(desks, "tokyo")
 
