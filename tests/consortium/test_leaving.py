@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from consortium.conftest import TEXT_RUN
@@ -20,6 +22,7 @@ from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.errors import ConfigError, ReplayedError, SignatureError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.membership.former_keys import FormerKeys
+from p2pcodistill.node.membership.lists import declare_revoked
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.process import Node
 
@@ -193,6 +196,22 @@ def test_a_site_s_own_revocation_outlasts_the_lead_s(desks: Any) -> None:
     desks.admit(desks.accept("oslo"))
 
     assert (running.revoked, standing_of(desks, "berlin").among_members(running).revoked) == ((), ("oslo",))
+
+
+def test_a_site_withholds_its_frames_from_a_member_that_the_next_list_may_make_its_student(
+    desks: Any,
+) -> None:
+    begin(desks, "tokyo", "oslo", "lima", flags="--no-global-model --set topology=ring")
+    edit(desks.folder("berlin") / "berlin.toml", 'name = "berlin"', 'name = "berlin"\nrevoked = ["oslo"]')
+    config, plan, site = config_of(desks, "berlin"), plan_of(desks, "berlin"), AsyncMock()
+    site.gossip.statements.newest = lambda _topic: {}
+    assert "oslo" not in plan.students
+
+    asyncio.run(declare_revoked(site, config, plan))
+
+    assert [call.args[0].statement.body for call in site.feed.await_args_list] == [b"oslo"]
+    desks.do("berlin", "revoke berlin.toml tokyo")
+    assert "oslo" in plan_of(desks, "berlin").students
 
 
 def test_a_first_accept_keeps_the_newer_of_two_lists(desks: Any) -> None:

@@ -128,10 +128,13 @@ class MemberWatch:
 async def declare_revoked(site: Site, config: NodeConfig, plan: SitePlan) -> None:
     """Have all members keep this site's frames from the students that its own file revokes.
 
+    With a lead, the next list can make any member that trains a student, and others may hear of that before this site does.
+
     In a global model that would not be enough, since each contribution answers the others. There, only sites that have
     revoked the same members agree in their hellos.
     """
-    names = [name for name in config.revoked if name in plan.students and config.global_model is None]
+    students = plan.students if config.consortium is None else plan.training_members
+    names = [name for name in config.revoked if name in students and config.global_model is None]
     body = withholding.encode_names(names)
     held = site.gossip.statements.newest(withholding.TOPIC_NAME).get(config.name)
     if body != (held.body if held else b""):
