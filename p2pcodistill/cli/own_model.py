@@ -91,6 +91,11 @@ def _own_model(options: argparse.Namespace) -> int:
             "folder, or run the site's node again with global_model.own_model_share above 0"
         )
     spec = _spec_of(options, task, model)
+    if not spec.task.is_built_in:  # the folder may be a stranger's, and its class would be imported
+        raise ConfigError(
+            f"{options.model} names a custom task, and this command only runs built-in tasks: if it is this site's run, "
+            "run its node again with global_model.own_model_share above 0"
+        )
     spec.training_folder.mkdir(parents=True, exist_ok=True)
     with lock_folder(spec.model_path.parent, "node or command"):
         return _make(options, spec, model)

@@ -69,6 +69,22 @@ def test_a_site_that_has_only_received_the_model_makes_its_own_from_its_present_
     assert made[0] != made[1]
 
 
+def test_a_received_model_cannot_have_its_code_imported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    (received := Path("received")).mkdir()
+    (received / "theirs.py").write_text("open('imported', 'w').close()\n")
+    task = {"name": "custom", "task": "received.theirs:Task"}
+    (received / "p2pcodistill.json").write_text(json.dumps({"version": 1, "task": task}))
+
+    status = main(["own-model", "received", write_rows(tmp_path / "lima.csv", 90), "--out", "ours"])
+
+    assert not Path("imported").exists() and not Path("ours").exists()
+    assert status == 2 and "built-in tasks" in capsys.readouterr().err
+
+
 def test_what_cannot_work_is_refused_in_a_line(
     folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
