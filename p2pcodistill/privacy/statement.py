@@ -67,8 +67,8 @@ def _what_leaves(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
 def _guarantee(config: NodeConfig, balance: Balance) -> Iterator[str]:
     plan = balance.header.plan
     yield (
-        f"The contents of all that it sends in this run, and the model that it saves, are differentially private with "
-        f"epsilon = {plan.epsilon:g} and delta = {plan.delta:g}: adding or removing {_unit(plan.unit_column)} makes no "
+        f"The contents of all that it sends in this run, and the global model that it saves, are differentially private "
+        f"with epsilon = {plan.epsilon:g} and delta = {plan.delta:g}: adding or removing {_unit(plan.unit_column)} makes no "
         f"outcome more than {math.exp(plan.epsilon):,.1f} times as likely, plus delta. This holds even if all recipients "
         "cooperate and know all other records, and however often training is restarted."
     )
@@ -152,6 +152,10 @@ def _not_covered(config: NodeConfig, plan: PrivacyPlan) -> Iterator[str]:
     yield (
         "- When messages are sent, and whether training crashes or refuses its data. Steps take longer for more and longer "
         "records. Other members can see that, also in the weights, which show when their contributions were taken in."
+    )
+    yield (  # whatever the file says today: a command or a script can make one at any time
+        "- This site's own model, which is trained without noise after the global one, and must not leave the site. With "
+        "global_model.own_model_share = 0, the node makes none."
     )
     yield "- This site's disks, logs, reports and metrics port, which hold losses, counts and predictions without noise."
     yield "- Settings and initial weights that were chosen or trained on these records, and runs without [privacy]."

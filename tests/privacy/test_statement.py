@@ -36,6 +36,12 @@ def test_what_a_task_or_a_script_leaves_open_is_named(tmp_path: Path) -> None:
     assert "influence each other" in statement(tmp_path, privacy=PRIVACY | {"max_rows_at_once": 1})
 
 
+def test_the_own_model_is_not_certified(tmp_path: Path) -> None:
+    text = statement(tmp_path)
+
+    assert "the global model that it saves" in text and "own model, which is trained without noise" in text
+
+
 @pytest.mark.parametrize(
     ("batch_size", "num_steps", "noise", "expected"),
     [(100, 100, 1.6796875, 5.3663), (100, 100, 3.984375, 1.9986), (5, 400, 0.4608154, 8.3200)],
