@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shutil
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from consortium.conftest import TEXT_RUN
@@ -17,12 +18,13 @@ from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest, Version, 
 from p2pcodistill.checkpoint.store.store import FrameStore
 from p2pcodistill.config.site import RETIRED_WHY
 from p2pcodistill.consortium.last_day import is_over
-from p2pcodistill.consortium.members import NEWER, fingerprint
+from p2pcodistill.consortium.members import NEWER, MemberList, fingerprint
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.errors import ConfigError, ReplayedError, SignatureError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.membership.former_keys import FormerKeys
 from p2pcodistill.node.membership.lists import declare_revoked
+from p2pcodistill.node.membership.trust import Trust
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.process import Node
 
@@ -212,6 +214,44 @@ def test_a_site_withholds_its_frames_from_a_member_that_the_next_list_may_make_i
     assert [call.args[0].statement.body for call in site.feed.await_args_list] == [b"oslo"]
     desks.do("berlin", "revoke berlin.toml tokyo")
     assert "oslo" in plan_of(desks, "berlin").students
+
+
+def test_a_revocation_counts_at_once_while_the_node_stops_for_an_earlier_one(desks: Any) -> None:
+    begin(desks, "tokyo", "oslo", "lima")
+    config, plan, standing = config_of(desks, "tokyo"), plan_of(desks, "tokyo"), standing_of(desks, "tokyo")
+    lists = []
+    for name in ("oslo", "lima"):
+        desks.do("berlin", f"revoke berlin.toml {name}")
+        lists.append(RunFile.read(desks.run_file).statement)
+
+    async def next_list(_site: object) -> MemberList:
+        if not lists:
+            raise EOFError
+        former = standing.listed
+        assert standing.adopt(lists.pop(0))
+        return former
+
+    transport = Mock()
+    trust = Trust(
+        config=config,
+        base_folder=desks.folder("tokyo"),
+        plan=plan,
+        site=AsyncMock(),
+        transport=transport,
+        store=Mock(),
+        ranks=AsyncMock(),
+        report=Mock(),
+        members=Mock(standing=standing, next_list=next_list),
+        reload=None,
+        stop=asyncio.Event(),
+    )
+    with contextlib.suppress(EOFError):
+        asyncio.run(trust.follow_lists())
+
+    assert trust.stop.is_set() and [call.args for call in transport.deny.call_args_list] == [
+        ("oslo",),
+        ("lima",),
+    ]
 
 
 def test_a_first_accept_keeps_the_newer_of_two_lists(desks: Any) -> None:

@@ -101,9 +101,9 @@ class Trust:
                         name, RETIRED_WHY if is_kept else f"{listed.lead_name} has revoked it"
                     )
             if found is None or restarts:
-                self._stop_node()
-                return
-            await self._adopt(found)
+                self._stop_node()  # until the workers have stopped, further revocations count too
+            else:
+                await self._adopt(found)
 
     async def await_last_day(self) -> None:
         """When it has ended, close all connections, however long the workers then take to stop."""
