@@ -118,6 +118,7 @@ class Ending:
                 name,
                 *note.version,
                 note.weight,
+                note.is_final,
                 name in member.total.factors,
                 [each.num_met for each in note.history.apart.values()],
             )

@@ -73,10 +73,10 @@ class Total:
 
     def buffers(self) -> dict[str, Tensor]:
         """The buffers of the global model: the members' mean by weight, or under a cap their median. Whole numbers are those
-        of the first member."""
-        trained = [each for each in self.counted.values() if each.note.num_exchanges] or [
-            *self.counted.values()
-        ]
+        of the first member. Those of a member that has not finished belong to other weights, and are left out."""
+        counted = [*self.counted.values()]
+        trained = [each for each in counted if each.note.num_exchanges] or counted
+        trained = [each for each in trained if each.note.is_final and each.note.step] or trained
         total_weight = sum(each.note.weight for each in trained)
         means = {}
         for name, first in trained[0].buffers.items() if trained else ():

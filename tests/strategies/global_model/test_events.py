@@ -269,3 +269,13 @@ def test_a_script_that_makes_no_step_after_a_revocation_gets_no_model(
     consortium.copies.revoke("c")
     consortium.settle()
     assert all("no member has made a step" in consortium.outcomes[name].said for name in "abd")
+
+
+def test_the_running_statistics_of_a_dead_member_are_left_out() -> None:
+    sites = {"a": hospitals.Site(has_norm=True), "b": hospitals.Site(has_norm=True, num_rows=5000)}
+    last = {}
+    sites["a"].before_step = lambda student: last.update(mean=student.model[1].running_mean.clone())
+    run = hospitals.train(
+        names="ab", sites=sites, faults=[{"kind": "kill", "sites": ("b",), "at_step": 15}], wait_s=3.0
+    )
+    assert torch.allclose(run.students["a"].model[1].running_mean, last["mean"], atol=0.1)
