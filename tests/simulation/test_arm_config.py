@@ -64,7 +64,10 @@ def test_links_of_all_sites_need_not_fit_arms_that_have_none() -> None:
             {"kind": "alone", "training": {"num_step": 3}},
             "the arm 'alone': unknown key 'training.num_step': did",
         ),
-        ({"kind": "alone", "training": {"num_steps": 0}}, "the arm 'alone': training.num_steps: .*got 0"),
+        (
+            {"kind": "alone", "training": {"num_steps": 0}},
+            "the arm 'alone': training.num_steps = 0 is for a head",
+        ),
         (
             {"kind": "alone", "training": {"momentum": 0.9}},
             r"the arm 'alone': momentum .* optimizer = \"sgd\"",

@@ -89,18 +89,24 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
         for path in sorted(package.rglob("*.py"))
         if (found := wall_clock.findall(path.read_text())) and path.name != "clocks.py"
     }
-    assert readers == {
-        "node/workers/group_process.py": 1,
-        "node/http_server.py": 1,
-        "node/cards.py": 2,  # the age of a card is only shown
-        "report/federation.py": 1,
-        "cli/privacy.py": 1,  # the date of a statement
-        "data/formats/base.py": 2,  # the types of cells
-        "simulation/comparison/run.py": 1,
-        "report/terminal/plain.py": 1,
-        "report/terminal/status.py": 1,
-        "telemetry/records.py": 1,
-        "simulation/processes/run.py": 1,
-        "simulation/reporting.py": 1,
-        "node/workers/attached.py": 1,  # stamps a job's events
-    }
+    assert (
+        readers
+        == {
+            "node/workers/group_process.py": 1,
+            "node/http_server.py": 1,
+            "consortium/last_day.py": 2,  # a date that people have agreed on
+            "node/membership/lists.py": 1,  # only a floor for a serial number, which has to rise after a lost disk, too
+            "node/cards.py": 2,  # the age of a card is only shown
+            "report/federation.py": 1,
+            "cli/privacy.py": 1,  # the date of a statement
+            "data/formats/base.py": 2,  # the types of cells
+            "data/formats/r_frame.py": 2,  # likewise
+            "simulation/comparison/run.py": 1,
+            "report/terminal/plain.py": 1,
+            "report/terminal/status.py": 1,
+            "telemetry/records.py": 1,
+            "simulation/processes/run.py": 1,
+            "simulation/reporting.py": 1,
+            "node/workers/attached.py": 1,  # stamps a job's events
+        }
+    )

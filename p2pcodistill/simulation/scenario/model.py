@@ -215,6 +215,10 @@ class ScenarioConfig(StrictModel):
             )
         run = self.of_arm(arm)
         num_steps = run.training.num_steps
+        if not num_steps and run.sums is None:
+            raise ConfigError(
+                f"the arm {arm.name!r}: training.num_steps = 0 is for a head from sums: raise it, or add the table [sums]"
+            )
         for fault in run.faults if self.synthetic is None else ():
             if fault.at_step is not None and fault.at_step > num_steps:
                 raise ConfigError(
