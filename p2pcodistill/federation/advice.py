@@ -99,7 +99,7 @@ class Advice:
             told += f": its {self.loss_name} {self.rows} is {self.loss_of(chosen)}"
             told += f", against {against}." if others else "."
             if any((other := compared.losses[model]) is not None and other < loss for model in others):
-                told += " The lower figure is within chance, and this model is usually the better choice."
+                told += f" The difference is within chance, and the {self.name_of(chosen)} is usually the better choice."
         if chosen != "global" and self.has_global_model:
             told += " For data of other sites, use the global model."
         if self.is_private and "own" in compared.losses:

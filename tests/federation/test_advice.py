@@ -82,4 +82,5 @@ def test_the_advice_tells_close_losses_apart_and_warns_a_private_site() -> None:
     close = replace(COMPARED, losses={"own": 0.43214, "global": 0.43208}, num_rows=12)
     told = Advice(close, is_private=True).in_words
     assert "on only 12 validation rows is 0.43214, against 0.43208 for the global model" in told
-    assert "within chance" in told and "must not leave the site" in told
+    assert "within chance, and the own model is usually the better choice" in told
+    assert "must not leave the site" in told

@@ -164,7 +164,7 @@ class Signing:
         else:
             tell(
                 f"No member could be reached, so none has {what} yet. Start this site's node, or send {self.run_path} to "
-                f"one of {', '.join(wanted)}, to accept it there."
+                f"{' or '.join(wanted)}, to accept it there."
             )
 
 
