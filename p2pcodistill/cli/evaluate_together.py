@@ -57,7 +57,7 @@ def print_evaluation(run_folder: Path) -> None:
         print("* the mean of the sites' own figures, weighted by their rows")
     if result["has_earlier_part"]:
         print(
-            "These are the totals of an earlier evaluation on other data. For new ones, raise global_model.stage."
+            "These are the totals of an earlier evaluation on other data. For new ones, see `p2pcodistill continue --help`."
         )
     print(f"\nThe figures are in the run folder, as {EVALUATION_FILE}.")
 

@@ -92,7 +92,7 @@ def pool(sample: Sample, problem: Problem, fit: Fit) -> Summing[tuple[Pooling, A
     spread = _SPREADS[int(np.argmin(np.round(surprises, 6)))]
 
     own = _marginal(loss, precision_of(spread)) * unit  # which keeps the sum in range if errors are tiny
-    gradient_P, half = yield from add_up("centre", own.gradient_P, upper(own.hessian_PP))
+    gradient_P, half = yield from add_up("centre", own.gradient_P, upper(own.hessian_PP), is_last=True)
     others = (Quadratic(point_P, 0.0, gradient_P, symmetric(half, len(point_P))) - own) * (1 / unit)
     prior_PP = fit.best_penalty * problem.ridge_PP / dispersion
     others += Quadratic.around(

@@ -19,10 +19,12 @@ _DIGIT_UNITS = tuple(2.0 ** (40 * place) for place in range(3, -4, -1))
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """What a site adds to the sum of this `name`: a vector in float64."""
+    """What a site adds to the sum of this `name`: a vector in float64. One that `is_last` comes after the pooled fit is
+    settled, which therefore stands even if a member drops out of it."""
 
     name: str
     values: Array
+    is_last: bool = False
 
 
 Summing: TypeAlias = Generator[Part, Array, _Result]
@@ -34,10 +36,13 @@ def fits(*arrays: ArrayLike) -> bool:
     return all(bool((np.abs(each) < _MAX_NUMBER).all()) for each in arrays)
 
 
-def add_up(name: str, *arrays: ArrayLike, is_wide: bool = False) -> Summing[list[Array]]:
+def add_up(
+    name: str, *arrays: ArrayLike, is_wide: bool = False, is_last: bool = False
+) -> Summing[list[Array]]:
     """The total over all sites of each of `arrays`, by one sum.
 
     With `is_wide`, numbers travel as several digits, and keep their precision from 1e-20 to 1e48: for columns in any unit.
+    See `Part` for `is_last`.
     """
     parts = [np.asarray(each, np.float64) for each in arrays]
     values = np.concatenate([part.ravel() for part in parts])
@@ -46,12 +51,12 @@ def add_up(name: str, *arrays: ArrayLike, is_wide: bool = False) -> Summing[list
         for unit in _DIGIT_UNITS:
             digits.append(np.rint(values / unit))
             values = values - digits[-1] * unit
-        summed = (yield Part(name, np.concatenate(digits))).reshape(len(digits), -1)
+        summed = (yield Part(name, np.concatenate(digits), is_last)).reshape(len(digits), -1)
         total = np.zeros(len(values))
         for unit, digit in zip(_DIGIT_UNITS, summed, strict=True):
             total += unit * digit
     else:
-        total = yield Part(name, values)
+        total = yield Part(name, values, is_last)
     pieces = np.split(total, np.cumsum([part.size for part in parts])[:-1])
     return [piece.reshape(part.shape) for piece, part in zip(pieces, parts, strict=True)]
 

@@ -36,7 +36,8 @@ class SumAnswered:
     """node -> rank: `data` is the total of the parts of `members` (with spaces between them), unless there is an `error`.
 
     The `private` members have added nothing because of differential privacy. `has_changed`: the site's part is in it as
-    it was asked for at first, with other numbers than this time.
+    it was asked for at first, with other numbers than this time. Each member that is neither revoked nor retired is
+    `present` or `absent`: the absent ones were given up, and may have another total.
     """
 
     name: str
@@ -45,6 +46,8 @@ class SumAnswered:
     private: str = ""
     has_own_part: bool = False
     has_changed: bool = False
+    present: str = ""
+    absent: str = ""
     error: str = ""
     data: bytes = b""
     num_more_bytes: int = 0

@@ -9,6 +9,7 @@ Axes of tensors: N rows, B those of a batch, T tokens, D features, K classes.
 
 from __future__ import annotations
 
+import hashlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -22,7 +23,7 @@ from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.config.sums import SumsConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.sums.discriminant import Moments, OneOfClasses, SeveralLabels
-from p2pcodistill.sums.summing import Steps, Sums
+from p2pcodistill.sums.summing import Steps, Sums, attendance_of
 from p2pcodistill.teachers.copying import in_eval_mode
 
 MAX_FEATURES = 4096
@@ -47,11 +48,15 @@ class Rows:
 @dataclass(frozen=True, slots=True)
 class Head:
     """What has come of it: the `members` whose `num_rows` went into the layer, and the classes that are too rare for that.
-    Without members, the layer is as it was."""
+    Without members, the layer is as it was. The `digest` is that of the totals; see `Total` for the other fields."""
 
     members: tuple[str, ...] = ()
     num_rows: int = 0
     rare_classes: tuple[int, ...] = ()
+    digest: str = ""
+    present: tuple[str, ...] = ()
+    absent: tuple[str, ...] = ()
+    has_changed: bool = False
 
     @property
     def in_words(self) -> str:
@@ -206,8 +211,14 @@ def fit_head(
     for tensor in (weight_KD, bias_K):  # machines may differ in the last bits
         sums.ranks.repeat(tensor)
     layer.write(weight_KD, bias_K)
+    totals = counted, summed, lost
     return Head(
-        summed.members, round(float(moments.count)), tuple((moments.counts_K == 0).nonzero()[:, 0].tolist())
+        summed.members,
+        round(float(moments.count)),
+        tuple((moments.counts_K == 0).nonzero()[:, 0].tolist()),
+        hashlib.sha256(b"".join(total.tensor.numpy().tobytes() for total in totals)).hexdigest()[:16],
+        *attendance_of(*totals),
+        has_changed=counted.has_changed,  # only counts have the same bits on any machine
     )
 
 

@@ -88,7 +88,9 @@ class OwnParts:
             return why
         entered = {name for name, entry in tally.entries.items() if entry.form == asked.form} & among
         best = tally.best
-        if best is None or tally.is_void(best, among):
+        # If all have restarted since, nobody has the entry of a member that has left or lost its disk.
+        is_lost = best is not None and not (tally.parts_for(best.rank) or tally.is_signed(best, asked.form))
+        if best is None or is_lost or tally.is_void(best, among):
             return self._begin(sum_id, tally, asked.form, entered, among - entered, now_s)
         self._publish(sum_id, tally, best, asked.form)
         parts = tally.parts_for(best.rank)

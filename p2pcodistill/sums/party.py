@@ -202,7 +202,15 @@ class Party:
         elif self._members == {self._name}:  # nobody may see this total, which is the site's own part
             members, private = self._name * bool(asked.data), self._name * asked.is_private
             self._actions.append(
-                SumAnswered(asked.name, asked.number, members, private, bool(members), data=asked.data)
+                SumAnswered(
+                    asked.name,
+                    asked.number,
+                    members,
+                    private,
+                    bool(members),
+                    present=self._name,
+                    data=asked.data,
+                )
             )
         elif (
             sum_id not in self._open
@@ -413,6 +421,7 @@ class Party:
                 self._tell(self._peers, [self._sign(sum_id, entry)])
         has_changed = self._name in total.members and closed.own_digest != blake3(asked.data).digest()
         numbers = b"".join(self._bodies.held[total.body.id])
+        absent = self._members.intersection(total.absent) - {self._name}
         self._actions.append(
             SumAnswered(
                 asked.name,
@@ -421,6 +430,8 @@ class Party:
                 " ".join(total.private),
                 self._name in total.members,
                 has_changed,
+                " ".join(sorted(self._members - absent)),
+                " ".join(sorted(absent)),
                 data=numbers,
             )
         )

@@ -39,6 +39,16 @@ class Total:
     """Whether this site is among the `members`."""
     has_changed: bool = False
     """Whether that part is one that it has published before, with other numbers than this time."""
+    present: tuple[str, ...] = ()
+    """The members that were there, with this site, whether they have added or not. None is revoked or retired."""
+    absent: tuple[str, ...] = ()
+    """The other such members. They were given up, and may have another total."""
+
+
+def attendance_of(*totals: Total) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """The members that were present for all of these `totals`, and those that were absent for any."""
+    absent = {name for total in totals for name in total.absent}
+    return tuple(name for name in totals[-1].present if name not in absent), tuple(sorted(absent))
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +161,7 @@ class Sums:
             self.ranks.add_up(part)
         if self._hears_stop is None:
             self.ranks.repeat(part)
-            return _at_once(Total(part.to(tensor.device), ("",), has_own_part=True))
+            return _at_once(Total(part.to(tensor.device), ("",), has_own_part=True, present=("",)))
         if among is not None and not among:
             return _at_once(Total(torch.zeros_like(part, device=tensor.device), ()))
         form, is_private = fixed_point.form_of(part), self._setup is not None and self._setup.is_private
@@ -212,8 +222,10 @@ class Sums:
             if link is not None:
                 answer = answer or link.answer(asked.name, asked.number)
                 news = [self._hears_stop(), *(self._read(asked, answer, part) if answer else (None, "", ""))]
-                news += [answer.has_own_part, answer.has_changed] if answer else [False, False]
-            stop, members, private, error, *flags = self._repeat(news)
+                news += (
+                    [answer.has_own_part, answer.has_changed, answer.present, answer.absent] if answer else []
+                )
+            stop, members, private, error, *more = self._repeat(news)
             if error:
                 raise ConfigError(str(error))
             if members is not None:
@@ -222,7 +234,9 @@ class Sums:
                     part.to(device),
                     tuple(str(members).split()),
                     tuple(str(private).split()),
-                    *map(bool, flags),
+                    bool(more[0]),
+                    bool(more[1]),
+                    *(tuple(str(names).split()) for names in more[2:]),
                 )
             self.stop_requested |= bool(stop)
             yield
@@ -233,7 +247,7 @@ class Sums:
             self._has_warned = True
             _logger.warning(
                 "the sum %r has this site's part as it was when that was first published, though it differs now. To sum "
-                "anew, raise global_model.stage at all sites",
+                "anew, see `p2pcodistill continue --help`",
                 answer.name,
             )
         try:

@@ -2,20 +2,31 @@
 
 from __future__ import annotations
 
+import json
 import math
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.metrics.scores import FEW_ROWS
-from p2pcodistill.runfolder import PREDICTIONS_FILE
+from p2pcodistill.runfolder import GLOBAL_MODEL_FILE, PREDICTIONS_FILE
 from p2pcodistill.strategies.global_model import harm
 from p2pcodistill.strategies.global_model.description import describe_global_model
+from p2pcodistill.sums.head import Head
+from p2pcodistill.telemetry.training_events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.trainer.home.own_loop import keep_logit_shift
 from p2pcodistill.trainer.home.verdict import forget_own_model
 from p2pcodistill.trainer.learner import Learner
 from p2pcodistill.trainer.model_file import folder_of, save_model
 from p2pcodistill.trainer.predictions import save_predictions
+
+if TYPE_CHECKING:
+    from p2pcodistill.trainer.exact.summing import Summed
 
 
 class Ending:
@@ -50,3 +61,68 @@ class Ending:
         if finished is not None:
             keep_logit_shift(learner.spec, finished.digest, self._codistiller.logit_shift)
             describe_global_model(folder_of(self._path), finished)
+
+    def save_head(self, model: nn.Module, head: Head) -> None:
+        """Write the `model` of a run without steps; of a global model, also who stands behind its `head`."""
+        spec, report = self._learner.spec, self._codistiller.report
+        late = {name: "it came too late" for name in head.absent if name not in head.members}
+        finished = finished_by_sums(spec, head, 0, head.digest, late)
+        self.save_results(model)
+        if self._is_lead and spec.global_model is not None:
+            describe_summed_model(folder_of(self._path), finished, head.num_rows)
+            others = sorted({*head.present, *head.absent} - {spec.site})
+            report(GlobalModelJoined(others, self._learner.offers.num_examples or 0.0, False))
+            report(replace(finished, has_unseen_data=head.has_changed))
+
+
+def finished_by_sums(
+    spec: GroupSpec, result: Head | Summed[Any], step: int, digest: str, left_out: dict[str, str]
+) -> GlobalModelFinished:
+    """The end of a global model that is the `result` of sums alone. It has no weights, since masks hide them.
+
+    Call it before the model is saved: the lineage is read from the last one.
+    """
+    former, stage = spec.former, spec.global_model.stage if spec.global_model else 1
+    gone = dict.fromkeys(former.retired, "it has retired") | dict.fromkeys(
+        (*former.revoked, *former.withdrawals), "it is revoked"
+    )
+    try:
+        last = json.loads((folder_of(spec.model_path) / GLOBAL_MODEL_FILE).read_bytes())
+        earlier = [each for each in (*last.get("lineage", ()), last) if each["stage"] < stage]
+        lineage = {str(each["stage"]): str(each["digest"]) for each in earlier}
+    except (FileNotFoundError, ValueError, LookupError, TypeError, AttributeError):
+        lineage = {}
+    return GlobalModelFinished(
+        step,
+        digest,
+        steps=dict.fromkeys(result.members, step),
+        weights={},
+        unfinished=[],
+        left_out={name: why for name, why in (gone | left_out).items() if name not in result.members},
+        refused={},
+        confirmed=[name for name in result.members if name in result.present and name != spec.site],
+        differing=[],
+        lacks_majority=len(result.present) <= len(result.absent),
+        stage=stage,
+        lineage=lineage,
+        without=sorted({*former.withdrawals}),
+        retired=[name for name in former.retired if name in result.members],
+    )
+
+
+def describe_summed_model(folder: Path, finished: GlobalModelFinished, num_rows: int) -> None:
+    """Write into `folder` what `describe_global_model` does for a model that was trained by steps. Raises OSError."""
+    description = {
+        "digest": finished.digest,
+        "members": {
+            name: {"step": step, "weight": None, "has_finished": True}
+            for name, step in finished.steps.items()
+        },
+        "left_out": finished.left_out,
+        "stage": finished.stage,
+        "lineage": [{"stage": int(stage), "digest": digest} for stage, digest in finished.lineage.items()],
+        "trained_again_without": finished.without,
+        "retired": finished.retired,
+        "num_rows": num_rows,
+    }
+    write_durably(folder / GLOBAL_MODEL_FILE, json.dumps(description, indent=2).encode() + b"\n")

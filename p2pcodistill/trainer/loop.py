@@ -287,7 +287,7 @@ class Training:
         self._evaluate()
         self._meter = Meter(self._clock, self._codistiller.exchange_s)
         if not self._config.num_steps:
-            self._ending.save_results(self.kept_model)
+            self._ending.save_head(self.kept_model, head)
 
     def _seek_members(self) -> bool:
         """Look for the other members of the global model. Returns whether training can begin."""

@@ -183,10 +183,40 @@ def test_sites_that_lack_classes_are_killed_or_come_late_end_with_one_model(tmp_
     )
     assert any(isinstance(event, TaskDescribed) and "rows of 2 sites" in event.facts[-1] for event in events)
     assert any(isinstance(event, FramePublished) for event in events) == bool(num_steps)
-    ends = [set(event.steps) for event in events if isinstance(event, GlobalModelFinished)]
-    assert ends == [set(specs)] * 3 * bool(num_steps)
+    ends = [event for event in events if isinstance(event, GlobalModelFinished)]
+    assert {(*sorted(end.steps), end.lacks_majority) for end in ends} == {
+        ("a", "b", *["late"] * bool(num_steps), False)
+    }
+    described = [json.loads((tmp_path / name / "model" / "global-model.json").read_text()) for name in specs]
+    assert len(ends) >= 3 and {each["digest"] for each in described} == {end.digest for end in ends}
     training = copies.students["late"]._training
     assert training.evaluate(training.model).metrics["accuracy"] > 0.9
+
+
+def test_without_steps_a_minority_and_a_site_with_other_rows_do_not_end_well(tmp_path):
+    encoder, table, ends = save_encoder(tmp_path / "encoder"), GlobalModelConfig(wait_s=30), {}
+    tasks = {name: text_task(tmp_path, name, "xy", encoder) for name in "abcde"}
+    copies = Copies(
+        build_topology("full", list(tasks)),
+        lambda name, join: ReferenceStudent(
+            spec_with_sums(tasks[name], tmp_path / name, 0, global_model=table), join, clock=lambda: 0.0
+        ),
+        global_model=table,
+        sums=SumsConfig(),
+        faults=[FaultConfig(kind="partition", sites=("a", "b"), from_sites=("c", "d", "e"), at_s=0.0)],
+        on_event=lambda _time_s, site, event: (
+            isinstance(event, GlobalModelFinished) and ends.update({site: event})
+        ),
+    )
+    copies.run()
+    assert len({end.digest for end in ends.values()}) == 2
+    assert {site for site, end in ends.items() if end.lacks_majority} == {"a", "b"}
+    tasks["e"] = text_task(tmp_path, "e", "xyz", encoder)
+    for name in "de":
+        copies.network.sites[name].kill()
+        copies.network.sites[name].start()
+    copies.run()
+    assert {site for site, end in ends.items() if end.has_unseen_data} == {"e"}
 
 
 @pytest.mark.parametrize("kind", ["causal", "all weights", "several labels", "pictures"])

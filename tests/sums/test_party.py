@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from sums.parties import WAIT_S, Parties
 
 from p2pcodistill.errors import RefusedError
+from p2pcodistill.simulation.virtual.run import seeded_identity
 from p2pcodistill.sums import masks, numbers, records
 from p2pcodistill.sums.records import Entry, Part, Proposal, Seat, SumId, Total, Wanted
 from p2pcodistill.sums.shelf import FolderShelf
@@ -158,6 +159,37 @@ def test_a_part_stays_as_it_was_published(tmp_path):
     net.kill("a"), net.kill("b"), net.start("a")
     net.ask("a", PARTS["a"])
     assert net.total("a", ONE) == ([21], "ab") and len(list((tmp_path / "a").iterdir())) == 1
+
+
+def test_a_sum_ends_although_nobody_has_the_entry_that_the_parts_were_for():
+    net = asked(asking="c")
+    net.run()
+    net.kill("c")
+    for name in "ab":
+        net.ask(name, PARTS[name])
+    net.run(5)
+    net.kill("a"), net.kill("b"), net.start("a", "b")
+    for name in "ab":
+        net.ask(name, PARTS[name])
+    net.run(2 * WAIT_S)
+    assert totals(net, "ab") == [([11], "ab")] * 2
+
+
+def test_a_total_stays_when_a_member_retires_and_reaches_it_under_a_new_key():
+    net = asked()
+    net.run()
+    for name in "ab":
+        net.up[name].trust("c", False)
+        net.answers[name].clear()
+        net.ask(name, PARTS[name])
+    assert totals(net, "ab") == [([111], "abc")] * 2
+    for name in "abc":
+        net.kill(name)
+    net.identities["c"], net.shelves["c"] = seeded_identity(1, "c"), {}
+    net.start()
+    net.ask("c", PARTS["c"])
+    net.run()
+    assert net.total("c", ONE) == ([111], "abc") and not net.blamed
 
 
 def test_a_damaged_total_is_fetched_again(tmp_path):

@@ -83,7 +83,9 @@ def event_in_words(event: Event, site: str) -> str | None:
             others = (
                 f"; {confirmed} of {num_others} other members have confirmed the same" if num_others else ""
             )
-            trained = _listed([name for name, step in event.steps.items() if step]) or "nobody"
+            trained = (
+                _listed([name for name, step in event.steps.items() if step or not event.weights]) or "nobody"
+            )
             stage = f" in stage {event.stage}" * (event.stage > 1)
             without = f", anew without {_listed(event.without)}" * bool(event.without)
             return f"ends with the global model {event.digest}, trained{stage} by {trained}{without}{others}"
@@ -128,6 +130,17 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
             )
         is_fault = len(end.steps) < 2 or end.lacks_majority
         found.append((f"the global model lacks the training of {_listed(parts)}; {advice}", is_fault))
+    elif end.lacks_majority and not end.weights:  # from sums, whose totals the same command would only repeat
+        advice = (
+            "to sum anew while all nodes run, see `p2pcodistill continue --help`. If the others have left for good, list "
+            "them under `retired`, or have the lead run `p2pcodistill revoke --keep`"
+        )
+        found.append(
+            (
+                f"at least half of the members were missing from its sums, and may have another model; {advice}",
+                True,
+            )
+        )
     elif end.lacks_majority and not (end.differing or end.refused):
         advice = "run the same command again while their nodes run"
         found.append(

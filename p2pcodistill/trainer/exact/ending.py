@@ -6,9 +6,7 @@ Axes of arrays: N rows, K outputs, P parameters.
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -28,7 +26,6 @@ from p2pcodistill.regression.table_one import TABLE_ONE_FILE
 from p2pcodistill.regression.validation import NUM_FOLDS, cross_validate, folds_of, refit_pooled
 from p2pcodistill.runfolder import (
     BASELINE_FOLDER,
-    GLOBAL_MODEL_FILE,
     OWN_MODEL_FILE,
     PREDICTIONS_FILE,
 )
@@ -37,7 +34,8 @@ from p2pcodistill.tasks.model_folder import describe_model
 from p2pcodistill.tasks.table.exact_model import COEFFICIENTS_FILE, FOREST_FILE, save_regression, summary_of
 from p2pcodistill.tasks.table.exact_rows import ExactRows
 from p2pcodistill.tasks.table.saved import describe_table_model
-from p2pcodistill.telemetry.training_events import Evaluated, GlobalModelFinished, TaskDescribed, WorkerWarned
+from p2pcodistill.telemetry.training_events import Evaluated, TaskDescribed, WorkerWarned
+from p2pcodistill.trainer.ending import describe_summed_model, finished_by_sums
 from p2pcodistill.trainer.exact.summing import Summed
 from p2pcodistill.trainer.home.verdict import announce, forget_own_model
 from p2pcodistill.trainer.model_file import save_model
@@ -64,10 +62,11 @@ class ExactEnding:
         left_out: dict[str, str],
     ) -> None:
         self._training, self._spec, self._rows = training, training.learner.spec, rows
-        self._summed, self._left_out = summed, left_out
+        self._summed = summed
         self._cohort, self._study = summed.result
         self._summary = summary_of(self._study, self._cohort, rows.config)
         self._digest = hashlib.sha256(self._study.fit.parameters_P.tobytes()).hexdigest()[:16]
+        self._finished = finished_by_sums(self._spec, summed, summed.num_sums, self._digest, left_out)
         model = self._spec.model_path
         self._paths = {
             GLOBAL: model,
@@ -85,12 +84,7 @@ class ExactEnding:
         for caution in cautions_of(found):
             report(WorkerWarned(caution))
         if spec.global_model is not None:
-            others = [name for name in summed.members if name != spec.site]
-            steps = dict.fromkeys(summed.members, summed.num_sums)
-            finished = GlobalModelFinished(
-                summed.num_sums, self._digest, steps, {}, [], self._left_out, {}, others, []
-            )
-            report(replace(finished, stage=spec.global_model.stage))
+            report(self._finished)
         yield
         sample = found.question.sample(found.design, self._rows.rows)
         fitters: dict[str, Callable[[Sample], Array]] = {
@@ -128,22 +122,10 @@ class ExactEnding:
             describe_table_model(rows.features, rows.config, folder, more)
             describe_model(folder, rows.config)
             if name == GLOBAL and self._spec.global_model is not None:
-                (folder / GLOBAL_MODEL_FILE).write_text(json.dumps(self._description(), indent=2) + "\n")
+                describe_summed_model(folder, self._finished, self._cohort.num_rows)
 
         self._paths[name].parent.mkdir(exist_ok=True)
         save_model(self._training.model, self._paths[name], FineTuning((), write))
-
-    def _description(self) -> dict[str, object]:
-        """As that of a model that was trained by steps. A step is a sum here, and masks hide each member's weight."""
-        member = {"step": self._summed.num_sums, "weight": None, "has_finished": True}
-        members = dict.fromkeys(self._summed.members, member)
-        return {
-            "digest": self._digest,
-            "members": members,
-            "left_out": self._left_out,
-            "stage": self._spec.global_model and self._spec.global_model.stage,
-            "num_rows": self._cohort.num_rows,
-        }
 
     def _cross_validate(
         self, sample: Sample, fitters: Mapping[str, Callable[[Sample], Array]]

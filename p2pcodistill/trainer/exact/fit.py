@@ -141,17 +141,23 @@ class ExactFit:
             self._training.report(
                 WorkerWarned(
                     "the result has the rows that this site added before it lost its run folder: if they have changed "
-                    "since, raise global_model.stage at all sites"
+                    "since, see `p2pcodistill continue --help`"
                 )
             )
         if lacking:
             self._training.report(
                 WorkerWarned(
-                    f"the result lacks the rows of {', '.join(lacking)}: {why}. To sum anew once all can add, raise "
-                    "global_model.stage at all sites"
+                    f"the result lacks the rows of {', '.join(lacking)}: {why}. To sum anew once all can add, see "
+                    "`p2pcodistill continue --help`"
                 )
             )
-        return dict.fromkeys(lacking, why) | dict.fromkeys(spec.former.revoked, "it is revoked")
+        if retired := [name for name in spec.former.retired if name not in summed.members]:
+            self._training.report(
+                WorkerWarned(
+                    f"the result lacks the rows of {', '.join(retired)}: a member that has retired cannot add to new sums"
+                )
+            )
+        return dict.fromkeys(lacking, why)
 
     def _tell_of(self, cohort: Cohort, *, has_added: bool) -> None:
         """Write Table 1, and warn of columns that seem to mean something else at the other sites."""

@@ -2,7 +2,8 @@
 
 An *attempt* is one series of sums among the same members with the same rows. A sum that is asked for again has the total
 that it had, so a restart simply runs the series again, and a member that comes late follows it without its rows. If a
-member drops out or has other rows than before, all go on to the next attempt.
+member drops out or has other rows than before, all go on to the next attempt. Only from the last sum may a member drop
+out: it may be the one that has completed that sum, and has ended with the result.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from p2pcodistill.errors import DataError, UserError
 from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.regression.cohort import Columns
 from p2pcodistill.regression.summing import Part, Summing, alone
-from p2pcodistill.sums.summing import Steps, Sums, Total
+from p2pcodistill.sums.summing import Steps, Sums, Total, attendance_of
 from p2pcodistill.tasks.table.exact_rows import ExactRows
 
 NOTES_FILE = "attempts.json"
@@ -46,6 +47,9 @@ class Summed(Generic[_Result]):
     num_sums: int
     is_from_lost_disk: bool = False
     """Whether the site's part was added from a run folder that is gone, so that nothing says which rows are in it."""
+    present: tuple[str, ...] = ()
+    absent: tuple[str, ...] = ()
+    """The members that have this result, and those that may have another; see `Total`."""
 
 
 class PrivateMembersError(Exception):
@@ -91,7 +95,7 @@ class Series:
         Raises what `work` raises; DataError if the site's rows have changed since the sums were made; PrivateMembersError.
         """
         if len(self._roster) == 1:
-            return Summed(alone(work(self._rows)), (self._site,), True, 0)
+            return Summed(alone(work(self._rows)), (self._site,), True, 0, present=(self._site,))
         for attempt in itertools.count():
             key = f"{self._scope}/{self._name}-{attempt}"
             if (noted := self._notes.get(key)) == _OVER:
@@ -131,7 +135,7 @@ class Series:
     ) -> Generator[None, None, Summed[_Result] | None]:
         """None if it has to be given up."""
         self._members, summing = None, work(self._rows)
-        part, is_lost = next(summing), False
+        part, is_lost, totals = next(summing), False, list[Total]()
         for num_sums in itertools.count(1):
             total = yield from self._add(attempt, part, is_stale, self._members)
             values, marks, (num_stale,) = np.split(total.tensor.numpy(), [-1 - len(self._roster), -1])
@@ -141,13 +145,19 @@ class Series:
                 self._members = total.members
                 if not self._has_added:
                     next(summing := work(self._rows.take(slice(0))))
-            if total.members != self._members or num_stale:
+            if (total.members != self._members and not part.is_last) or num_stale:
                 break
-            is_lost |= self._has_added and bool(marks[self._roster.index(self._site)] != self._mark)
+            if total.has_own_part:
+                is_lost |= bool(marks[self._roster.index(self._site)] != self._mark)
+            elif self._has_added:  # it is the one that has dropped out
+                values = values + part.values
+            totals = [*totals[:1], total]
             try:
                 part = summing.send(values)
             except StopIteration as end:
-                return Summed(end.value, total.members, self._has_added, num_sums, is_lost)
+                return Summed(
+                    end.value, self._members, self._has_added, num_sums, is_lost, *attendance_of(*totals)
+                )
         return None
 
     def _add(self, attempt: int, part: Part, is_stale: bool, among: tuple[str, ...] | None) -> Steps[Total]:
@@ -172,6 +182,6 @@ def _read(path: Path) -> dict[str, str]:
 
 def _changed() -> DataError:
     return DataError(
-        "this site's rows have changed since it added them to the regression: to fit it anew, raise global_model.stage at "
-        "all sites; or else restore the rows"
+        "this site's rows have changed since it added them to the regression: to fit it anew, see `p2pcodistill continue "
+        "--help`; or else restore the rows"
     )

@@ -29,7 +29,10 @@ from p2pcodistill.runfolder import CONFIG_FILE
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.exact_student import ExactStudent
+from p2pcodistill.sums.own_parts import OwnParts
+from p2pcodistill.sums.party import Party
 from p2pcodistill.sums.summing import SumSetup
+from p2pcodistill.telemetry.state.global_model import GlobalModelState, shortfalls_of
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.trainer.exact.fit import ExactFit, run_exactly
 from p2pcodistill.trainer.loop import Training
@@ -79,6 +82,7 @@ class Sites:
             on_event=lambda _time_s, site, event: self.events[event.name].append((site, event)),
             on_failure=on_failure,
             forget=lambda name: shutil.rmtree(folder / name),
+            drop_checkpoints=lambda _name: None,
         )
 
     def _student(self, name: str, join: Any) -> ExactStudent:
@@ -297,12 +301,89 @@ def test_the_fit_is_made_anew_after_a_revocation_and_in_a_new_stage(tmp_path: Pa
         "tokyo": "it is revoked"
     }
 
+    first = sites.events["global-model-finished"][-1][1].digest
     sites.frame = pd.concat([rest, patients({"lima": 50}, seed=1)])
     sites.tables["global_model"] = GlobalModelConfig(wait_s=60, stage=2)
     sites.copies.go_on()
     sites.copies.run()
     assert_pooled(tmp_path, ["berlin", "lima"], sites.frame)
     assert not sites.events["worker-warned"]
+    described = json.loads((tmp_path / "lima/model/global-model.json").read_text())
+    assert described["lineage"] == [{"stage": 1, "digest": first}]
+
+
+def faults_at_the_end(sites: Sites) -> dict[str, str]:
+    """What makes a site's last end one with a status other than 0."""
+    joined = dict(sites.events["global-model-joined"])
+    return {
+        site: why
+        for site, end in dict(sites.events["global-model-finished"]).items()
+        for why, is_fault in shortfalls_of(GlobalModelState(joined[site], finished=end), site)
+        if is_fault
+    }
+
+
+@pytest.mark.parametrize(("names", "faulty"), [("abcd", "abcd"), ("abcde", "ab")])
+def test_of_groups_that_fit_apart_only_a_majority_ends_well(names: str, faulty: str, tmp_path: Path) -> None:
+    cut = {"kind": "partition", "sites": ["a", "b"], "from_sites": [*names[2:]], "at_s": 0.0}
+    sizes = dict.fromkeys(names, 50) | ({"e": 9} if "e" in names else {})  # which adds nothing, but is there
+    sites = Sites(tmp_path, patients(sizes), LOGISTIC, [cut], min_rows=10)
+    sites.copies.run()
+    assert len({end.digest for _, end in sites.events["global-model-finished"]}) == 2
+    faults = faults_at_the_end(sites)
+    assert faults.keys() == {*faulty} and "p2pcodistill continue" in faults["a"]
+
+    for name in "cd":
+        sites.copies.revoke(name, keeps_contribution=True)
+    sites.copies.run()
+    assert not faults_at_the_end(sites).keys() & {"a", "b"}
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_member_that_drops_out_of_the_last_sum_causes_no_second_model(
+    has_ended: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Tokyo's last part reaches nobody, whether it has the others' parts or not."""
+    sites, piece, publish = Sites(tmp_path, patients(), LOGISTIC), Party.piece, OwnParts._publish
+    withheld = set()
+
+    def publish_in_vain(own: OwnParts, sum_id: Any, tally: Any, *more: Any) -> bool:
+        if own.name != "tokyo" or not sum_id.name.endswith("centre"):
+            return publish(own, sum_id, tally, *more)
+        if has_ended and publish(own, sum_id, tally, *more):
+            withheld.add(tally.parts["tokyo"].body.id)
+        return False
+
+    def serve(party: Party, body_id: bytes, index: int) -> bytes:
+        is_cut = party._name == "tokyo" and withheld
+        return b"" if is_cut else piece(party, body_id, index)
+
+    monkeypatch.setattr(OwnParts, "_publish", publish_in_vain)
+    monkeypatch.setattr(Party, "piece", serve)
+    sites.copies.run()
+    last = {site: event.members for site, event in sites.events["sum-taken"]}
+    assert last["lima"] == ["berlin", "lima"] and ("tokyo" in last["tokyo"]) == has_ended
+    assert_pooled(tmp_path, [*SIZES], patients())
+    assert not faults_at_the_end(sites) and (tmp_path / "tokyo/own-model").is_dir()
+
+
+def test_a_retired_member_stays_in_the_fit_until_that_is_made_anew(tmp_path: Path) -> None:
+    frame = patients({"berlin": 100, "lima": 60, "tokyo": 60})
+    sites = Sites(tmp_path, frame, LOGISTIC)
+    sites.copies.run()
+    num_sums = len(sites.events["sum-taken"])
+    sites.tables["former"] = FormerMembers(retired=("tokyo",))
+    sites.copies.revoke("tokyo", keeps_contribution=True)
+    sites.copies.run()
+    assert_pooled(tmp_path, ["berlin", "lima"], frame)
+    assert len(sites.events["sum-taken"]) == num_sums and not sites.events["worker-warned"]
+    assert sites.events["global-model-finished"][-1][1].retired == ["tokyo"]
+
+    sites.tables["global_model"] = GlobalModelConfig(wait_s=60, stage=2)
+    sites.copies.go_on()
+    sites.copies.run()
+    assert "lacks the rows of tokyo" in dict(sites.events["worker-warned"])["lima"].why
+    assert sites.events["global-model-finished"][-1][1].left_out == {"tokyo": "it has retired"}
 
 
 def test_rows_that_change_during_the_fit_begin_it_again(tmp_path: Path) -> None:
@@ -332,7 +413,7 @@ def test_old_totals_are_never_taken_for_other_rows_in_silence(tmp_path: Path) ->
     ((site, warning),) = sites.events["worker-warned"]
     assert site == "lima" and "before it lost its run folder" in warning.why
     sites.frame = patients({"berlin": 100, "lima": 70})
-    with pytest.raises(DataError, match=r"rows have changed .* raise global_model\.stage"):
+    with pytest.raises(DataError, match=r"rows have changed .* `p2pcodistill continue"):
         befall_lima("kill", "restart")
 
 
