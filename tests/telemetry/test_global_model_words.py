@@ -1,9 +1,9 @@
-"""What a site tells its user of its own model."""
+"""What a site tells its user of the global model and its own."""
 
 import pytest
 
 from p2pcodistill.telemetry.state.global_model import event_in_words
-from p2pcodistill.telemetry.training_events import OwnModelCompared
+from p2pcodistill.telemetry.training_events import GlobalModelFinished, OwnModelCompared
 
 
 @pytest.mark.parametrize("is_clear", [False, True])
@@ -15,3 +15,11 @@ def test_the_two_losses_can_be_told_apart(
 ) -> None:
     told = event_in_words(OwnModelCompared(*losses, True, {}, is_clear, 6), "lima")
     assert f"a loss of {shown[0]} against the global model's {shown[1]}" in str(told)
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_changed_data_are_named_together_with_the_model(is_changed: bool) -> None:
+    end = GlobalModelFinished(
+        9, "ab", {"lima": 9}, {"lima": 1.0}, [], {}, {}, [], [], has_unseen_data=is_changed
+    )
+    assert ("has not trained on its changed data" in str(event_in_words(end, "lima"))) == is_changed

@@ -88,6 +88,8 @@ def event_in_words(event: Event, site: str) -> str | None:
             )
             stage = f" in stage {event.stage}" * (event.stage > 1)
             without = f", anew without {_listed(event.without)}" * bool(event.without)
+            if event.has_unseen_data:  # said now, as the node may serve for minutes before it ends
+                others += ". It has not trained on its changed data: see `p2pcodistill continue --help`"
             return f"ends with the global model {event.digest}, trained{stage} by {trained}{without}{others}"
         case OwnModelCompared(float(loss), float(global_loss), True, is_clear=False):
             rows = (
