@@ -12,7 +12,7 @@ from typing import Any
 from p2pcodistill.cli.evaluate import aligned, name_of
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.sums import EVALUATE_VARIABLE, EVALUATION_FILE
-from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.errors import ConfigError, DataError, escaped
 from p2pcodistill.metrics.scores import Estimate
 
 
@@ -50,7 +50,7 @@ def print_evaluation(run_folder: Path) -> None:
         for name, each in pooled["metrics"].items()
     ]
     print(
-        f"\nThe model {result['model']} at {', '.join(result['members'])}, with 95 % confidence intervals:\n"
+        f"\nThe model {escaped(result['model'])} at {', '.join(result['members'])}, with 95 % confidence intervals:\n"
     )
     print("\n".join(aligned(rows)))
     if within:

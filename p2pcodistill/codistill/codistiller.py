@@ -433,7 +433,7 @@ class Codistiller:
         if not total.members:
             raise ConfigError(
                 f"too few members may add to the sum {name!r}: those with [privacy], with fewer rows than sums.min_rows, or "
-                "with a sums.min_members that is not reached add nothing. Change that, and raise global_model.stage"
+                "with a sums.min_members that is not reached add nothing. Change that, and see `p2pcodistill continue`"
             )
         return total.tensor
 

@@ -67,7 +67,7 @@ def test_labels_that_are_no_classes_are_refused(folder, label):
 
 def test_two_ranks_have_the_head_of_one(folder):
     run_ranks(__file__, folder)
-    first, second = (torch.load(folder / f"{rank}.pt") for rank in range(2))
+    first, second = (torch.load(folder / f"{rank}.pt", weights_only=True) for rank in range(2))
     assert torch.equal(first, second)
     alone = trained(folder, LABELS).model.classifier.weight
     assert (first - alone).norm() < 0.02 * alone.norm()
