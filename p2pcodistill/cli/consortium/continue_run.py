@@ -47,7 +47,8 @@ def _as_the_lead(options: argparse.Namespace) -> None:
         if (changed := _with(settings, changes)) != settings:
             lead.sign(settings=changed)
     tell(
-        f"{lead.run_path} is signed for stage {changes['global_model.stage']}, which goes on from the last global model. "
+        f"{lead.run_path} is signed for stage {changes['global_model.stage']}, which goes on from the last global model, "
+        "or fits an exact regression anew. "
         "Send it to all sites, and to new ones. Each puts its new rows into its data, and starts its node after this:"
     )
     tell(f"  p2pcodistill accept {shlex.quote(lead.run_path.name)} --name NAME")
