@@ -443,6 +443,9 @@ class Simulated:
         self.report = self.events.append
         self.exchange = VirtualExchange(self, FramesConfig(), ())
 
+    def ask_sum(self, asked):
+        raise AssertionError("these ranks sum nothing")
+
     def take(self, ready: FrameReady, data: bytes) -> None:
         self.taken.append((ready, data))
         self.exchange.obey(FrameTaken(ready.step, ready.base_step, accepted=True))

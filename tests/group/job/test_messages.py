@@ -34,6 +34,7 @@ OF_VERSION_3 = [
     "StopRequested",
     "TeachersFinished teachers",
     "SumAnswered name number members private has_own_part has_changed error data num_more_bytes",
+    "OwnFramesRecovered",
 ]
 
 
