@@ -33,7 +33,7 @@ OF_VERSION_3 = [
     "LinksMeasured rate_bytes_per_s",
     "StopRequested",
     "TeachersFinished teachers",
-    "SumAnswered name number members private has_own_part has_changed error data num_more_bytes",
+    "SumAnswered name number members private has_own_part has_changed present absent error data num_more_bytes",
     "OwnFramesRecovered",
 ]
 

@@ -210,9 +210,10 @@ def test_bad_rows_are_named_before_anything_starts(
 
 
 def test_models_that_cannot_be_had_are_one_line(notes: Path, tmp_path: Path) -> None:
-    (tmp_path / "config.json").write_text('{"model_type": "bert", "attn_implementation": "somebody/kernel"}')
+    (tmp_path / "config.json").write_text('{"model_type": "bert"}')
     with pytest.raises(ConfigError, match="has no tokenizer: copy all its files"):
         make_task(configure(notes, pretrained=str(tmp_path)))
+    (tmp_path / "config.json").write_text('{"model_type": "bert", "attn_implementation": "somebody/kernel"}')
     with pytest.raises(ConfigError, match="'attn_implementation', which could download and run code"):
         load_network(str(tmp_path), "main", "AutoModelForSequenceClassification")
     with pytest.raises(
