@@ -55,6 +55,8 @@ class Absences:
         num_new = told.history.apart.get(self._site, Apart()).num_own - known.num_settled
         if num_new <= 0:
             return None
+        if own.note.is_final and 0 < known.num_open < own.note.num_exchanges and name not in self.before:
+            return None  # no training would follow to mend a guess, so the site stays `unsettled`
         amounts_N = own.amounts_N
         if known.num_open:
             ours = sum(

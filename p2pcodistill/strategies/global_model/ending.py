@@ -145,7 +145,7 @@ class Ending:
         if names := unsettled(fellows.notes):
             return (
                 f"{', '.join(names)} trained without hearing of some members, and has to make room for what these have "
-                "learnt: run the same command again at all sites, at the same time. If one has left for good, the others "
+                "learnt: run the same command again at all sites, at the same time. If that does not help, the members "
                 "mend the sum by training on: see `p2pcodistill continue --help`"
             )
         if names := fellows.oversized():

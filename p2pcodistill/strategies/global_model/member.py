@@ -87,6 +87,8 @@ class Member:
         self.waiting = Waiting(config.wait_s, exchange.report)
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
         self.stop_requested = self.has_trained = False
+        self.has_diverged = False
+        """Whether an interval has been discarded since somebody last cleared this."""
         self.has_greeted = False
         """Whether this launch has published anything."""
         self._has_started = self._has_read_own = self._has_branched = False
@@ -408,6 +410,7 @@ class Member:
         elif size > limit:
             why = f"its weights moved {size / limit:.1f} times as far as training can"
         if why is not None:
+            self.has_diverged = True
             self._exchange.report(ContributionLeftOut(note.step, self.roster.site, why))
             self.own = replace(
                 own, note=replace(note, discarded_progress=size if math.isfinite(size) else 0.0)

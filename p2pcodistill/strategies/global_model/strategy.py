@@ -23,7 +23,7 @@ from p2pcodistill.strategies.global_model.member import Member, Origin
 from p2pcodistill.strategies.global_model.memory import Memory
 from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
 from p2pcodistill.strategies.global_model.shares import class_rarities, label_shift
-from p2pcodistill.strategies.global_model.weights import Weights
+from p2pcodistill.strategies.global_model.weights import Weights, forget_moments
 from p2pcodistill.strategies.inference import Inference
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.training_events import GlobalModelJoined, WorkerWarned
@@ -47,6 +47,7 @@ class _Orders:
     is_held: bool = False
     step: int = 0
     teaching_share: float = 0.0
+    resets_optimizer: bool = False
     replaces: bool = False
     adds: bool = False
     remembers: bool = False
@@ -242,6 +243,8 @@ class GlobalModel(Exchanging):
             self._context.ranks.repeat(vector)
             return vector
 
+        if orders.resets_optimizer and self._local.optimizer is not None:
+            forget_moments(self._local.optimizer)
         if orders.replaces:
             self._weights.write(receive())
             self._has_begun, self._num_new_steps = True, 0
@@ -260,6 +263,7 @@ class GlobalModel(Exchanging):
             changed.add(self._roster.site)
             is_held = member.must_wait(0)
         orders = _Orders(member.stop_requested, is_held, member.own.note.step, self._orders.teaching_share)
+        orders.resets_optimizer, member.has_diverged = member.has_diverged, False
         if not member.has_greeted:
             return orders, []
         global_N, vectors = member.total.weights_N, []

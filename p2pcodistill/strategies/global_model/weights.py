@@ -15,6 +15,7 @@ from p2pcodistill.teachers.part import ModelPart
 
 _SECOND_MOMENT = "exp_avg_sq"
 """Where Adam, AdamW and their relatives keep the moving average of squared gradients."""
+_MOMENTS = ("exp_avg", _SECOND_MOMENT, "max_exp_avg_sq", "step")
 _RUNNING = ("running_mean", "running_var", "num_batches_tracked")
 
 
@@ -102,3 +103,14 @@ class Weights:
             if name in tensors:
                 part.copy_(whole(tensors[name]))
         return vector_N
+
+
+@torch.no_grad()
+def forget_moments(optimizer: torch.optim.Optimizer) -> None:
+    """After training has diverged: the moving averages of Adam or SGD would carry on in that direction, and make the site's
+    importance huge."""
+    for state in optimizer.state.values():
+        keys = _MOMENTS if _SECOND_MOMENT in state else ("momentum_buffer",)
+        for key in keys:
+            if isinstance(state.get(key), Tensor):
+                state[key].zero_()

@@ -8,7 +8,7 @@ from strategies.global_model.consortia import SIZES, Consortium, Student
 
 MAX_LOSS = 1.15
 """Fresh runs of any two or more of the sites have less than 1.08, and the start has 15."""
-NUM_QUICK = 8
+QUICK_SEEDS = (*range(6), 160, 174)
 
 
 class History:
@@ -104,7 +104,7 @@ class History:
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[pytest.mark.soak] * (seed >= NUM_QUICK)) for seed in range(200)]
+    "seed", [pytest.param(seed, marks=[pytest.mark.soak] * (seed not in QUICK_SEEDS)) for seed in range(200)]
 )
 def test_after_any_history_all_hold_one_good_model(seed: int) -> None:
     history = History(seed)
