@@ -16,7 +16,7 @@ async def nothing_left_behind(zero_copy: None) -> AsyncIterator[None]:
     num_files_before = psutil.Process().num_fds()
     yield
     assert asyncio.all_tasks() == {asyncio.current_task()}
-    assert psutil.Process().num_fds() == num_files_before
+    assert psutil.Process().num_fds() <= num_files_before  # what an earlier test has left may close meanwhile
 
 
 @pytest.fixture
