@@ -13,6 +13,7 @@ import yaml
 from patience import GENEROUS_S
 
 from p2pcodistill.cli import commands
+from p2pcodistill.cli.node import _node_config
 from p2pcodistill.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, RUN_FOLDER_VARIABLE
 from p2pcodistill.node.plan import SitePlan
 
@@ -50,7 +51,7 @@ def test_the_sites_of_the_compose_file_get_each_others_keys_and_mean_the_same_ru
     plans = {}
     for name in services:
         monkeypatch.chdir(tmp_path / f"{name}-volume")
-        config, folder = commands._node_config(
+        config, folder = _node_config(
             commands._parser().parse_args(Path("arguments").read_text().splitlines())
         )
         assert config.global_model is not None

@@ -1,4 +1,4 @@
-"""The command `p2pcodistill`. `commands` parses the arguments; the other modules carry out a command or a check."""
+"""The command `p2pcodistill`. `commands` has its entry point, and each command is in the module of its name."""
 
 from p2pcodistill.cli.commands import main
 

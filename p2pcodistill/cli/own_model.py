@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from p2pcodistill.cli.model_and_data import data_of
 from p2pcodistill.cli.parsing import Commands
-from p2pcodistill.cli.using import data_of
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:

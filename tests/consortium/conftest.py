@@ -90,7 +90,7 @@ class Desks:
 
 @pytest.fixture
 def desks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Desks:
-    monkeypatch.setattr("p2pcodistill.cli.commands._importing_quickly", contextlib.nullcontext)
+    monkeypatch.setattr("p2pcodistill.cli.node._importing_quickly", contextlib.nullcontext)
     return Desks(tmp_path)
 
 

@@ -131,7 +131,7 @@ class Line:
 
 @pytest.fixture
 def line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Line:
-    monkeypatch.setattr("p2pcodistill.cli.commands._importing_quickly", contextlib.nullcontext)
+    monkeypatch.setattr("p2pcodistill.cli.node._importing_quickly", contextlib.nullcontext)
     return Line(tmp_path, monkeypatch)
 
 

@@ -1,16 +1,16 @@
-"""What any site of a lead's run does: `accept` the run's file, and show or pin the `members`."""
+"""The command `accept`: a site agrees to the run's file, and writes its own."""
 
 from __future__ import annotations
 
 import argparse
 import contextlib
 import shlex
-import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.cli.output import tell
 from p2pcodistill.config.cards import FIELDS, FIGURES
 from p2pcodistill.config.consortium import ConsortiumConfig
 from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
@@ -22,7 +22,6 @@ from p2pcodistill.consortium.run_file import SUFFIX, RunFile
 from p2pcodistill.consortium.settings import merge_settings
 from p2pcodistill.consortium.site_file import full_address, listen_for, set_key, write_site_file
 from p2pcodistill.consortium.standing import (
-    Standing,
     remember,
     require_lead,
     require_newest,
@@ -30,7 +29,7 @@ from p2pcodistill.consortium.standing import (
     require_place,
 )
 from p2pcodistill.consortium.terms import changed_settings, describe_terms
-from p2pcodistill.errors import ConfigError, escaped
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.identity import Identity, check_site_name
 from p2pcodistill.runfolder import is_locked
 from p2pcodistill.tasks.data_summary import overview_of
@@ -51,11 +50,6 @@ OWN_FLAGS = (
     "set",
 )
 """Those that describe a new site, besides its name and address."""
-
-
-def tell(text: str = "") -> None:
-    """Write a line for the user, and keep standard output for what is to be passed on. Others' text stays text."""
-    print(escaped(text), file=sys.stderr)
 
 
 def flag_of(key: str) -> str:
@@ -283,45 +277,3 @@ def _tell_table(title: str, rows: Iterable[tuple[str, str]]) -> None:
         if not number:
             tell(title)
         tell(f"  {heading:<9} {text}")
-
-
-def show_members(options: argparse.Namespace) -> None:
-    """The command."""
-    path: Path = options.file
-    if options.unpin and isinstance(load_toml(path).get("consortium"), dict):
-        set_key(path, "consortium.pinned", None)
-    config, standing = Standing.of_file(path)
-    listed = standing.listed
-    if options.pin:
-        if standing.awaited is not None:
-            raise ConfigError(f"there are no members to pin yet: {config.name} {standing.awaited}")
-        if standing.objection is not None:
-            raise ConfigError(standing.objection)
-        if standing.statement != standing.run_file.statement:  # the pinned list has to outlast the run folder
-            RunFile(standing.run_file.settings, listed, standing.statement).write(standing.path)
-        set_key(path, "consortium.pinned", listed.digest)
-    handovers = listed.handovers
-    print(
-        f"run {config.run}, list {standing.statement.serial}, {'led' if handovers else 'signed'} by {listed.lead_name}"
-    )
-    for member in listed.members:
-        print(f"  {member}")
-    for member in listed.retired:
-        print(f"  revoked, with its contribution kept: {member.name} (key {fingerprint(member.identity)})")
-    for member in listed.revoked:
-        print(f"  revoked: {member.name} (key {fingerprint(member.identity)})")
-    for one, key in zip(handovers, listed.keys[1:], strict=True):
-        print(f"  after list {one.number}, {one.lead} signs with the key {fingerprint(key)}")
-    if config.last_day is not None:
-        print(f"its last day is {config.last_day} (UTC)")
-    if options.pin or (config.consortium and config.consortium.pinned):
-        print(
-            f"{config.name} has pinned these members: it follows revocations, but exchanges nothing with sites that go on "
-            "to further members"
-        )
-    elif standing.awaited is not None and not standing.is_revoked:
-        print(f"{config.name} {standing.awaited}")
-    if standing.objection is not None:
-        print(standing.objection)
-    if (options.pin or options.unpin) and is_locked(run_folder_of(config, path.parent)):
-        tell("Its node is running: restart it for this to take effect.")

@@ -52,7 +52,7 @@ def add_consortium(commands: Commands) -> None:
         nargs="+",
         help="the line that 'accept' printed at a site, or a file that holds it",
     )
-    admit.set_defaults(call=_calling("leading", "admit"))
+    admit.set_defaults(call=_calling("admit", "admit"))
 
     revoke = commands.add_parser(
         "revoke",
@@ -68,7 +68,7 @@ def add_consortium(commands: Commands) -> None:
         help="leave the site's contribution in the global model, for a lost key or a friendly leaving; revoking it again "
         "without --keep takes that out",
     )
-    revoke.set_defaults(call=_calling("leading", "revoke"))
+    revoke.set_defaults(call=_calling("revoke", "revoke"))
 
     invite = commands.add_parser(
         "invite",
@@ -76,7 +76,7 @@ def add_consortium(commands: Commands) -> None:
         description="Sign the run's file as it is now. If its settings have changed, every site has to accept it again.",
     )
     add_lead_file(invite)
-    invite.set_defaults(call=_calling("leading", "invite"))
+    invite.set_defaults(call=_calling("invite", "invite"))
 
     _add_continue(commands)
     _add_hand_over(commands)
@@ -92,7 +92,7 @@ def add_consortium(commands: Commands) -> None:
         "--pin", action="store_true", help="from now on, take no further members; revocations still count"
     )
     pin.add_argument("--unpin", action="store_true", help="accept the lead's changes again")
-    members.set_defaults(call=_calling("accept", "show_members"))
+    members.set_defaults(call=_calling("members", "show_members"))
 
 
 def _add_continue(commands: Commands) -> None:
@@ -137,7 +137,7 @@ def _add_hand_over(commands: Commands) -> None:
         help="the key that signs from now on: a file, which is written if it does not exist, or a public identity from "
         "'keygen' (default: the key of that member's site)",
     )
-    hand_over.set_defaults(call=_calling("leading", "hand_over"))
+    hand_over.set_defaults(call=_calling("hand_over", "hand_over"))
 
 
 def _add_new(commands: Commands) -> None:

@@ -7,8 +7,8 @@ import shlex
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.cli.consortium.accept import tell
 from p2pcodistill.cli.consortium.signing import signing
+from p2pcodistill.cli.output import tell
 from p2pcodistill.config.site import NodeConfig, run_folder_of
 from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.consortium.run_file import is_run_file

@@ -18,9 +18,9 @@ from p2pcodistill.cli.consortium.accept import (
     check_new_site,
     flag_of,
     own_table,
-    tell,
 )
 from p2pcodistill.cli.consortium.signed_commit import commit_to_sign
+from p2pcodistill.cli.output import tell
 from p2pcodistill.config.site import NodeConfig, identity_file_of
 from p2pcodistill.config.strict import override, parse_model
 from p2pcodistill.config.sums import is_of_use

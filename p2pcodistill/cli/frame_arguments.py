@@ -1,0 +1,81 @@
+"""The arguments of the command `frame`. They stand apart, so that other commands do not load PyTorch."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+
+from p2pcodistill.cli.parsing import Commands
+
+_DECODE_EPILOG = """\
+examples:
+  p2pcodistill frame decode runs/trial-berlin --origin tokyo --out tokyo.safetensors
+  p2pcodistill frame decode key.frame delta-1.frame delta-2.frame --out model.safetensors
+"""
+
+
+def add_frame(commands: Commands) -> None:
+    """Add this command to those of the command line."""
+    frame = commands.add_parser(
+        "frame",
+        help="inspect stored checkpoints, or convert them to safetensors",
+        description="Checkpoints are sent and stored as frames: first a keyframe, then delta frames with the changes.",
+    )
+    frame_commands = frame.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    inspect = frame_commands.add_parser(
+        "inspect",
+        help="print a frame's header and the size of each tensor",
+        description="Print a frame's header and, for every tensor, its encoding, its size in bytes, its ratio to fp16 and "
+        "the share of its codes that are zero.",
+    )
+    inspect.add_argument("file", metavar="FILE", type=Path, help="a frame")
+    inspect.add_argument("--json", action="store_true", help="print one JSON object instead of text")
+    _add_max_bytes(inspect)
+    inspect.set_defaults(call=_inspect_frame)
+    decode = frame_commands.add_parser(
+        "decode",
+        help="convert a checkpoint to a safetensors file",
+        description="Convert a checkpoint to a safetensors file. Give the keyframe and delta frames that lead to\n"
+        "it, or a run folder, from which a site's newest checkpoint is taken.",
+        epilog=_DECODE_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    decode.add_argument(
+        "files",
+        metavar="FILE",
+        nargs="+",
+        type=Path,
+        help="frames in any order, or a single run folder or store",
+    )
+    decode.add_argument(
+        "--out", metavar="FILE", type=Path, required=True, help="the safetensors file to write"
+    )
+    decode.add_argument(
+        "--origin", metavar="NAME", help="the site whose checkpoint to convert, if FILE is a folder"
+    )
+    _add_max_bytes(decode)
+    decode.set_defaults(call=_decode_frames)
+
+
+def _add_max_bytes(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--max-bytes",
+        metavar="BYTES",
+        type=int,
+        help="refuse frames whose tensors take more than this together (default: 1 GiB + 64 times the files' size)",
+    )
+
+
+def _inspect_frame(options: argparse.Namespace) -> int:
+    from p2pcodistill.cli import frame
+
+    return frame.inspect(options.file, as_json=options.json, max_bytes=options.max_bytes, stream=sys.stdout)
+
+
+def _decode_frames(options: argparse.Namespace) -> int:
+    from p2pcodistill.cli import frame
+
+    return frame.decode(
+        options.files, options.out, origin=options.origin, max_bytes=options.max_bytes, stream=sys.stdout
+    )

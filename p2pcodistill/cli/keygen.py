@@ -1,0 +1,40 @@
+"""The command `keygen`: creates a site's identity."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+
+from p2pcodistill.cli.parsing import Commands
+
+
+def add_keygen(commands: Commands) -> None:
+    """Add this command to those of the command line."""
+    keygen = commands.add_parser(
+        "keygen",
+        help="create a site's identity",
+        description="Write the site's secret identity to NAME.key and print its public identity, which the other sites "
+        "need. If the file exists, it is kept, and its public identity is printed again.",
+    )
+    keygen.add_argument("name", metavar="NAME", help="the site's name, as its peers will call it")
+    keygen.add_argument(
+        "--out", metavar="FILE", type=Path, help="file for the secret identity (default: NAME.key)"
+    )
+    keygen.set_defaults(call=_keygen)
+
+
+def _keygen(options: argparse.Namespace) -> int:
+    from p2pcodistill.identity import Identity, check_site_name
+
+    path: Path = options.out or Path(f"{check_site_name(options.name)}.key")
+    if path.exists():
+        identity = Identity.load(path)
+        print(f"{path} already exists and is kept: move it away to create a new identity", file=sys.stderr)
+    else:
+        identity = Identity.generate()
+        identity.save(path)
+        print(f"secret identity of {options.name}: {path} (keep it on this machine)", file=sys.stderr)
+    print("public identity, for the other sites:", file=sys.stderr)
+    print(identity.public)
+    return 0

@@ -1,0 +1,283 @@
+"""The command `node`: runs a site, or checks its file."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import gc
+import os
+import shlex
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from p2pcodistill.cli.output import drop_output
+from p2pcodistill.cli.parsing import Commands, add_set, require_file_first
+from p2pcodistill.errors import ConfigError, escaped
+
+if TYPE_CHECKING:
+    from p2pcodistill.config.site import NodeConfig
+
+_NO_PLUGINS = "PYDANTIC_DISABLE_PLUGINS"
+_EPILOG = """\
+examples:
+  p2pcodistill node nodes/two-sites/berlin.toml
+  p2pcodistill node --name berlin --listen tcp://0.0.0.0:5600 --data corpus/ \\
+      --peers 'tokyo=tcp://tokyo.example:5600#p2p1-...'
+
+The first Ctrl-C lets the workers write a checkpoint and exit; a second one stops
+them at once. Run the same command again to resume from the last checkpoint.
+"""
+
+
+def add_node(commands: Commands) -> None:
+    """Add this command to those of the command line."""
+    node = commands.add_parser(
+        "node",
+        usage="%(prog)s [FILE] [options]",
+        help="run a site: train, and exchange checkpoints with its peers",
+        description="Run one site. Settings come from FILE, from flags, or from both: flags take precedence.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    node.add_argument(
+        "file", metavar="FILE", nargs="?", type=Path, help="the site's file (TOML); see nodes/ for examples"
+    )
+    node.add_argument("--name", metavar="NAME", help="this site's name, as its peers call it")
+    node.add_argument(
+        "--listen", metavar="ADDRESS", help="address to listen on (default: tcp://127.0.0.1:5600)"
+    )
+    node.add_argument(
+        "--peers",
+        metavar="PEER",
+        nargs="+",
+        action="extend",
+        help="the other sites, each as NAME=tcp://HOST:PORT#PUBLIC-IDENTITY, or as NAME=#PUBLIC-IDENTITY if it can only "
+        "connect to this one",
+    )
+    node.add_argument(
+        "--identity", metavar="FILE", help="the site's secret identity, made by keygen (default: NAME.key)"
+    )
+    node.add_argument(
+        "--topology",
+        metavar="SPEC",
+        help="who teaches whom (default: pair); see 'p2pcodistill topology --help'",
+    )
+    node.add_argument(
+        "--task",
+        metavar="TASK",
+        help="what to train, such as table, text-classification or images (default: language-model)",
+    )
+    node.add_argument(
+        "--data", metavar="PATH", nargs="+", action="extend", help="files or folders to train on"
+    )
+    node.add_argument("--run", metavar="RUN", help="name of the run, the same at all sites (default: run)")
+    node.add_argument(
+        "--run-folder",
+        metavar="FOLDER",
+        help="folder for checkpoints, logs and the model (default: runs/RUN-NAME)",
+    )
+    add_set(node)
+    node.add_argument(
+        "--check",
+        action="store_true",
+        help="start nothing: list all that keeps the site from starting, or print a code for members, topology and "
+        "model that has to be the same at all sites",
+    )
+    node.add_argument(
+        "--check-peers",
+        action="store_true",
+        help="also try the link with each peer for some seconds, and list what to fix, in order",
+    )
+    node.add_argument(
+        "--describe",
+        action="store_true",
+        help="train nothing: together with the other members, describe the pooled rows of a table (Table 1); needs [sums]",
+    )
+    node.add_argument(
+        "--evaluate",
+        metavar="PATH",
+        type=Path,
+        nargs="+",
+        help="train nothing: score a model (the first PATH) on this site's data (the others), together with the other "
+        "members; needs [sums]",
+    )
+    node.add_argument(
+        "--job-key",
+        metavar="KEY",
+        type=Path,
+        help="start nothing: write to this file the key with which a job that you launch attaches to the node (job.listen)",
+    )
+    node.add_argument("--die-with-parent", metavar="PID", type=int, help=argparse.SUPPRESS)
+    node.set_defaults(call=_node)
+
+
+def _node(options: argparse.Namespace) -> int:
+    if options.die_with_parent is not None:
+        from p2pcodistill.group.orphans import die_with_parent
+
+        die_with_parent(options.die_with_parent)
+    with _importing_quickly():
+        import asyncio
+
+        from p2pcodistill.cli.describe import describing, print_table_one, require_describable
+        from p2pcodistill.cli.evaluate_together import evaluating, print_evaluation, require_evaluable
+        from p2pcodistill.node import Node
+        from p2pcodistill.node.process import RESTARTING
+        from p2pcodistill.report.terminal.live import make_view
+        from p2pcodistill.tasks.data_summary import overview_of
+        from p2pcodistill.tasks.preflight import require_own_data
+        from p2pcodistill.telemetry.state.ending import tell_endings
+
+    if (options.check or options.check_peers) and options.job_key is None:
+        return _check_node(options)
+    config, base_folder = _node_config(options)
+    if options.job_key is not None:
+        return _write_job_key(config, base_folder, options.job_key)
+    if options.describe:
+        require_describable(config)
+    if options.evaluate:
+        require_evaluable(config, options.evaluate)
+    elif config.uses_task:
+        require_own_data(config, base_folder)
+        for warning in overview_of(config.task.located_in(base_folder)).warnings:
+            print(f"p2pcodistill: {escaped(warning)}", file=sys.stderr)
+
+    async def run() -> int:
+        with make_view(f"{config.run}: {config.name}", sys.stdout) as view:
+            node = Node(
+                config,
+                base_folder=base_folder,
+                subscriber=lambda record: view.update(config.run, config.name, record),
+                reload=(lambda: _node_config(options)[0]) if options.file else None,
+            )
+            if node.warning is not None:
+                print(f"p2pcodistill: {node.warning}", file=sys.stderr)
+            while (outcome := await node.run()) is RESTARTING:
+                node = node.successor()
+        if outcome.reason == "finished" and options.evaluate:
+            print_evaluation(node.run_folder)
+            return 0
+        if outcome.reason == "finished":
+            for told in tell_endings(config.name, node.state):
+                print(f"p2pcodistill: {told}", file=sys.stderr)
+            if options.describe:
+                print_table_one(node.run_folder)
+        folder, here = node.run_folder, Path.cwd()
+        folder = folder.relative_to(here) if folder.is_relative_to(here) else folder
+        hint = (
+            "" if config.only_relays else f" (for a report: p2pcodistill report {shlex.quote(str(folder))})"
+        )
+        told = f"run folder: {folder}{hint}"
+        try:
+            print(told, flush=True)
+        except OSError:  # nobody reads the output any more, which must not change the exit status
+            drop_output()
+        return outcome.exit_status
+
+    with describing(options.describe), evaluating(options.evaluate):
+        return asyncio.run(run())
+
+
+@contextlib.contextmanager
+def _importing_quickly() -> Iterator[None]:
+    """Spare imports two searches that find nothing: the garbage collector's among what they make, which lasts as long as the
+    process, and pydantic's for plugins among all installed packages. Workers inherit neither setting."""
+    was_collecting, had_choice = gc.isenabled(), _NO_PLUGINS in os.environ
+    gc.disable()
+    os.environ.setdefault(_NO_PLUGINS, "1")
+    try:
+        yield
+    finally:
+        if not had_choice:
+            del os.environ[_NO_PLUGINS]
+        gc.freeze()
+        if was_collecting:
+            gc.enable()
+
+
+def _write_job_key(config: NodeConfig, base_folder: Path, path: Path) -> int:
+    from p2pcodistill.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, identity_file_of
+    from p2pcodistill.group.job.key import JobKey
+    from p2pcodistill.identity import Identity
+    from p2pcodistill.transport.base import split_address
+
+    if config.job.listen is None:
+        raise ConfigError(
+            f'{config.name} takes no job: add a table [job] with listen = "tcp://0.0.0.0:5610" to its file'
+        )
+    _, port = split_address(config.job.listen)
+    identity = Identity.load(identity_file_of(config, base_folder))
+    JobKey.of(identity, run=config.run, site=config.name).save(path)
+    print(
+        f"secret key for jobs of {config.name} in the run {config.run}: {path}. On each machine of the job, set"
+    )
+    print(
+        f"  {JOB_KEY_VARIABLE} to its path, and {NODE_VARIABLE} to tcp://HOST:{port}, with the node's machine"
+    )
+    return 0
+
+
+def _check_node(options: argparse.Namespace) -> int:
+    from p2pcodistill.cli.check import check_site, require_all, what_must_agree
+    from p2pcodistill.cli.check_peers import try_peers
+    from p2pcodistill.node.plan import SitePlan
+
+    table, base_folder, source = _node_table(options)
+    config = require_all(table, base_folder, source=source)
+    plan = SitePlan(config, base_folder=base_folder)
+    for told in check_site(config, plan, base_folder):
+        print(escaped(told), flush=True)
+    status = try_peers(config, plan, sys.stdout) if options.check_peers else 0
+    print(what_must_agree(config, plan))
+    return status
+
+
+def _node_config(options: argparse.Namespace) -> tuple[NodeConfig, Path]:
+    from p2pcodistill.config.site import NodeConfig
+    from p2pcodistill.config.strict import parse_model
+    from p2pcodistill.consortium.standing import among_members
+
+    table, base_folder, source = _node_table(options)
+    return among_members(parse_model(NodeConfig, table, source=source), base_folder), base_folder
+
+
+def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]:
+    """All settings of a site, the folder from which their paths start, and what to call them in messages."""
+    from p2pcodistill.config.site import parse_peer
+    from p2pcodistill.config.strict import load_toml, override
+    from p2pcodistill.config.tasks import entry_in
+    from p2pcodistill.consortium.standing import with_run_file
+    from p2pcodistill.topology.build import map_files
+
+    require_file_first(options.file, options.peers, options.data)
+    table: dict[str, Any] = load_toml(options.file) if options.file else {}
+    # Relative paths in a file start from the file's folder, those in flags from the current one.
+    base_folder = options.file.parent if options.file else Path()
+    flags = {
+        "name": options.name,
+        "listen": options.listen,
+        "topology": options.topology and map_files(options.topology, lambda path: str(Path(path).absolute())),
+        "run": options.run,
+        "identity": options.identity and str(Path(options.identity).absolute()),
+        "run_folder": options.run_folder and str(Path(options.run_folder).absolute()),
+    }
+    table |= {key: value for key, value in flags.items() if value is not None}
+    if options.peers is not None:
+        table["peers"] = [parse_peer(text).model_dump() for text in options.peers]
+    task = table.setdefault("task", {})
+    if isinstance(task, dict):
+        if options.task is not None:
+            task["name"] = options.task
+        if options.data is not None:
+            task["data"] = [str(entry_in(Path(), Path(entry))) for entry in options.data]
+    table = override(table, options.set)
+    if not any(key.lower() == "name" for key in table):  # `Name` is named as a misspelling below
+        if "membership" in table:
+            raise ConfigError(
+                f"{options.file} is the run's file: give the site's own, which `p2pcodistill accept` writes"
+            )
+        raise ConfigError("a node needs a name: pass --name NAME, or a FILE that has one")
+    source = str(options.file) if options.file else "the command line"
+    return with_run_file(table, base_folder, source=source), base_folder, source

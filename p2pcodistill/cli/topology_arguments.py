@@ -1,0 +1,152 @@
+"""The arguments of the command `topology`. They stand apart, so that other commands do not load what it needs."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+
+from p2pcodistill.cli.parsing import Commands, positive
+from p2pcodistill.topology.density import CODEC_BITS, NUM_EXCHANGES, adaptive_bits
+
+_EPILOG = """\
+SPEC is a graph:
+  pair  ring:8  full:4  star:5  line:4  hypercube:4
+  torus:4x4                    rows x columns
+  tree:2,3                     branching factor, height
+  exponential:16               site i teaches i+1, i+2, i+4, ... (one way)
+  random-regular:16,3[,SEED]   every site has 3 neighbours
+  small-world:20,4,0.1[,SEED]  a ring with 4 neighbours per site, and a tenth of
+                               the edges rewired
+  graph.json                   a file: edge list, GraphML, GML or node-link JSON;
+                               those in topologies/ are found from any folder
+or a schedule, which changes from exchange to exchange:
+  one-peer-exponential         in exchange k, site i teaches site i + 2^k
+  random-matching[:SEED[,N]]   random pairs; repeats after N exchanges (default: 1024)
+  alternating:ring,full        graphs in turn
+  files:a.json,b.json          graph files in turn
+
+A graph without a number takes as many sites as a run has members. Here, give their
+number, -n 8, or their names, --members berlin,tokyo.
+
+what the figures mean:
+  Knowledge is assumed to move along one edge per exchange. The spectral gap is
+  1 - |lambda_2| of the mixing matrix, which uses Metropolis weights if all edges go
+  both ways, and else weights each site and its teachers equally; for a schedule, it
+  is the mean per exchange. At every exchange, a site fetches from all teachers that
+  the schedule ever gives it.
+
+examples:
+  p2pcodistill topology torus:4x4 --draw torus.png
+  p2pcodistill topology topologies/three-continents.json --parameters 1.3e9 \\
+      --exchange-interval-s 600
+"""
+
+
+def add_topology(commands: Commands) -> None:
+    """Add this command to those of the command line."""
+    topology = commands.add_parser(
+        "topology",
+        help="show what a graph of sites costs, and how fast knowledge spreads in it",
+        description="Print how fast knowledge spreads in a graph of sites, and what it costs each of them.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    topology.add_argument("spec", metavar="SPEC", help="a graph or schedule, by name or file, such as ring:8")
+    sites = topology.add_mutually_exclusive_group()
+    sites.add_argument("-n", dest="num_sites", metavar="SITES", type=int, help="number of sites")
+    sites.add_argument("--members", metavar="A,B,...", help="names of the sites, in the order of the run")
+    topology.add_argument(
+        "--parameters",
+        metavar="NUMBER",
+        type=float,
+        default=100e6,
+        help="number of parameters of the model (default: 100e6)",
+    )
+    topology.add_argument(
+        "--trained",
+        metavar="NUMBER",
+        type=float,
+        help="how many of these are trained and travel, if the rest is frozen, as with adapters (default: all)",
+    )
+    topology.add_argument(
+        "--exchanges",
+        metavar="NUMBER",
+        type=positive,
+        default=NUM_EXCHANGES,
+        help="number of exchanges in the run, which share the first checkpoint, the largest "
+        f"(default: {NUM_EXCHANGES})",
+    )
+    density = topology.add_mutually_exclusive_group()
+    density.add_argument(
+        "--codec",
+        choices=tuple(CODEC_BITS),
+        default="adaptive",
+        help="how checkpoints travel, which decides their size: raw fp32 or fp16, compressed fp16 keyframes only, or a "
+        "keyframe and adaptive delta frames (default: adaptive)",
+    )
+    density.add_argument(
+        "--bits",
+        metavar="BITS",
+        type=float,
+        help="size of checkpoints in bits per weight, instead of --codec",
+    )
+    topology.add_argument(
+        "--step-s",
+        metavar="SECONDS",
+        type=float,
+        default=0.1,
+        help="duration of a training step in seconds (default: 0.1)",
+    )
+    topology.add_argument(
+        "--exchange-interval-steps",
+        metavar="STEPS",
+        type=int,
+        default=50,
+        help="training steps between two exchanges (default: 50)",
+    )
+    topology.add_argument(
+        "--exchange-interval-s",
+        metavar="SECONDS",
+        type=float,
+        help="seconds between two exchanges, instead of --exchange-interval-steps",
+    )
+    topology.add_argument(
+        "--draw", metavar="FILE", type=Path, help="also draw the graph into this .png, .svg or .pdf file"
+    )
+    topology.add_argument("--json", action="store_true", help="print one JSON object instead of text")
+    topology.set_defaults(call=_topology)
+
+
+def _find_graph_file(given: str) -> str:
+    """`given`; but if there is no such file, and one of that name comes with the package, that one."""
+    path = Path(given)
+    installed = Path(__file__).parents[1] / "topologies" / path.name
+    is_by_name = path.parent in (Path(), Path("topologies"))
+    return str(installed) if is_by_name and not path.exists() and installed.is_file() else given
+
+
+def _topology(options: argparse.Namespace) -> int:
+    from p2pcodistill.cli.topology import Assumptions, describe
+    from p2pcodistill.topology.build import map_files
+
+    bits = CODEC_BITS[options.codec] if options.bits is None else options.bits
+    if options.codec == "adaptive" and options.bits is None:
+        bits = adaptive_bits(options.exchanges, is_fine_tuned=options.trained is not None)
+    assumptions = Assumptions(
+        num_parameters=options.parameters,
+        num_trained=options.trained,
+        bits=bits,
+        step_s=options.step_s,
+        exchange_interval_steps=options.exchange_interval_steps,
+        exchange_interval_s=options.exchange_interval_s,
+    )
+    return describe(
+        map_files(options.spec, _find_graph_file),
+        members=None if options.members is None else options.members.split(","),
+        num_sites=options.num_sites,
+        assumptions=assumptions,
+        picture=options.draw,
+        as_json=options.json,
+        stream=sys.stdout,
+    )

@@ -1,0 +1,72 @@
+"""The command `vocabulary`: trains word pieces for a language model."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+
+from p2pcodistill.cli.parsing import Commands, positive
+
+_EPILOG = """\
+examples:
+  p2pcodistill vocabulary train corpus/ --size 24006 --out vocabulary.json
+  p2pcodistill vocabulary train hf:roneneldan/TinyStories --size 4000 --max-bytes 50000000
+"""
+
+
+def add_vocabulary(commands: Commands) -> None:
+    """Add this command to those of the command line."""
+    vocabulary = commands.add_parser(
+        "vocabulary",
+        help="train word pieces for a language model",
+        description="With a vocabulary, a language model predicts word pieces; without one, it predicts bytes.",
+    )
+    vocabulary_commands = vocabulary.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    train_vocabulary = vocabulary_commands.add_parser(
+        "train",
+        help="train a vocabulary on text",
+        description="Train word pieces on text. Do this once for a run: all of its sites need the same file.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    train_vocabulary.add_argument(
+        "data", metavar="DATA", nargs="+", type=Path, help="files or folders of text, or hf: data sets"
+    )
+    train_vocabulary.add_argument(
+        "--size",
+        metavar="TOKENS",
+        type=int,
+        default=24_006,
+        help="size of the vocabulary in tokens, including six special ones (default: 24006, as in the paper)",
+    )
+    train_vocabulary.add_argument(
+        "--out",
+        metavar="FILE",
+        type=Path,
+        default=Path("vocabulary.json"),
+        help="file to write (default: vocabulary.json)",
+    )
+    train_vocabulary.add_argument(
+        "--text-column",
+        metavar="COLUMN",
+        default="text",
+        help="column of hf: data sets that holds the text (default: text)",
+    )
+    train_vocabulary.add_argument(
+        "--max-bytes", metavar="BYTES", type=positive, help="read at most this many bytes (default: all)"
+    )
+    train_vocabulary.set_defaults(call=_train_vocabulary)
+
+
+def _train_vocabulary(options: argparse.Namespace) -> int:
+    from p2pcodistill.tasks.language_model.vocabulary_training import train_vocabulary
+
+    return train_vocabulary(
+        options.data,
+        options.out,
+        size=options.size,
+        text_column=options.text_column,
+        max_bytes=options.max_bytes,
+        stream=sys.stdout,
+    )
