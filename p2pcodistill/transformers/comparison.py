@@ -34,7 +34,7 @@ from p2pcodistill.transformers.logits import (
     TeacherInputs,
     depends_on,
     head_of,
-    own_model,
+    inner_model,
     select,
 )
 
@@ -100,7 +100,7 @@ class Comparison:
 
     def __init__(self, model: nn.Module, options: Mapping[str, Any]) -> None:
         self.student = LogitsRecorder(model)
-        self._model, self._config = unwrap(model), getattr(own_model(model), "config", None)
+        self._model, self._config = unwrap(model), getattr(inner_model(model), "config", None)
         self._forward, self._criterion = options.get("forward"), options.get("criterion")
         self._has_strategies = bool(options.get("strategies"))
         self._is_shared = options.get("shared") is not None

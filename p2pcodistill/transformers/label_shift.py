@@ -17,7 +17,7 @@ from torch.nn import functional
 from transformers import Trainer
 
 from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.transformers.logits import head_of, own_model
+from p2pcodistill.transformers.logits import head_of, inner_model
 
 MAX_LOADED_EXAMPLES = 20_000
 """A data set without columns is only counted up to this size, because each of its examples has to be loaded."""
@@ -28,7 +28,7 @@ _logger = logging.getLogger("p2pcodistill")
 
 def is_classifier(trainer: Trainer) -> bool:
     """Whether the trainer's model has one of several classes for each example, as far as it knows before training."""
-    config = getattr(own_model(trainer.model), "config", None)
+    config = getattr(inner_model(trainer.model), "config", None)
     is_single = getattr(config, "problem_type", None) in (None, "single_label_classification")
     return head_of(trainer.model).endswith(_HEADS) and is_single and getattr(config, "num_labels", 0) > 1
 
@@ -41,7 +41,7 @@ def has_plain_loss(trainer: Trainer) -> bool:
         name not in vars(trainer) and getattr(type(trainer), name, None) is getattr(Trainer, name, None)
         for name in methods
     )
-    model = own_model(trainer.model)
+    model = inner_model(trainer.model)
     is_stock = type(model).forward.__module__.startswith("transformers.") and "_loss_function" not in vars(
         model
     )
@@ -62,7 +62,7 @@ def count_classes(trainer: Trainer, *, is_plain: bool) -> list[int] | None:
         )
         _logger.warning("the global model is not corrected for label shift at this site, as %s", why)
         return None
-    counts = [0] * own_model(trainer.model).config.num_labels  # type: ignore[union-attr, operator]
+    counts = [0] * inner_model(trainer.model).config.num_labels  # type: ignore[union-attr, operator]
     for label in labels:
         value = label.item() if isinstance(label, Tensor) and label.numel() == 1 else label
         if not isinstance(value, numbers.Integral):

@@ -102,7 +102,7 @@ class LogitsRecorder:
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self._outermost, self._model = model, own_model(model)
+        self._outermost, self._model = model, inner_model(model)
         self._is_prompted = getattr(
             getattr(unwrap(model), "active_peft_config", None), "is_prompt_learning", False
         )
@@ -193,7 +193,7 @@ class LogitsRecorder:
         return body
 
 
-def own_model(model: nn.Module) -> nn.Module:
+def inner_model(model: nn.Module) -> nn.Module:
     """The model of `transformers` inside of DDP, `torch.compile` and PEFT."""
     model = unwrap(model)
     base: nn.Module = getattr(model, "get_base_model", lambda: model)()
@@ -203,7 +203,9 @@ def own_model(model: nn.Module) -> nn.Module:
 def head_of(model: nn.Module) -> str:
     """The name of the class of transformers with a head that the model is or derives from; "" if there is none."""
     known = (
-        kind for kind in type(own_model(model)).__mro__ if kind.__module__.startswith("transformers.models.")
+        kind
+        for kind in type(inner_model(model)).__mro__
+        if kind.__module__.startswith("transformers.models.")
     )
     return next((kind.__name__ for kind in known if "For" in kind.__name__ or "Head" in kind.__name__), "")
 
@@ -253,7 +255,7 @@ def fit_to_copy(model: nn.Module) -> Iterator[None]:
     of accelerate, it is bound to this very model. The global model makes its teacher at any step."""
     replaced = {
         part: vars(part).pop("forward")
-        for part in {unwrap(model), own_model(model)}
+        for part in {unwrap(model), inner_model(model)}
         if "forward" in vars(part)
     }
     try:

@@ -35,7 +35,7 @@ from p2pcodistill.transformers.comparison import Comparison, Step, answer
 from p2pcodistill.transformers.ending import end_training
 from p2pcodistill.transformers.head import TrainerHead
 from p2pcodistill.transformers.label_shift import correction, count_classes, has_plain_loss, is_classifier
-from p2pcodistill.transformers.logits import depends_on, fit_to_copy, observed, own_model
+from p2pcodistill.transformers.logits import depends_on, fit_to_copy, inner_model, observed
 
 _logger = logging.getLogger("p2pcodistill")
 
@@ -97,7 +97,7 @@ def codistil(
         trainer.model.to(trainer.args.device)  # otherwise, it is moved when training begins
     head = TrainerHead(trainer) if head_from_sums else None
     comparison = Comparison(trainer.model, options)
-    if "forward" in vars(own_model(trainer.model)) or trainer.args.use_liger_kernel:
+    if "forward" in vars(inner_model(trainer.model)) or trainer.args.use_liger_kernel:
         comparison.student.keep_hidden()
     # The trainer only shards its model when training begins.
     codistiller = None if trainer.is_fsdp_enabled else _join(trainer, options)
@@ -109,7 +109,7 @@ def codistil(
 def _join(trainer: Trainer, options: Mapping[str, Any]) -> Codistiller:
     model, tokenizer = trainer.model, getattr(trainer.processing_class, "tokenizer", trainer.processing_class)
     vocabulary = tokenizer.get_vocab() if hasattr(tokenizer, "get_vocab") else None
-    labels = getattr(getattr(own_model(model), "config", None), "id2label", None) or {}
+    labels = getattr(getattr(inner_model(model), "config", None), "id2label", None) or {}
     is_named = any(name != f"LABEL_{index}" for index, name in labels.items())
     classes = [labels[index] for index in sorted(labels)] if is_named else None
     # The real weight follows when training begins.
