@@ -13,8 +13,8 @@ from p2pcodistill.strategies.base import Exchanging, Strategy
 from p2pcodistill.strategies.distillation import Distillation
 from p2pcodistill.strategies.global_model.member import Roster
 from p2pcodistill.strategies.global_model.strategy import GlobalModel, LocalTraining
-from p2pcodistill.strategies.shared_distillation import SharedDistillation
 from p2pcodistill.strategies.shared_examples import SharedPredictions
+from p2pcodistill.strategies.shared_examples.strategy import SharedDistillation
 
 Predictions: TypeAlias = SharedPredictions
 """What `Codistiller` takes as `shared`, and passes on unopened."""

@@ -1,1 +1,4 @@
-"""The ways in which a site learns from the others. Each is a `base.Strategy`, which the codistiller calls."""
+"""The ways in which a site learns from the others. Each is a `base.Strategy`, which the codistiller calls.
+
+Each has a file or a folder: `distillation`, `shared_examples`, `averaging` and `global_model`. They share `checks`.
+"""

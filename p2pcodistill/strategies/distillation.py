@@ -15,8 +15,8 @@ from torch import Tensor
 
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context, Teaching
-from p2pcodistill.strategies.dry_run import dry_run
-from p2pcodistill.strategies.inference import Inference
+from p2pcodistill.strategies.checks.dry_run import dry_run
+from p2pcodistill.strategies.checks.inference import Inference
 from p2pcodistill.teachers.bank import map_tensors
 from p2pcodistill.teachers.batch_checks import keep_sound
 from p2pcodistill.teachers.outputs import Outputs

@@ -40,7 +40,7 @@ CHOICES = (
 class Outputs:
     """The `kind` of a model's outputs, and the axis of its classes, labels or numbers.
 
-    A `kind` of None has not been said. It is treated as classes, which `strategies.inference` checks on the first batches.
+    A `kind` of None has not been said. It is treated as classes, which `strategies.checks` tries on the first batches.
     """
 
     kind: OutputKind | None = None

@@ -24,7 +24,7 @@ from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError, SchemaMismatchError
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.strategies.shared_examples import PredictionTable, Shared, SharedPredictions
+from p2pcodistill.strategies.shared_examples.predictions import PredictionTable, Shared, SharedPredictions
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import TeacherGated, TeacherReadmitted
 

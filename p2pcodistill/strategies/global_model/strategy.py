@@ -15,6 +15,7 @@ from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.config.global_model import MAX_WEIGHT, GlobalModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, unmeasured
+from p2pcodistill.strategies.checks.inference import Inference
 from p2pcodistill.strategies.global_model.contribution import MAX_CLASSES, Contribution, Layout, Note
 from p2pcodistill.strategies.global_model.ending import Ending, Result
 from p2pcodistill.strategies.global_model.harm import find_harmful, suspects_of
@@ -24,7 +25,6 @@ from p2pcodistill.strategies.global_model.memory import Memory
 from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
 from p2pcodistill.strategies.global_model.shares import class_rarities, label_shift
 from p2pcodistill.strategies.global_model.weights import Weights, forget_moments
-from p2pcodistill.strategies.inference import Inference
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.training_events import GlobalModelJoined, WorkerWarned
 

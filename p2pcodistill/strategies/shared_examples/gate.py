@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from p2pcodistill.strategies.shared_examples import SharedPredictions
+from p2pcodistill.strategies.shared_examples.predictions import SharedPredictions
 from p2pcodistill.teachers.bank import TeacherBank
 from p2pcodistill.teachers.criterion import IGNORED_CLASS, are_classes
 from p2pcodistill.teachers.gate import Verdict

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.strategies.inference import WHERE
+from p2pcodistill.strategies.checks.inference import WHERE
 from p2pcodistill.teachers.bank import TeacherBank, map_tensors
 from p2pcodistill.teachers.gate import Gate
 from p2pcodistill.teachers.outputs import Outputs

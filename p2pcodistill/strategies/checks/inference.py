@@ -16,7 +16,7 @@ from torch.nn.modules.conv import _ConvNd
 
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context
-from p2pcodistill.strategies.loss_gradient import LossGradient
+from p2pcodistill.strategies.checks.loss_gradient import LossGradient
 from p2pcodistill.teachers.outputs import CHOICES, Outputs
 from p2pcodistill.telemetry.training_events import WorkerWarned
 

@@ -22,7 +22,7 @@ from p2pcodistill.checkpoint.codec.reference import raw_bytes
 from p2pcodistill.checkpoint.snapshot import PREDICTIONS, unwrap
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Ranks
-from p2pcodistill.strategies.dry_run import are_probabilities
+from p2pcodistill.strategies.checks.dry_run import are_probabilities
 from p2pcodistill.teachers.bank import Forward, forward_stateless, map_tensors
 from p2pcodistill.teachers.copying import in_eval_mode, to_device
 from p2pcodistill.teachers.part import ModelPart

@@ -2,8 +2,8 @@
 
     loss += weight * psi(mean over teachers j of p_j(x), p_i(x))    for x drawn from the shared examples
 
-Only the predictions p_j on those examples travel (`shared_examples`), so the models may differ. Each table of predictions is
-judged as a whole before it teaches (`table_gate`).
+Only the predictions p_j on those examples travel (`predictions`), so the models may differ. Each table of predictions is
+judged as a whole before it teaches (`gate`).
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from torch import Tensor
 
 from p2pcodistill.strategies.base import Batch, Context, StandIn
 from p2pcodistill.strategies.distillation import Distillation
-from p2pcodistill.strategies.shared_examples import SharedPredictions
-from p2pcodistill.strategies.table_gate import TableJudge
+from p2pcodistill.strategies.shared_examples.gate import TableJudge
+from p2pcodistill.strategies.shared_examples.predictions import SharedPredictions
 
 
 class SharedDistillation(Distillation):
