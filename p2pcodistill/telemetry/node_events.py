@@ -373,13 +373,15 @@ class GroupHung(Event):
 @dataclass(frozen=True, slots=True)
 class GroupExited(Event):
     """The workers ended. `restart_in_s` is None if the node will not start them again. `last_line` is what they printed
-    last before a crash, and `signal` the name of the one that killed a worker, unless the node sent it."""
+    last before a crash, and `signal` the name of the one that killed a worker, unless the node sent it. `were_starting`:
+    the node had to stop before they had joined it, and has ended them without waiting."""
 
     name: ClassVar[str] = "group-exited"
     exit_status: int
     restart_in_s: float | None
     last_line: str = ""
     signal: str | None = None
+    were_starting: bool = False
 
     @property
     def how(self) -> str:

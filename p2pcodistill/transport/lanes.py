@@ -412,3 +412,8 @@ class Lanes:
 def revoked(peer: str) -> str:
     """Why a peer is not listened to: its key was taken off the list, or is not on it yet."""
     return f"the key of {peer} is revoked here"
+
+
+def unlisted(curve_key: bytes) -> str:
+    """What a refusal calls a key that belongs to no peer."""
+    return f"the key {curve_key.hex()[:8]}…, which is not on this site's list of peers"

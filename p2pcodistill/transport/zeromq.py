@@ -31,7 +31,7 @@ from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import Traffic, TransportEvent, check_address, check_sendable
 from p2pcodistill.transport.dialling import Dialler, PeerEndpoint
 from p2pcodistill.transport.inbox import Inbox
-from p2pcodistill.transport.lanes import Lanes, revoked
+from p2pcodistill.transport.lanes import Lanes, revoked, unlisted
 from p2pcodistill.transport.rate_limit import TokenBucket
 from p2pcodistill.transport.refusals import RefusalLog
 from p2pcodistill.transport.shaper import UploadCaps
@@ -265,8 +265,7 @@ class ZeroMQTransport:
             name = self._lanes.name_of(user_id)
             is_admitted = False
             if name is None:
-                who = f"{address.decode()} tried to connect with the key {key.hex()[:8]}…"
-                why = f"{who}, which is not on this site's list of peers"
+                why = f"{address.decode()} tried to connect with {unlisted(key)}"
                 self._lanes.refuse(None, UnknownPeerError.reason, why)
             elif name in self._lanes.denied:
                 self._lanes.refuse(name, RevokedError.reason, revoked(name))

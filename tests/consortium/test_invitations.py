@@ -22,6 +22,7 @@ from p2pcodistill.identity import Identity
 from p2pcodistill.node.membership.lists import MemberWatch
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.telemetry.node_events import Refused
+from p2pcodistill.transport.lanes import unlisted
 
 pytestmark = pytest.mark.usefixtures("nobody_answers")
 
@@ -268,12 +269,19 @@ def test_the_lead_is_warned_when_all_depend_on_one_address(desks: Any) -> None:
     assert warning in desks.do("berlin", "revoke berlin.toml oslo").err
 
 
-def test_a_stranger_may_be_a_site_that_waits_to_be_admitted(desks: Any) -> None:
+@pytest.mark.parametrize("flags", ["", "--keep"])
+def test_a_stranger_may_wait_to_be_admitted_but_a_revoked_key_does_not(desks: Any, flags: str) -> None:
     desks.lead()
-    desks.admit(desks.accept("tokyo"))
+    desks.admit(desks.accept("tokyo"), desks.accept("lima"))
+    desks.accept("oslo")
+    desks.do("berlin", f"revoke berlin.toml lima {flags}")
     events: list[Any] = []
-    MemberWatch(standing_of(desks, "berlin"), events.append).report(Refused(None, "unknown-peer", "somebody"))
-    assert "waits to be admitted" in events[0].why
+    watch = MemberWatch(standing_of(desks, "berlin"), events.append)
+    for name in ("oslo", "lima"):
+        key = standing_of(desks, name).identity.public.curve_key
+        watch.report(Refused(None, "unknown-peer", f"somebody came with {unlisted(key)}"))
+    assert events[0].why.endswith("list of peers. It may be a site that waits to be admitted")
+    assert events[1].why == "somebody came with the key of lima, which berlin has revoked"
 
 
 def test_a_lead_without_data_relays_for_sites_that_only_dial_out(desks: Any) -> None:

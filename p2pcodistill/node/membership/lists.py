@@ -26,7 +26,7 @@ from p2pcodistill.node.site import Site
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import Refused
 from p2pcodistill.transport.base import Closed, Opened, Received
-from p2pcodistill.transport.lanes import CHECK_RUN
+from p2pcodistill.transport.lanes import CHECK_RUN, unlisted
 from p2pcodistill.transport.zeromq import PeerEndpoint, ZeroMQTransport
 
 LOOK_INTERVAL_S = 0.25
@@ -66,11 +66,19 @@ class MemberWatch:
                 self._disagreements.setdefault(event.peer, (time.monotonic(), event))
                 return
             if event.reason == UnknownPeerError.reason and event.peer is None:
-                event = replace(event, why=f"{event.why}. It may be a site that waits to be admitted")
+                event = replace(event, why=self._with_owner(event.why))
             if is_key_unknown(event.reason, event.why):
                 why = f"{event.peer} does not know our key: it has not got the newest list of members, or this site has not"
                 event = replace(event, why=why)
         self._report(event)
+
+    def _with_owner(self, why: str) -> str:
+        """Why an unknown key was refused, with whose it is. The transport only knows the keys of today's peers."""
+        listed = self.standing.newest.listed
+        for member in (*listed.revoked, *listed.retired):
+            if (key := unlisted(member.identity.curve_key)) in why:
+                return why.replace(key, f"the key of {member.name}, which {listed.lead_name} has revoked")
+        return f"{why}. It may be a site that waits to be admitted"
 
     async def next_list(self, site: Site) -> MemberList:
         """Wait until the site holds a newer list, and let that count. Returns the one before it."""

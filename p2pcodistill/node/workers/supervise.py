@@ -98,11 +98,13 @@ def _has_terminal() -> bool:
 
 
 class GroupEnd(NamedTuple):
-    """How one launch of the workers ended. `signal`: the name of the one that killed a worker, unless the node sent it."""
+    """How one launch of the workers ended. `signal`: the name of the one that killed a worker, unless the node sent it.
+    `were_starting`: they were told to stop before anyone was there to hear it, and so were killed at once."""
 
     status: int
     last_words: str
     signal: str | None = None
+    were_starting: bool = False
 
 
 class Supervisor:
@@ -157,7 +159,7 @@ class Supervisor:
                 # The file is empty if the disk was full.
                 raise GroupError(spec.error_path.read_text(encoding="utf-8").strip() or last_words)
             if self._stop.requested.is_set() or status == 0:
-                self._events.write(GroupExited(exit_status=status, restart_in_s=None))
+                self._events.write(GroupExited(status, None, were_starting=end.were_starting))
                 return not self._stop.requested.is_set()
             if time.monotonic() - begun_s - (self._silent_s or 0.0) >= STEADY_S:
                 num_restarts = 0
@@ -191,12 +193,14 @@ class Supervisor:
             hung = asyncio.create_task(self._wait_until_hung(group), name="hung")
             await first_of(ended, self._stop.requested, hung)
             hung.cancel()
-            if not ended.done() and not hung.done() and await ask_to_stop():
+            is_to_stop = not ended.done() and not hung.done()
+            were_starting = is_to_stop and not await ask_to_stop()
+            if is_to_stop and not were_starting:
                 await first_of(ended, self._stop.at_once, timeout_s=self._config.stop_grace_s)
             ended_by_itself = ended.done()
             status = await group.kill()
             fatal_signal = group.fatal_signal(status) if ended_by_itself else None
-            return GroupEnd(status, group.last_words(), fatal_signal)
+            return GroupEnd(status, group.last_words(), fatal_signal, were_starting)
         finally:
             await group.kill()
             await ended

@@ -216,6 +216,8 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return event.in_words
         case GroupHung():
             return f"its workers have made no step for {duration(event.silent_s)}, so they are restarted"
+        case GroupExited(were_starting=True):
+            return "its workers were still starting, so there was nothing to save"
         case GroupExited() if progress.state == "stopping" and event.exit_status == 128 + signal.SIGKILL:
             return "its workers were killed, as they did not stop in time: the next start resumes from their last checkpoint"
         case Refused(peer=None, reason="configuration") | ConfigReloaded():

@@ -1,6 +1,7 @@
 """When the node gives up on its workers."""
 
 import asyncio
+import io
 import json
 import os
 import signal
@@ -22,7 +23,9 @@ from p2pcodistill.group import orphans
 from p2pcodistill.node.workers import group_process, supervise
 from p2pcodistill.node.workers.group_process import Group, command_of, restart_delay_s, shorten_log
 from p2pcodistill.node.workers.supervise import GroupEnd, StopSwitch, Supervisor
+from p2pcodistill.report.terminal.plain import PlainView
 from p2pcodistill.telemetry.log import EventLog, EventTail
+from p2pcodistill.telemetry.node_events import MembersChanged
 
 
 class Spec:
@@ -139,6 +142,51 @@ async def test_workers_that_are_killed_again_and_again_are_named_as_killed(monke
         await supervisor.run(prepare, prepare)
     exits = [r for r in EventTail(tmp_path / "events.jsonl").read() if r["event"] == "group-exited"]
     assert exits[0]["signal"] == "SIGKILL"
+
+
+@pytest.mark.parametrize(
+    ("have_joined", "told"),
+    [
+        (False, "its workers were still starting, so there was nothing to save"),
+        (True, "its workers were killed, as they did not stop in time"),
+    ],
+)
+async def test_only_workers_that_were_waited_for_are_said_to_be_late(
+    monkeypatch, events, tmp_path, have_joined, told
+):
+    switch = StopSwitch(events)
+
+    async def start(*_: object) -> Group:
+        """Workers that never stop by themselves, and a revocation right after their launch."""
+        process = await asyncio.create_subprocess_exec("sleep", "600")
+        group = Group(process, tmp_path / "group.log", 0)
+        (tmp_path / "group.log").touch()
+
+        async def kill() -> int:
+            if process.returncode is None:
+                process.kill()
+            return await group.wait()
+
+        monkeypatch.setattr(group, "kill", kill)
+        asyncio.get_running_loop().call_soon(events.write, MembersChanged(3, [], ["lima"], restarts=True))
+        asyncio.get_running_loop().call_soon(switch.requested.set)
+        return group
+
+    async def prepare_one() -> Spec:
+        spec = Spec()
+        spec.group = GroupConfig()
+        return spec
+
+    monkeypatch.setattr(Group, "start", start)
+    monkeypatch.setattr(supervise, "kill_descendants", lambda: None)
+    supervisor = Supervisor(GroupConfig(stop_grace_s=1e-3), events, Path(), Path(), switch)
+    assert not await supervisor.run(prepare_one, mock.AsyncMock(return_value=have_joined))
+
+    view = PlainView("title", stream := io.StringIO())
+    for record in EventTail(tmp_path / "events.jsonl").read():
+        view.update("trial", "berlin", record)
+    (line,) = (line for line in stream.getvalue().splitlines() if "its workers" in line)
+    assert told in line
 
 
 @pytest.mark.parametrize("is_ignored", [False, True])
