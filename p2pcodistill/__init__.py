@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from p2pcodistill.strategies.shared_examples import Shared as Shared
     from p2pcodistill.tasks.table.saved import load_table_model as load_table_model
 
-    __version__: str
+__version__ = "0.2.0"
 
 sys.meta_path.append(MovedModules())
 
@@ -57,8 +57,6 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    if name == "__version__":
-        return _version()
     if name in _HOMES:
         return getattr(importlib.import_module(_HOMES[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
@@ -66,12 +64,3 @@ def __getattr__(name: str) -> object:
 
 def __dir__() -> list[str]:
     return __all__
-
-
-def _version() -> str:
-    from importlib.metadata import PackageNotFoundError, version
-
-    try:
-        return version("p2pcodistill")
-    except PackageNotFoundError:
-        return "0.0.0+unknown"  # running from a source tree that is not installed

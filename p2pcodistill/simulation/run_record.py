@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill import __version__
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.files.atomic import write_durably
 
@@ -112,7 +113,7 @@ def _write(folder: Path, record: Mapping[str, Any]) -> None:
 def versions(num_cores: int) -> dict[str, str]:
     """The present environment: versions of software, and the number of cores. Does not import torch."""
     return {
-        "p2pcodistill": _version("p2pcodistill"),
+        "p2pcodistill": __version__,
         "python": platform.python_version(),
         "torch": _version("torch"),
         "pyzmq": _version("pyzmq"),
@@ -124,5 +125,5 @@ def versions(num_cores: int) -> dict[str, str]:
 def _version(distribution: str) -> str:
     try:
         return importlib.metadata.version(distribution)
-    except importlib.metadata.PackageNotFoundError:  # run from the source folder
+    except importlib.metadata.PackageNotFoundError:
         return "not installed"

@@ -203,7 +203,7 @@ class RelayReads(Event):
         if not self.older:
             return f"no member needs {self.relay} to read what it passes on any more"
         names = ", ".join(self.older)
-        cause = f"{names} {'runs' if len(self.older) == 1 else 'run'} an older release"
+        cause = f"{names} {'runs' if len(self.older) == 1 else 'run'} a version before 0.2.0"
         if site == self.relay:
             return f"{cause}, so this relay can read and stores what it passes on for that: update {names}"
         if self.is_refused:

@@ -163,7 +163,7 @@ async def test_an_older_relay_still_serves_and_the_same_search_finds_everything_
     assert len({site.model_bytes() for site in training}) == 1
     for paths in ([hub.folder / "tap"], hub.run_folder.rglob("*")):
         assert what_it_holds(paths, training) == {"manifest", "card", "weights"}
-    warning = "hub runs an older release, so the relay hub can read this site's checkpoints and card"
+    warning = "hub runs a version before 0.2.0, so the relay hub can read this site's checkpoints and card"
     assert warning in (sites.folder / "north.log").read_text()
 
 

@@ -15,6 +15,7 @@ import pytest
 import tomli_w
 from torch import nn
 
+from p2pcodistill import __version__
 from p2pcodistill.cli.commands import main
 from p2pcodistill.codistill.training_log import TrainingLog
 from p2pcodistill.config.site import NodeConfig
@@ -157,6 +158,15 @@ def test_a_run_that_went_on_with_another_version_says_so(
     line = f"the environment changed when the run was resumed: torch {made_with['torch']}, then 1.0, then 2.0"
     assert line in told(runs["both"]).splitlines()
     assert line in (runs["both"] / "report.html").read_text()
+
+
+def test_a_run_of_version_0_1_goes_on(runs: dict[str, Path]) -> None:
+    file = runs["both"] / run_record.RUN_RECORD_FILE
+    record = json.loads(file.read_text())
+    record["made_with"]["p2pcodistill"] = "0.1.0"
+    file.write_text(json.dumps(record))
+    run_record.note_start(runs["both"], run_record.read_setup(runs["both"]).num_cores)
+    assert f"was resumed: p2pcodistill 0.1.0, then {__version__}" in told(runs["both"])
 
 
 def test_a_run_that_was_stopped_is_reported_as_far_as_it_went(runs: dict[str, Path], tmp_path: Path) -> None:
