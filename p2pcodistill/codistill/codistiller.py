@@ -685,6 +685,8 @@ class Codistiller:
 
         If an exception is being handled, it reports that training has not finished.
         """
+        if self._exchanging is not None:
+            self._exchanging.close()
         if self._exchange is not None:
             is_finished = not self.stop_requested and sys.exception() is None
             self._log.end(self._num_steps, is_finished=is_finished, exchange_s=self.exchange_s)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Protocol
 
 from p2pcodistill.checkpoint.codec.reference import Reference
@@ -67,3 +68,18 @@ class Exchange(Protocol):
 
     def close(self) -> None:
         """Deliver everything published and reported, then end. Safe to call twice."""
+
+
+class MemberExchange(Exchange, Protocol):
+    """That of a member of a global model, who is also offered its own frames."""
+
+    @property
+    def folder(self) -> Path | None:
+        """Where rank 0 may keep temporary files. None in a simulation, which has neither files nor threads."""
+
+    def last_sent(self) -> Reference | None:
+        """Rank 0: what this site's newest frame decodes to. Only call this once the last snapshot that was published has
+        been offered; the next one moves the result in place."""
+
+    def forget(self, teacher: str) -> None:
+        """Free what the frames of `teacher` have decoded to."""

@@ -73,6 +73,9 @@ class RankExchange:
     """The `Exchange` of one rank, real or in virtual time. Whoever connects it to a node calls `greet`, and then `obey`
     from any thread. Only rank 0 has a `sender`."""
 
+    folder: Path | None = None
+    """See `MemberExchange`."""
+
     def __init__(
         self, sender: FrameSender | None, receiver: FrameReceiver, clock: Callable[[], float]
     ) -> None:
@@ -118,6 +121,14 @@ class RankExchange:
         """Read and decode a teacher's frames on the decoding thread; see `FrameReceiver.prepare` for what the caller must
         ensure."""
         return self._receiver.prepare(offer)
+
+    def last_sent(self) -> Reference | None:
+        """See `MemberExchange`."""
+        return None if self._sender is None else self._sender.reference
+
+    def forget(self, teacher: str) -> None:
+        """See `MemberExchange`."""
+        self._receiver.forget(teacher)
 
     def report(self, event: Event) -> None:
         """Send an event to the node. Ranks other than 0 drop it."""
@@ -227,6 +238,7 @@ class GroupExchange(RankExchange):
             self._frame_broadcast = FrameBroadcast(
                 None if is_global else node.group, node.link, max_frame_bytes
             )
+        self.folder = self._outbox
         send = self._link.send if self._link else None
         receiver = FrameReceiver(
             self._outbox,

@@ -141,6 +141,10 @@ class FrameReceiver:
         """
         return submit(self._thread, lambda: self._advance(offer))
 
+    def forget(self, teacher: str) -> None:
+        """Free the teacher's reference. Its next offer is decoded from the keyframe."""
+        self._thread.put(lambda: self._followers.pop(teacher, None))
+
     def close(self) -> None:
         """Finish what is being decoded and end the thread. Safe to call twice."""
         self._source.stop()

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from p2pcodistill.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.checkpoint.codec.rate import LinkBudget
+from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import NonFiniteError
@@ -79,6 +80,11 @@ class FrameSender:
             why = f"the encoder or the node was busy until step {snapshot.step}"
             self.report(SnapshotSkipped(skipped.step, "busy", why))
         self._thread.put(self._encode_next)
+
+    @property
+    def reference(self) -> Reference | None:
+        """What the receivers of the newest frame hold. The sending thread moves it while it encodes a snapshot."""
+        return self._encoder.reference
 
     def report(self, event: Event) -> None:
         """Send an event after everything handed over before it, but without waiting for the node to take a frame."""

@@ -42,6 +42,8 @@ class MemoryBoard:
 class _MemoryExchange:
     """One student's view of a board. Frames are encoded synchronously, and students get what these would decode to."""
 
+    folder = None
+
     def __init__(
         self,
         board: MemoryBoard,
@@ -82,6 +84,12 @@ class _MemoryExchange:
         future: Future[Reference] = Future()
         future.set_result(self._offered[offer.teacher])
         return future
+
+    def last_sent(self) -> Reference | None:
+        return self._encoder.reference
+
+    def forget(self, teacher: str) -> None:
+        pass
 
     def report(self, event: Event) -> None:
         self._on_event(event)

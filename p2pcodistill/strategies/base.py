@@ -302,6 +302,9 @@ class Exchanging(Teaching):
     def poll(self) -> None:
         """Called on every rank, again and again, while the site `is_held`."""
 
+    def close(self) -> None:
+        """Called before the exchange is closed: hand it what is still being worked on."""
+
     @property
     def stop_requested(self) -> bool:
         """Whether the ranks have agreed to stop."""
