@@ -21,6 +21,7 @@ class Row:
     at_least: float | None = None
     at_most: float | None = None
     equals: bool | int | None = None
+    headline: str = ""
 
     @property
     def bound(self) -> str:

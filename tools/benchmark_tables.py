@@ -3,7 +3,7 @@
 `python -m benchmarks --store NAME` stores a summary in `benchmarks/summaries/`. `benchmarks/rows.toml` has the words and the
 bound of each row, and no result. The page asks for what stands between two comments:
 
-    <!-- benchmarks: frames -->    a table of rows.toml, `flower-runs`, or `origins`
+    <!-- benchmarks: frames -->    a table of rows.toml, `headline`, `flower-runs`, or `origins`
     <!-- end of benchmarks -->
 """
 
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TypeAlias
 
@@ -19,7 +20,6 @@ from benchmarks.__main__ import BENCHMARKS
 from tools import blocks
 
 PAGE = Path(__file__).parent.parent / "benchmarks/RESULTS.md"
-NO_RECORD = "not on record"
 
 Summaries: TypeAlias = Mapping[str, Sequence[summary.Run]]
 
@@ -32,6 +32,9 @@ def stored() -> Summaries:
 def with_benchmarks(text: str, summaries: Summaries) -> str:
     """The text of the page, with the figures of these summaries."""
     worded, special = rows.tables(), {"origins": _origins, "flower-runs": _flower_runs}
+    worded["headline"] = [
+        replace(row, what=row.headline) for of in worded.values() for row in of if row.headline
+    ]
 
     def block(name: str) -> list[str]:
         return blocks.table(
@@ -42,8 +45,8 @@ def with_benchmarks(text: str, summaries: Summaries) -> str:
 
 
 def _rows(table: Sequence[rows.Row], summaries: Summaries) -> Iterator[list[str]]:
-    """A row with the benchmark and the commit stands above the figures of each run."""
-    yield ["what is measured", "bound", "measured"]
+    """The rows that have a figure. The first of each run names its benchmark and its commit."""
+    yield ["what is measured", "bound", "measured", "benchmark and commit"]
     sources = {
         figure: (name, run) for name, runs in summaries.items() for run in runs for figure in run.figures
     }
@@ -54,12 +57,10 @@ def _rows(table: Sequence[rows.Row], summaries: Summaries) -> Iterator[list[str]
             line = run.figures[row.figure]
             value = row.value_in(line)
         except KeyError:
-            yield [row.what, row.bound, NO_RECORD]
             continue
-        if run is not above:
-            yield [f"`{name}`, *at commit* {blocks.commits_as_code(run.commit)}", "", ""]
+        origin = "" if run is above else f"`{name}`, {blocks.commits_as_code(run.commit)}"
         figure = row.written(value, line.get("spread") if row.field == "value" else None)
-        yield [row.what, row.bound, figure if row.holds(value) else f"**{figure}**"]
+        yield [row.what, row.bound, figure if row.holds(value) else f"**{figure}**", origin]
         above = run
 
 

@@ -57,7 +57,7 @@ class Unit:
 
 _NATS = Unit("nats", factor=1, digits=3, is_share=False)
 _UNITS = {
-    "gap-closed": Unit("of the gap"),
+    "gap-closed": Unit("of its gain"),
     "steps-ratio": Unit("of the steps"),
     "seconds-ratio": Unit("of the time"),
     "churn-ratio": Unit("of the churn"),
@@ -93,11 +93,13 @@ def with_claims(text: str, summaries: Mapping[str, Summary]) -> str:
 
 
 def _claims(table: Mapping[str, Any], summaries: Mapping[str, Summary]) -> Iterator[list[str]]:
+    """A claim that its scenario's summary lacks has no row until the scenario has run again."""
     yield ["scenario", "claim", "compared with", "figure", "bound", "verdict"]
     for name, rows in table.items():
         scenario = load_scenario_table(FOLDER / f"{name}.toml")
         claims = {claim_key(claim): claim for claim in scenario["claims"]}
-        for number, (key, (words, compared)) in enumerate(rows.items()):
+        measured = {key: row for key, row in rows.items() if key in summaries[name].claims}
+        for number, (key, (words, compared)) in enumerate(measured.items()):
             claim, outcome = claims[key], summaries[name].claims[key]
             unit = _UNITS[claim.get("metric", claim["measure"])]
             yield [

@@ -40,8 +40,13 @@ def shown() -> str:
 
 def test_the_page_shows_the_summaries() -> None:
     assert page.PAGE.read_text() == shown(), "run `make docs`"
-    names = (*rows.tables(), "flower-runs", "origins")
+    names = (*rows.tables(), "headline", "flower-runs", "origins")
     assert [name for name in names if f"<!-- benchmarks: {name} -->" not in page.PAGE.read_text()] == []
+
+
+def test_the_page_begins_with_five_results() -> None:
+    first = page.PAGE.read_text().partition("\n## ")[0]
+    assert sum(f"| {row.headline} | {row.bound} | " in first for row in ROWS if row.headline) == 5
 
 
 def test_every_benchmark_has_a_summary_and_a_row() -> None:
@@ -109,14 +114,15 @@ def test_a_run_replaces_only_its_figures_and_a_miss_is_bold(
     program("print('other output'); print_figure('lost_gain', 0.251, '', on='', case=sys.argv[1])")
     assert runner.main(["--store", "faults", "flood", "--into", str(tmp_path)]) == 0
     assert sorted(name for run in summary.stored("faults") for name in run.figures) == sorted(before)
-    assert "`aaaaaaa` |  |  |\n| the gain that is lost with `flood` | at most 25% | **25.1%** |" in shown()
+    assert "| the gain that is lost with `flood` | at most 25% | **25.1%** | `faults`, `aaaaaaa` |" in shown()
     assert f"| `faults flood --into {tmp_path.name}` | written by its run | `aaaaaaa` | " in shown()
 
 
 def test_a_figure_that_the_same_command_no_longer_prints_is_dropped(program: Callable[[str], None]) -> None:
+    assert "| 95 to 102% |" in shown()
     program("print_figure('renamed', 1, '', on='')")
     assert runner.main(["--store", "cap"]) == 0
-    assert f"| 95 to 102% | {page.NO_RECORD} |" in shown()
+    assert "| 95 to 102% |" not in shown()
 
 
 @pytest.mark.parametrize(

@@ -41,13 +41,25 @@ def test_no_scenario_has_changed_since_its_summary() -> None:
 
 
 def test_every_claim_with_a_bound_has_a_row_whatever_its_verdict() -> None:
-    tables = [table for table in claims.tables().values() if "measure" not in table]
+    tables = [
+        table for name, table in claims.tables().items() if "measure" not in table and name != "headline"
+    ]
     rows = {name: rows for table in tables for name, rows in table.items()}
     for name in claims.stored():
         keys = {reproduce.claim_key(claim): claim for claim in scenario(name)["claims"]}
         assert len(keys) == len(scenario(name)["claims"]), f"two claims of {name} have the same key"
         judged = {key for key, claim in keys.items() if {"at_most", "at_least"} & claim.keys()}
         assert judged <= rows[name].keys(), name
+
+
+def test_every_row_is_a_sentence_with_a_figure() -> None:
+    cells = [line.split(" | ") for line in claims.PAGE.read_text().splitlines()]
+    verdicts = ("reproduced |", "contradicted |", "not at this scale |", "missed its bound |", "measured |")
+    rows = [row for row in cells if row[-1] in verdicts]
+    worded = [of for table in claims.tables().values() if "measure" not in table for of in table.items()]
+    summaries = claims.stored()
+    assert len(rows) == sum(key in summaries[name].claims for name, keys in worded for key in keys)
+    assert [row for row in rows if not row[1].endswith(".") or not row[3]] == []
 
 
 def test_settings_and_bounds_make_a_summary_stale_and_wording_does_not() -> None:
