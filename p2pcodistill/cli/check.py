@@ -17,7 +17,7 @@ from p2pcodistill.config.site import NodeConfig, PeerConfig, identity_file_of, r
 from p2pcodistill.config.strict import parse_or_list
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.standing import Standing, among_members
-from p2pcodistill.consortium.sum_terms import what_is_missed, what_is_summed
+from p2pcodistill.consortium.sum_terms import how_long, what_is_missed, what_is_summed
 from p2pcodistill.errors import AddressError, ConfigError, RunFolderError, UserError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL
@@ -175,8 +175,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         import_opacus()
         yield f"privacy: {require_ledger(plan.privacy).spent.in_words}"
     yield from (f"sums: {line}" for line in what_is_summed(config))
-    if (missed := what_is_missed(config)) is not None:
-        yield missed
+    yield from filter(None, (how_long(config), what_is_missed(config)))
     if config.job.listen is not None:
         yield f"launches nothing, and waits for a job at {config.job.listen}; --job-key writes the key that this needs"
     if not is_own and plan.task.exchanges_predictions:

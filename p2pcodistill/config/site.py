@@ -19,6 +19,7 @@ from p2pcodistill.config.codistillation import FramesConfig as FramesConfig
 from p2pcodistill.config.consortium import ConsortiumConfig, PublicIdentityText
 from p2pcodistill.config.departures import Departures
 from p2pcodistill.config.global_model import MAX_MEMBERS, GlobalModelConfig
+from p2pcodistill.config.length import choose_passes
 from p2pcodistill.config.privacy import PrivacyConfig, PrivacySpec, fit_to_privacy
 from p2pcodistill.config.proxy import check_proxy, check_rule
 from p2pcodistill.config.strict import (
@@ -181,6 +182,7 @@ class NodeConfig(StrictModel):
     _departures: Departures = PrivateAttr(Departures())
 
     _take_suggestions = model_validator(mode="after")(take_suggestions)
+    _choose_passes = model_validator(mode="after")(choose_passes)
     _check_sums = model_validator(mode="after")(check_sums)
     _fit_to_privacy = model_validator(mode="after")(fit_to_privacy)
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 from pydantic import Field
 
 from p2pcodistill.config.global_model import MAX_MEMBERS
+from p2pcodistill.config.length import usual_passes
 from p2pcodistill.config.strict import PositiveInt, StrictModel
 from p2pcodistill.config.tasks import DataSource
 from p2pcodistill.errors import ConfigError
@@ -40,12 +41,17 @@ def takes_head(task: DataSource) -> bool:
 
 def is_of_use(task: DataSource) -> bool:
     """Whether this task makes anything of `[sums]`."""
-    return takes_head(task) or (task.name == "table" and not getattr(task, "hidden_sizes", ()))
+    return takes_head(task) or is_regression(task) or usual_passes(task) > 0
+
+
+def is_regression(task: DataSource) -> bool:
+    """Whether this task is a table without a network."""
+    return task.name == "table" and not getattr(task, "hidden_sizes", ())
 
 
 def is_exact(task: DataSource, sums: SumsConfig | None) -> bool:
     """Whether this task is a regression that sums fit exactly: at a lone site, or as a global model."""
-    return sums is not None and task.name == "table" and is_of_use(task)
+    return sums is not None and is_regression(task)
 
 
 def has_head(config: NodeConfig) -> bool:

@@ -16,12 +16,19 @@ from p2pcodistill.config.strict import (
 )
 from p2pcodistill.errors import ConfigError
 
+MAX_PASSES = 10_000
+
 
 class TrainingConfig(StrictModel):
     """The reference training loop."""
 
     num_steps: NonNegativeInt = 2000
     """Length of the run in optimizer steps. With 0 and `[sums]`, a pretrained classifier only gets its head from sums."""
+    num_passes: Annotated[float, Field(ge=0, le=MAX_PASSES)] = 0.0
+    """With `[sums]`: make as many steps as the members need to read all their training rows this often, but at least
+    `num_steps`; 0: exactly `num_steps`, as always with `[privacy]`. If `num_steps` is not given, the default with `[sums]`
+    is 5 for pretrained classifiers and entities, 3 for chats, 1 for a pretrained language model, and 10 for new networks on
+    pictures or tables."""
     batch_size: PositiveInt = 32
     """Examples (documents, for the language model) per step and rank."""
     optimizer: Literal["adam", "sgd", "adagrad"] = "adam"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.sums import has_head, is_of_use, takes_head
+from p2pcodistill.config.sums import has_head, is_of_use, is_regression, takes_head
 
 
 def what_is_summed(config: NodeConfig) -> Iterator[str]:
@@ -23,8 +23,9 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
     elif config.task.name == "table":
         yield "the counts, means and deviations of its columns, in all and by class, and its categories: rare ones as hashes"
         yield "the loss, gradient and Hessian of a regression, also under priors on how far sites differ"
-    else:
-        yield "nothing for training"
+    if config.uses_task and config.training.num_steps:
+        by_steps = "if it trains by steps, " * is_regression(config.task)
+        yield f"{by_steps}its number of training rows, and how many a step reads"
     if config.uses_task:
         yield "a model's scores on its rows, if it runs `node --evaluate`"
     yield (
@@ -37,6 +38,17 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
     )
 
 
+def how_long(config: NodeConfig) -> str | None:
+    """How the length of the site's run is found; None if its file gives that."""
+    training = config.training
+    if not config.uses_task or not training.num_passes:
+        return None
+    return (
+        f"length: {training.num_passes:g} pass{'es' * (training.num_passes != 1)} over the training rows of all members, "
+        f"which are summed at the start, and at least {training.num_steps} steps; training.num_steps sets another"
+    )
+
+
 def what_is_missed(config: NodeConfig) -> str | None:
     """Why a site's file should have the table; None if it has it, or it would make no difference."""
     if (
@@ -46,9 +58,12 @@ def what_is_missed(config: NodeConfig) -> str | None:
         or not is_of_use(config.task)
     ):
         return None
-    gain = (
-        "the classifier's last layer starts at random, and takes many more steps to become good"
-        if takes_head(config.task)
-        else "a regression is trained by steps, and has neither exact coefficients nor standard errors"
-    )
+    if takes_head(config.task):
+        gain = "the classifier's last layer starts at random, and takes many more steps to become good"
+    elif is_regression(config.task):
+        gain = "a regression is trained by steps, and has neither exact coefficients nor standard errors"
+    elif "num_steps" in config.training.model_fields_set or not config.peers:
+        return None
+    else:
+        gain = f"the run has {config.training.num_steps} steps, however many rows the members have"
     return f"without the table [sums], {gain}: add it at all sites, for a new run"

@@ -58,6 +58,8 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
         )
     is_exact = described.task.name == "table" and history.state.num_steps is None  # its steps are sums
     num_steps = history.num_steps if described.group.script or is_exact else described.training.num_steps
+    if described.training.num_passes:
+        num_steps = history.state.num_steps or num_steps
     told = f"{described.name}: not finished, at step {step_in_words(history.num_steps, num_steps)}"
     kind = "codistilled" if len(described.members) > 1 else "alone"
     settings = settings_of(described.model_dump(mode="json", exclude={"name", "run", "members"}))

@@ -11,6 +11,10 @@ from p2pcodistill.errors import MalformedError
 from p2pcodistill.sums.records import MAX_PART_BYTES
 
 SLICE_BYTES = 512 << 10
+UNTIL_ENOUGH, UNTIL_OVERDUE, BRIEFLY, NO_WAIT = PATIENCES = "", "overdue", "brief", "none"
+"""How long the ranks wait if too few members are there for a total: without limit; as long as for a missing member; the
+same, but neither wait is longer than `rules.BRIEF_WAIT_S`; and not even for a total. Then they get an answer without
+members. The node goes on taking part, for the sake of those who come later."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +22,8 @@ class SumAsked:
     """rank -> node: add `data` to the `number`th sum of this `name`, or only get its total if `data` is empty.
 
     `form` is the tensor's type and shape in words. `among` has the names of those who may add, with spaces between them;
-    empty: all. A sum that `is_lasting` stays the same in later stages. A site that `is_private` says so.
+    empty: all. A sum that `is_lasting` stays the same in later stages. A site that `is_private` says so. See
+    `PATIENCES` for `patience`.
     """
 
     name: str
@@ -29,6 +34,7 @@ class SumAsked:
     is_private: bool
     data: bytes
     num_more_bytes: int = 0
+    patience: str = UNTIL_ENOUGH
 
 
 @dataclass(frozen=True, slots=True)

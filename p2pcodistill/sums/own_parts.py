@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 
 from p2pcodistill.identity import KEY_BYTES
 from p2pcodistill.sums import masks
-from p2pcodistill.sums.asking import SumAsked
+from p2pcodistill.sums.asking import BRIEFLY, SumAsked
 from p2pcodistill.sums.records import MAX_NUMBER, Entry, Part, Proposal, Record, Seat, SumId, Total, pieces_of
-from p2pcodistill.sums.rules import Rules
+from p2pcodistill.sums.rules import BRIEF_WAIT_S, Rules
 from p2pcodistill.sums.shelf import Own, Shelf
 from p2pcodistill.sums.spreading import Bodies
 from p2pcodistill.sums.tally import Tally
@@ -117,7 +117,12 @@ class OwnParts:
     def is_overdue(self, tally: Tally, now_s: float) -> bool:
         """Whether the wait is over. It lasts as long as pieces keep coming."""
         moved_s = [time_s for body in tally.bodies() if (time_s := self.bodies.moved_s(body)) is not None]
-        return now_s - max([tally.since_s, *moved_s]) >= self.rules.wait_s
+        return now_s - max([tally.since_s, *moved_s]) >= self.wait_s(tally)
+
+    def wait_s(self, tally: Tally) -> float:
+        """How long a missing member is awaited."""
+        is_brief = tally.asked is not None and tally.asked.patience == BRIEFLY
+        return min(self.rules.wait_s, BRIEF_WAIT_S) if is_brief else self.rules.wait_s
 
     def _begin(
         self, sum_id: SumId, tally: Tally, form: str, entered: set[str], missing: set[str], now_s: float
@@ -170,7 +175,7 @@ class OwnParts:
     ) -> SumAwaited | None:
         if tally.told is None and now_s - tally.since_s < QUIET_S:
             return None
-        return SumAwaited(sum_id.name, sorted(members), None if is_endless else self.rules.wait_s, [])
+        return SumAwaited(sum_id.name, sorted(members), None if is_endless else self.wait_s(tally), [])
 
 
 def _outvoted(sum_id: SumId, tally: Tally, form: str, among: set[str]) -> str | None:

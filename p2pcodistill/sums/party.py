@@ -19,7 +19,7 @@ from blake3 import blake3
 from p2pcodistill.errors import OversizedError, RefusedError, SignatureError
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.sums import masks
-from p2pcodistill.sums.asking import SumAnswered, SumAsked
+from p2pcodistill.sums.asking import NO_WAIT, UNTIL_ENOUGH, SumAnswered, SumAsked
 from p2pcodistill.sums.own_parts import OwnParts, changed_form, other_form
 from p2pcodistill.sums.records import (
     MAX_PART_BYTES,
@@ -225,6 +225,7 @@ class Party:
                 self._fail(asked, why)
                 return
             tally.asked, tally.since_s, tally.told = asked, now_s, None
+            tally.asked_s, tally.is_answered = now_s, asked.patience == NO_WAIT
             self._own.enter(sum_id, tally, asked)
 
     def drain(self, now_s: float) -> list[Action]:
@@ -336,26 +337,41 @@ class Party:
 
     def _take_part(self, sum_id: SumId, tally: Tally, asked: SumAsked, now_s: float) -> None:
         last_part = tally.parts.get(self._name)
-        match self._own.advance(sum_id, tally, asked, now_s):
+        outcome = self._own.advance(sum_id, tally, asked, now_s)
+        if tally.parts.get(self._name) != last_part:
+            tally.asked_s = now_s
+        match outcome:
             case Total() as total:
                 self._finish(sum_id, tally, total)
             case str(why):
                 tally.asked = None
                 self._fail(asked, why)
-            case SumAwaited() as wait:
-                elsewhere = [
-                    its.entries
-                    for key, its in self._open.items()
-                    if key.name == sum_id.name and key.scope != sum_id.scope
-                ]
-                wait = replace(
-                    wait, elsewhere=[name for name in wait.members if any(name in each for each in elsewhere)]
-                )
-                if wait != tally.told and (tally.told is None or not tally.parts):
-                    tally.told = wait
-                    self._actions.append(wait)
+            case SumAwaited() as wait if not tally.is_answered:
+                self._wait(sum_id, tally, asked, wait, now_s)
         if last_part not in (None, tally.parts.get(self._name)):
             self._prune()
+
+    def _wait(self, sum_id: SumId, tally: Tally, asked: SumAsked, wait: SumAwaited, now_s: float) -> None:
+        """Tell the user of a wait, or end it for the ranks if their patience is at its end."""
+        if wait.wait_s is None and asked.patience != UNTIL_ENOUGH:
+            wait_s = self._own.wait_s(tally)
+            if now_s - tally.asked_s >= wait_s or self._given_up.issuperset(wait.members):
+                tally.is_answered = True
+                self._actions.append(SumTaken(sum_id.name, sum_id.number, [], wait.members, 0))
+                self._actions.append(SumAnswered(asked.name, asked.number, absent=" ".join(wait.members)))
+                return
+            wait = replace(wait, wait_s=wait_s)
+        elsewhere = [
+            its.entries
+            for key, its in self._open.items()
+            if key.name == sum_id.name and key.scope != sum_id.scope
+        ]
+        wait = replace(
+            wait, elsewhere=[name for name in wait.members if any(name in each for each in elsewhere)]
+        )
+        if wait != tally.told and (tally.told is None or not tally.parts):
+            tally.told = wait
+            self._actions.append(wait)
 
     def _take_total(self, sum_id: SumId, tally: Tally, now_s: float) -> None:
         """Close the sum if another member has, and its numbers are here."""

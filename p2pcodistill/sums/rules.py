@@ -12,6 +12,7 @@ from p2pcodistill.config.sums import SumsConfig
 MAX_OPEN_SUMS = 32
 MIN_WAIT_S = 30.0
 """A sum cannot do without waiting, whatever `wait_s` is."""
+BRIEF_WAIT_S = 120.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.config.sums import SumsConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.sums import numbers as fixed_point
-from p2pcodistill.sums.asking import SumAnswered, SumAsked, SumLink
+from p2pcodistill.sums.asking import UNTIL_ENOUGH, SumAnswered, SumAsked, SumLink
 from p2pcodistill.sums.records import MAX_NUMBER, MAX_TEXT_CHARS, is_text
 
 POLL_S = 0.005
@@ -116,6 +116,7 @@ class Sums:
         number: int | None = None,
         adds_ranks: bool = False,
         is_lasting: bool = False,
+        patience: str = UNTIL_ENOUGH,
     ) -> Steps[Total]:
         """Add `tensor` to a sum across all members, without blocking: `total = yield from sums.add(...)`.
 
@@ -129,6 +130,7 @@ class Sums:
                 that is asked for again, as after a restart, has the total that it had before.
             adds_ranks: Whether the site's part is the sum of all ranks' tensors instead.
             is_lasting: Whether the total stays that of the first `global_model.stage`, instead of being summed anew.
+            patience: One of `asking.PATIENCES`. By default, the sum waits without limit while too few members are there.
 
         Returns:
             A generator that yields while it waits, and returns the `Total`: float64, float32 or int64, on the tensor's
@@ -165,7 +167,9 @@ class Sums:
         if among is not None and not among:
             return _at_once(Total(torch.zeros_like(part, device=tensor.device), ()))
         form, is_private = fixed_point.form_of(part), self._setup is not None and self._setup.is_private
-        asked = SumAsked(name, int(number), form, " ".join(among or ()), is_lasting, is_private, b"")
+        asked = SumAsked(
+            name, int(number), form, " ".join(among or ()), is_lasting, is_private, b"", 0, patience
+        )
         return self._receive(asked, self._ask(asked, part, num_rows), part, tensor.device)
 
     def wait(self, steps: Steps[_T]) -> _T:

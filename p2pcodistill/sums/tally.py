@@ -24,6 +24,10 @@ class Tally:
     """The peers that are known to have each record."""
     asked: SumAsked | None = None
     """What the site's ranks have asked, if they have."""
+    asked_s: float = 0.0
+    """When they did, or else when the site has last published a part."""
+    is_answered: bool = False
+    """Whether the ranks have gone on without a total."""
     own: Own | None = None
     told: object = None
     """What the user has been told of the wait."""

@@ -33,6 +33,24 @@ class SumTaken(Event):
     num_bytes: int
 
 
+@dataclass(frozen=True, slots=True)
+class LengthChosen(Event):
+    """The run has `num_steps`, in which the `num_rows` training rows of `num_sites` are read `num_passes` times."""
+
+    name: ClassVar[str] = "length-chosen"
+    num_steps: int
+    num_passes: float
+    num_rows: int
+    num_sites: int
+
+    @property
+    def in_words(self) -> str:
+        """For the user."""
+        whose = f"{self.num_sites} sites" if self.num_sites > 1 else "this site"
+        why = f": {self.num_passes:.1f} passes over the {self.num_rows} training rows of {whose}"
+        return f"makes {self.num_steps} steps{why if self.num_rows else ', since no rows are counted'}"
+
+
 def sum_in_words(event: SumAwaited | SumTaken) -> str | None:
     """What a site tells its user; None if there is nothing to say."""
     if isinstance(event, SumTaken):

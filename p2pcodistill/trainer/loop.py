@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.ema import MovingAverage
+from p2pcodistill.config.length import of_length
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.sums import takes_head
 from p2pcodistill.config.tasks import CustomTaskConfig
@@ -48,6 +49,7 @@ from p2pcodistill.trainer.ending import Ending
 from p2pcodistill.trainer.head import HeadStart
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.learner import Learner
+from p2pcodistill.trainer.length import choose_length, offer_rows, rows_and_batch
 from p2pcodistill.trainer.meter import Meter
 from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_step
 from p2pcodistill.trainer.private import make_private
@@ -113,6 +115,8 @@ class Training:
         checkpoint = load_fitting(self._checkpoints, self._model)
         if checkpoint is not None and spec.group.device == "auto":
             require_same_device(checkpoint.shared["device"], device)
+        if checkpoint is not None and config.num_passes:
+            self._take_length(checkpoint.shared.get("num_steps", config.num_steps))
         self._private = (
             None if spec.privacy is None else make_private(self._task, spec.task, self._model, spec.privacy)
         )
@@ -124,7 +128,7 @@ class Training:
             optimizer=self._optimizer,
             weight=self.num_examples,
             class_counts=None if getattr(spec.task, "balances_classes", False) else self._offers.class_counts,
-            num_steps=config.num_steps,
+            num_steps=self._config.num_steps,
             private=self._private,
             shared=self._offers.shared,
             teacher_models={
@@ -147,7 +151,8 @@ class Training:
         self.seeks_members = self._codistiller.has_global_model
         """Whether training still waits for the other members of the global model, and for their contributions."""
         is_fresh = checkpoint is None and not self.seeks_start
-        self._fitting = head.take(self._codistiller) if head is not None and is_fresh else None
+        head = head if is_fresh else None
+        self._preparing = self._prepare(head) if head is not None or self._config.num_passes else None
         if not config.num_steps:  # nothing but sums leaves the site
             self.seeks_members, self._codistiller.own_model_share = False, 0.0
         self._ending = Ending(learner, self._codistiller, is_lead=self.is_lead)
@@ -172,7 +177,7 @@ class Training:
             self.begin()
             while self.is_under_way:
                 self.advance()
-                if self.seeks_head or self.seeks_start or self.seeks_mean or self.seeks_members:
+                if self.seeks_sums or self.seeks_start or self.seeks_mean or self.seeks_members:
                     time.sleep(SEEK_INTERVAL_S)
             self.end()
             if afterwards is not None and not self._codistiller.stop_requested:
@@ -219,19 +224,21 @@ class Training:
         self._meter.add(loss, None)
 
     @property
-    def seeks_head(self) -> bool:
-        """Whether training still waits for the sums from which the model's last layer is computed."""
-        return self._fitting is not None
+    def seeks_sums(self) -> bool:
+        """Whether training still waits for the sums from which the model's last layer or the run's length follow."""
+        return self._preparing is not None
 
     @property
     def is_under_way(self) -> bool:
         """Whether `advance` has more to do: training has not ended, and the ranks have not agreed to stop."""
         is_over = self._step >= self._config.num_steps and not (self.seeks_mean or self.seeks_members)
-        return (self.seeks_head or not is_over) and not self._codistiller.stop_requested
+        return (self.seeks_sums or not is_over) and not self._codistiller.stop_requested
 
     def begin(self) -> None:
         """Do what comes before the first update. `run` is this, then `advance` while training `is_under_way`, then `end`."""
-        if self.seeks_head or self.seeks_members:
+        if not self.seeks_sums:
+            self._offer_rows()
+        if (self.seeks_sums and not self.seeks_start) or self.seeks_members:
             self._report_start()
             return
         if self._step >= self._config.num_steps:
@@ -257,8 +264,9 @@ class Training:
         While training waits for a teacher's checkpoint to start from, or after the last update for their last ones, this
         looks for these instead.
         """
-        if self._fitting is not None:
-            self._seek_head(self._fitting)
+        if self._preparing is not None:
+            if next(self._preparing, True):
+                self._preparing = None
             return
         if self.seeks_members and not self._seek_members():
             return
@@ -272,13 +280,31 @@ class Training:
         self.update()
         self.conclude_step()
 
-    def _seek_head(self, fitting: Steps[Head]) -> None:
-        try:
-            next(fitting)
+    def _prepare(self, head: HeadStart | None) -> Steps[None]:
+        """The sums before the first step. The length comes last: the head has brought the members together by then."""
+        if head is not None:
+            self._take_head((yield from head.take(self._codistiller)))
+        if not self._config.num_passes:
+            self._offer_rows()
             return
-        except StopIteration as end:
-            head: Head = end.value
-        self._fitting = None
+        self._take_length((yield from choose_length(self._codistiller, self._spec, self._rows_and_batch)))
+        if (exchanging := self._codistiller.exchanging) is not None:
+            exchanging.describe_site(num_steps=self._config.num_steps)
+        self._meter = Meter(self._clock, self._codistiller.exchange_s)
+
+    def _offer_rows(self) -> None:
+        if self._codistiller.sums.config is not None and self._config.num_steps:
+            offer_rows(self._codistiller, self._rows_and_batch)
+
+    @property
+    def _rows_and_batch(self) -> tuple[int, int]:
+        return rows_and_batch(self._spec, self.num_examples, self._num_workers)
+
+    def _take_length(self, num_steps: int) -> None:
+        self._config = of_length(self._config, num_steps)
+        self._spec = self.learner.spec = self._spec.model_copy(update={"training": self._config})
+
+    def _take_head(self, head: Head) -> None:
         if not head.members and not self._config.num_steps:
             raise ConfigError(f"without a step, there is no model: {head.in_words}")
         assert self._offers.fine_tuning is not None, "the model is pretrained"
@@ -372,7 +398,7 @@ class Training:
         """Do what comes after the last update of this process."""
         self._save_checkpoint()
         lacks_model = self._codistiller.has_global_model and (self.seeks_mean or self.seeks_members)
-        finished = self._step >= self._config.num_steps and not (lacks_model or self.seeks_head)
+        finished = self._step >= self._config.num_steps and not (lacks_model or self.seeks_sums)
         exchange_s = self._codistiller.exchange_s
         self.report(TrainingEnded(self._step, finished, exchange_s, self._duration_s))
 
@@ -384,7 +410,7 @@ class Training:
         self.report(
             TrainingStarted(
                 self._step,
-                self._config.num_steps,
+                0 if self._config.num_passes else self._config.num_steps,
                 num_parameters,
                 self._num_workers,
                 self._device.type,
@@ -476,6 +502,7 @@ class Training:
             "average": None if self._average is None else self._average.state_dict(),
             "duration_s": self._duration_s,
             "device": self._device.type,
+            "num_steps": self._config.num_steps,
         }
         own = {
             "task": self._task.state_dict(),

@@ -76,7 +76,9 @@ def _changes(options: argparse.Namespace, config: NodeConfig, *, has_folder: boo
         raise ConfigError(
             "the privacy ledger fixes the steps of this run: leave out --steps, or begin another run"
         )
-    return {"global_model.stage": stage, "training.num_steps": options.steps}
+    has_passes = config.training.num_passes and "num_passes" in config.training.model_fields_set
+    exactly = {"training.num_passes": 0} if has_passes else {}
+    return {"global_model.stage": stage, "training.num_steps": options.steps, **exactly}
 
 
 def _with(table: Any, changes: dict[str, int]) -> dict[str, Any]:

@@ -63,12 +63,9 @@ text_column = "text"
 label_column = "label"
 classes = ["negative", "positive"]  # as in the table, in quotes (["0", "1"]); in the same order at all sites
 
-[training]
-num_steps = 300                     # of 16 texts each; raise it if you have more than a few thousand texts
-
 [global_model]                      # all sites end with the same model; remove it at all sites to keep one each
 
-[sums]                              # consent to masked sums, from which the classifier gets a good start
+[sums]                              # consent to masked sums, which give the classifier a good start, and the run its length
 """,
     "language-model": """
 [task]
@@ -76,6 +73,8 @@ pretrained = "distilbert/distilgpt2"   # the same at all sites; or a folder with
 data = ["letters/"]                 # stays at this site: text files, or tables with a text_column
 
 [global_model]                      # all sites end with the same model; remove it at all sites to keep one each
+
+[sums]                              # consent to masked sums, which give the run its length
 """,
     "script": """
 [group]

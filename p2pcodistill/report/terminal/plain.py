@@ -48,7 +48,7 @@ from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.telemetry.state.global_model import GLOBAL_MODEL_EVENTS, event_in_words
 from p2pcodistill.telemetry.state.site import SiteState, printable
-from p2pcodistill.telemetry.sum_events import SumAwaited, SumTaken, sum_in_words
+from p2pcodistill.telemetry.sum_events import LengthChosen, SumAwaited, SumTaken, sum_in_words
 from p2pcodistill.telemetry.training_events import (
     BaselineAdvanced,
     BaselineCompared,
@@ -232,6 +232,8 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return gain_in_words(progress)
         case EvaluatingStarted():
             return f"publishes what its teachers predict, until they have finished: {', '.join(progress.teachers)}"
+        case LengthChosen():
+            return event.in_words
         case SumAwaited() | SumTaken():
             return sum_in_words(event)
         case WorkerWarned():

@@ -13,7 +13,7 @@ import tomli_w
 
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import override, parse_model
-from p2pcodistill.config.sums import is_of_use, takes_head
+from p2pcodistill.config.sums import is_of_use, is_regression
 from p2pcodistill.config.table_format import TableFormat, simplified
 from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.errors import ConfigError, DataError
@@ -63,7 +63,7 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
         NodeConfig, {"name": "site", "global_model": {}, **tables}, source=str(comparison.file)
     )
     # A site's file, or a study with arms of its own, is compared as it is. An exact fit would disregard [training].
-    decided = {"global_model", *_OF_A_SCENARIO, *(() if takes_head(config.task) else ["training"])}
+    decided = {"global_model", *_OF_A_SCENARIO, *["training"] * is_regression(config.task)}
     if is_of_use(config.task) and decided.isdisjoint(file):
         tables.setdefault("sums", {})
     task = config.task.located_in(comparison.file.parent.absolute())

@@ -8,6 +8,7 @@ last node finishes, when one fails, on a signal, or after a bug. Nodes also die 
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 import shlex
 import signal
@@ -34,6 +35,7 @@ from p2pcodistill.simulation.files import (
 )
 from p2pcodistill.simulation.finished import FinishedJobs
 from p2pcodistill.simulation.jobs import Job, make_jobs, plan, startable
+from p2pcodistill.simulation.length import load_with_length
 from p2pcodistill.simulation.outcome import read_results, report
 from p2pcodistill.simulation.processes.job_run import JobRun
 from p2pcodistill.simulation.processes.namespaces import remove_leftovers, require_namespaces
@@ -134,13 +136,13 @@ class _Simulation:
 
     def _run(self) -> signal.Signals | None:
         folder = self._folder
-        scenario = load_scenario(folder / SCENARIO_FILE)
+        scenario = load_with_length(folder, self._stream)
         stages = {"": stage_of(self._planned(scenario), scenario)}
         if scenario.search is None:  # there was none, or its choice has been made
             progress = self._progress(stages)
         else:
             trials_folder = folder / SEARCH_FOLDER
-            trials = load_scenario(trials_folder / SCENARIO_FILE)
+            trials = load_with_length(trials_folder, io.StringIO())
             stages = {"search": stage_of(self._planned(trials), trials)} | stages
             progress = self._progress(stages)
             title = f"{scenario.title}: search"

@@ -13,6 +13,7 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.config.length import choose_passes
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupConfig, TrainingConfig
 from p2pcodistill.config.strict import NonNegativeInt, StrictModel, parse_model
 from p2pcodistill.config.sums import SumsConfig
@@ -104,6 +105,7 @@ class ScenarioConfig(StrictModel):
     """Statements about the arms, which the report compares with the results."""
 
     _take_suggestions = model_validator(mode="after")(take_suggestions)
+    _choose_passes = model_validator(mode="after")(choose_passes)
 
     @property
     def site_names(self) -> tuple[str, ...]:
@@ -206,6 +208,10 @@ class ScenarioConfig(StrictModel):
                 raise ConfigError(
                     f"the arm {arm.name!r}: {section}.{key} is decided by the simulation: remove it; {instead}"
                 )
+        if "num_passes" in arm.training:
+            raise ConfigError(
+                f"the arm {arm.name!r}: training.num_passes is for all arms: set it in [training], or give the arm num_steps"
+            )
         if "name" in arm.task:
             raise ConfigError(f"the arm {arm.name!r}: all arms have the same task; remove its task.name")
         if arm.num_sites is not None and arm.num_sites > len(self.sites):
@@ -220,7 +226,7 @@ class ScenarioConfig(StrictModel):
                 f"the arm {arm.name!r}: training.num_steps = 0 is for a head from sums: raise it, or add the table [sums]"
             )
         for fault in run.faults if self.synthetic is None else ():
-            if fault.at_step is not None and fault.at_step > num_steps:
+            if fault.at_step is not None and fault.at_step > num_steps and not run.training.num_passes:
                 raise ConfigError(
                     f"the fault {fault.kind!r} {fault.when} would never happen, because the arm {arm.name!r} trains for "
                     f"{num_steps} steps: choose an earlier step"

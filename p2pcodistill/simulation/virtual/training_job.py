@@ -43,12 +43,12 @@ class ReferenceStudent:
     @property
     def is_preparing(self) -> bool:
         """See `copies.Copies`. Without steps, the site never begins with the global model."""
-        return self._training.seeks_head or not self._has_steps
+        return self._training.seeks_sums or not self._has_steps
 
     def update(self) -> bool:
         """See `copies.Student`."""
         if self._training.is_under_way:
-            if self._stale is None or self._training.seeks_start or self._training.seeks_head:
+            if self._stale is None or self._training.seeks_start or self._training.seeks_sums:
                 self._training.advance()
             else:
                 self._stale.advance()

@@ -46,7 +46,7 @@ from p2pcodistill.telemetry.state.refusals import Refusals
 from p2pcodistill.telemetry.state.scores import ScoreState
 from p2pcodistill.telemetry.state.teachers import TeacherTracker
 from p2pcodistill.telemetry.state.totals import TrafficTotals
-from p2pcodistill.telemetry.sum_events import SumAwaited, SumTaken, sum_in_words
+from p2pcodistill.telemetry.sum_events import LengthChosen, SumAwaited, SumTaken, sum_in_words
 from p2pcodistill.telemetry.training_events import (
     BaselineAdvanced,
     BaselineCompared,
@@ -320,6 +320,8 @@ class SiteState:
                 self.has_joined = True
             case TaskDescribed():
                 self.facts = [*map(printable, event.facts)]
+            case LengthChosen():
+                self.num_steps = event.num_steps
             case SumAwaited():
                 self.sum_awaited = printable(sum_in_words(event) or "")
             case SumTaken():

@@ -23,7 +23,7 @@ OF_VERSION_3 = [
     "EventHappened record",
     "Stepping",
     "Left",
-    "SumAsked name number form among is_lasting is_private data num_more_bytes",
+    "SumAsked name number form among is_lasting is_private data num_more_bytes patience",
     "Welcome offers known revoked",
     "FrameOffered offer",
     "VersionKnown origin incarnation step age_s",

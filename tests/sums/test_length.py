@@ -1,0 +1,137 @@
+"""The length of a run, from a sum of the members' rows."""
+
+import io
+import json
+import random
+
+import pytest
+import tomli_w
+from tiny_models import write_rows
+
+from p2pcodistill.config.length import steps_for
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import parse_model
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.simulation.processes.run import simulate
+from p2pcodistill.simulation.scenario.faults import FaultConfig
+from p2pcodistill.simulation.virtual.specs import spec_of
+from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
+from p2pcodistill.telemetry.sum_events import LengthChosen, SumAwaited
+from p2pcodistill.telemetry.training_events import GlobalModelFinished, StepMeasured, TrainingEnded
+from p2pcodistill.topology.build import build_topology
+
+CLASSIFIER = {"name": "text-classification", "pretrained": "a/b", "classes": ["x", "y"], "data": ["t.csv"]}
+NETWORK = {"name": "table", "label_column": "label", "classes": ["0", "1"], "hidden_sizes": [16]}
+TRAINING = {"num_steps": 5, "num_passes": 2, "batch_size": 10, "checkpoint_interval_steps": 5}
+
+
+def config_of(task, **tables):
+    return parse_model(NodeConfig, {"name": "a", "task": task, **tables}, source="site.toml")
+
+
+def test_only_a_file_with_sums_and_no_length_derives_one():
+    assert config_of(CLASSIFIER).training.num_passes == 0
+    assert config_of(CLASSIFIER, sums={}, training={"num_steps": 300}).training.num_passes == 0
+    derived = config_of(CLASSIFIER, sums={}).training
+    assert [steps_for(derived, rows, 64, 15) for rows in (40, 3750, 3850, 8750)] == [300, 300, 315, 690]
+    with pytest.raises(ConfigError, match=r"add the table \[sums\]"):
+        config_of(CLASSIFIER, training={"num_passes": 3})
+
+
+def test_a_private_site_keeps_the_steps_that_its_noise_is_made_for():
+    tables = {"global_model": {}, "sums": {}, "privacy": {"epsilon": 3, "unit": "row", "num_units": 1000}}
+    for training in ({}, {"num_passes": 3}):
+        config = config_of(CLASSIFIER | {"held_out": ["v.csv"]}, training=training, **tables)
+        assert (config.training.num_steps, config.training.num_passes) == (100, 0)
+
+
+def table_of(folder, name, num_rows, noise=0.3, num_columns=2):
+    chance, rows = random.Random(name), []
+    for _ in range(num_rows):
+        row = {f"x{column}": chance.gauss() for column in range(num_columns)}
+        rows.append(row | {"label": int(row["x0"] + noise * chance.gauss() > 0)})
+    return str(write_rows(folder / f"{name}.jsonl", rows))
+
+
+def run(folder, sites, faults=(), *, num_held_out=40, task=NETWORK, **data):
+    """`sites` has the rows and the `[training]` of each. Returns their events, and when the last one has ended."""
+    specs, events = {}, {name: [] for name in sites}
+    for name, (num_rows, training) in sites.items():
+        files = {
+            "data": [table_of(folder, name, num_rows, **data)],
+            "held_out": [table_of(folder, f"{name}-held-out", num_held_out, **data)],
+        }
+        config = config_of(
+            task | files,
+            name=name,
+            training=training,
+            sums={},
+            global_model={"wait_s": 30, "own_model_share": 0},
+            codistillation={"exchange_interval_steps": 5},
+        )
+        tables = {"sums": config.sums, "global_model": config.global_model}
+        specs[name] = spec_of(config, folder / name).model_copy(update=tables)
+        specs[name].training_folder.mkdir(parents=True)
+    copies = Copies(
+        build_topology("full", list(sites)),
+        lambda name, join: ReferenceStudent(specs[name], join, clock=lambda: 0.0),
+        codistillation=config.codistillation,
+        step_time_s=1.0,
+        faults=[FaultConfig(kind=kind, sites=(site,), at_s=at_s) for kind, site, at_s in faults],
+        on_event=lambda _time_s, site, event: events[site].append(event),
+        **tables,
+    )
+    copies.run()
+    return events, copies.now_s
+
+
+def all_of(events, kind):
+    return [event for event in events if isinstance(event, kind)]
+
+
+def test_all_make_the_steps_that_follow_from_all_rows_also_after_a_kill_or_if_late(tmp_path):
+    sites = {"a": (200, TRAINING), "b": (30, TRAINING | {"batch_size": 5}), "late": (500, TRAINING)}
+    events, _ = run(tmp_path, sites, [("join", "late", 45.0), ("kill", "b", 62.0), ("restart", "b", 66.0)])
+    for told in events.values():
+        assert all_of(told, LengthChosen) == [LengthChosen(35, 35 * 15 / 230, 230, 2)]
+        assert all_of(told, GlobalModelFinished)[-1].steps == dict.fromkeys(sites, 35)
+        assert all_of(told, StepMeasured)[-1].learning_rate == pytest.approx(3e-3 / 35)
+
+
+def test_a_site_that_gives_its_length_keeps_it_and_lets_nobody_wait(tmp_path):
+    events, _ = run(tmp_path, {"a": (100, TRAINING), "b": (100, {"num_steps": 7, "batch_size": 10})})
+    assert all_of(events["a"], GlobalModelFinished)[-1].steps == {"a": 20, "b": 7}
+    assert not all_of(events["a"] + events["b"], SumAwaited)
+
+
+def test_a_site_that_stays_alone_goes_by_its_own_rows(tmp_path):
+    events, _ = run(tmp_path, {"a": (100, TRAINING), "b": (100, TRAINING)}, [("join", "b", 500.0)])
+    assert all_of(events["a"], LengthChosen) == [LengthChosen(20, 2.0, 100, 1)]
+    assert all_of(events["a"], SumAwaited)[0] == SumAwaited("length", ["b"], 30.0, [])
+    assert all_of(events["a"], TrainingEnded)[0].finished
+
+
+def test_all_arms_of_a_scenario_make_the_same_steps(tmp_path):
+    table = {
+        "name": "length",
+        "mode": "virtual",
+        "sites": [
+            {"name": name, "data": [table_of(tmp_path, name, rows)]} for name, rows in (("a", 30), ("b", 110))
+        ],
+        "data": {"held_out": [table_of(tmp_path, "held-out", 40)]},
+        "task": NETWORK,
+        "training": TRAINING,
+        "codistillation": {"exchange_interval_steps": 5},
+        "sums": {},
+        "arms": [{"name": kind, "kind": kind} for kind in ("alone", "fedavg", "global-model", "pooled")],
+    }
+    (path := tmp_path / "length.toml").write_text(tomli_w.dumps(table))
+    assert simulate(path, run_root=tmp_path / "runs", stream=io.StringIO()) == 0
+    ends = [
+        (record["step"], record["finished"])
+        for log in (tmp_path / "runs" / "latest").resolve().rglob("events.jsonl")
+        for record in map(json.loads, log.read_text().splitlines())
+        if record["event"] == TrainingEnded.name
+    ]
+    assert ends == [(15, True)] * 7
