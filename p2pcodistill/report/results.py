@@ -26,14 +26,23 @@ def write_summary(summary: Summary, folder: Path) -> None:
     )
 
 
-def tell(tables: Sequence[RenderableType], notes: Sequence[str], folder: Path, stream: TextIO) -> None:
-    """Print the tables, the notes, and the paths of the files.
+def tell(
+    tables: Sequence[RenderableType],
+    notes: Sequence[str],
+    folder: Path,
+    stream: TextIO,
+    *,
+    story: Sequence[str] = (),
+) -> None:
+    """Print the lines of the story, the tables, the notes, and the paths of the files.
 
-    On a terminal, notes are wrapped to fit; in pipes and files, each has one line.
+    On a terminal, lines and notes are wrapped to fit; in pipes and files, each has one line.
     """
     console = Console(file=stream)
     if not console.is_terminal:
         console.width = max(console.width, _MIN_PIPED_WIDTH)
+    for line in ("", *story, "") if story else ():
+        console.print(Text(escaped(line)), soft_wrap=not console.is_terminal)
     console.print(*tables)
     for note in notes:
         console.print(Text(escaped(note)), soft_wrap=not console.is_terminal)

@@ -44,24 +44,30 @@ def headline(summary: Summary) -> str:
         sentences.append(
             f"Pooling the data gained nothing here{''.join(without)}, so there was no gap to close."
         )
+    return " ".join([*sentences, *_details(summary, with_time=True)])
+
+
+def _details(summary: Summary, *, with_time: bool) -> list[str]:
+    """Sentences on the steps, the time and the bytes that the sites took."""
+    sentences, losses = [], summary["final_val_loss"]
     if summary["steps_to_baseline_loss_ratio"] is not None:
         steps = _with_spread(summary, "steps_to_baseline_loss_ratio", 1, 2)
         sentences.append(f"The lone sites' best loss is reached after {steps} of their steps.")
     elif losses["codistilled"] is not None and losses["alone"] is not None:
         under = " under every seed" if len(summary["by_seed"]) > 1 else ""
         sentences.append(f"The lone sites' best loss is not reached{under}.")
-    if summary["seconds_ratio_vs_alone"] is not None:
+    if with_time and summary["seconds_ratio_vs_alone"] is not None:
         seconds = _with_spread(summary, "seconds_ratio_vs_alone", 1, 2)
         sentences.append(f"Training took {seconds} times as long as alone.")
     if (ratio := summary["bytes_vs_fp16_ratio"]) is not None:
         if is_smaller(ratio):
             shown = _with_spread(summary, "bytes_vs_fp16_ratio", 1, 1)
-            sentences.append(f"Checkpoints were {shown} times smaller than raw fp16.")
+            sentences.append(f"Checkpoints were {shown} times smaller than plain 16-bit weights.")
         else:
-            sentences.append(f"Checkpoints took {1 / ratio:.1f} times the bytes of raw fp16.")
+            sentences.append(f"Checkpoints were {_no_smaller(ratio)} plain 16-bit weights.")
     if (num_seeds := len(summary["by_seed"])) > 1:
         sentences.append(f"Each figure is the mean of {num_seeds} seeds, ± half their range.")
-    return " ".join(sentences)
+    return sentences
 
 
 def _who(kind: Kind, summary: Summary) -> str:
@@ -100,10 +106,10 @@ def _gap_sentence(summary: Summary) -> str:
     is_global = summary.get("has_global_model")
     method, sites = ("the global model", "members") if is_global else ("codistillation", "codistilled sites")
     if summary["gap_closed_ratio"] < 0:
-        return f"{method.capitalize()} was worse than being alone: no part of the gap is closed."
+        return f"{method.capitalize()} was worse than being alone."
     gap = _with_spread(summary, "gap_closed_ratio", 100, 0)
     of_what = " in loss" if summary["final_metric"]["codistilled"] is not None else ""
-    told = f"{gap}% of the gap{of_what} between alone and pooled is closed, without moving a byte of training data."
+    told = f"{method.capitalize()} gains {gap}% as much{of_what} over lone sites as pooling the data does."
     if has_pooled_read_less(summary):
         passes = summary["data_passes"]
         told += (
@@ -134,9 +140,12 @@ def is_smaller(ratio: float) -> bool:
 
 def against_fp16(ratio: float) -> str:
     """Compares checkpoints that are `ratio` times smaller than raw fp16 with it, in words."""
-    if is_smaller(ratio):
-        return f"{ratio:.1f} times smaller than fp16"
-    return f"{1 / ratio:.1f} times the bytes of fp16"
+    size = f"{ratio:.1f} times smaller than" if is_smaller(ratio) else _no_smaller(ratio)
+    return f"checkpoints {size} 16-bit weights"
+
+
+def _no_smaller(ratio: float) -> str:
+    return f"{1 / ratio - 1:.0%} larger than" if is_smaller(1 / ratio) else "as large as"
 
 
 ABSENT = "–"
@@ -167,8 +176,8 @@ def byte_count(num_bytes: int) -> str:
     return decimal(num_bytes).replace("bytes", "B") if num_bytes else ABSENT
 
 
-def table(summary: Summary) -> FittedTable:
-    """A line per arm and site; the headline is the caption."""
+def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
+    """A line per arm and site. The caption is the headline, or if the table `follows_story`, what that has left out."""
     rows = [
         (arm, site, values, index == 0)
         for arm in summary["arms"]
@@ -186,7 +195,9 @@ def table(summary: Summary) -> FittedTable:
         Column(
             f"held-out\n{summary['loss_unit']}", [number(values["final_val_loss"], 3) for values in sites]
         ),
-        Column("lone\nloss at", [percent(of["steps_to_baseline_loss_ratio"]) for of in sites], leaves=8),
+        Column(
+            "steps to\nmatch alone", [percent(of["steps_to_baseline_loss_ratio"]) for of in sites], leaves=8
+        ),
         Column(
             "contri-\nbutions" if summary.get("has_global_model") else "swaps",
             [str(of["num_teacher_swaps"] or ABSENT) for of in sites],
@@ -210,9 +221,13 @@ def table(summary: Summary) -> FittedTable:
             0, Column("arm", [arm["name"] if is_first else "" for arm, _, _, is_first in rows], is_text=True)
         )
     mark = "" if all(of["finished"] for of in sites) else "* did not finish. "
+    caption = headline(summary)
+    if follows_story:
+        gap = [] if summary["gap_closed_ratio"] is None else [_gap_sentence(summary)]
+        caption = " ".join([*gap, *_details(summary, with_time=False)])
     return FittedTable(
         f"{summary['scenario']}: {summary['num_steps']} steps",
         columns,
-        caption=mark + headline(summary),
+        caption=mark + caption,
         ends=frozenset(start - 1 for start in starts),
     )

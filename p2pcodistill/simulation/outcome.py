@@ -15,6 +15,7 @@ from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.recorded import loss_unit_of_task
 from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, tell, write_summary
+from p2pcodistill.report.story import story
 from p2pcodistill.report.summary import Summary, summarise
 from p2pcodistill.report.table import table
 from p2pcodistill.report.terminal.columns import FittedTable
@@ -120,10 +121,11 @@ def _report_training(
             *trials,
         ]
         _write_result(out, scenario.title, comparison or table(summary), facts)
-    tables: list[RenderableType] = [table(summary)]
+    told = [] if missing else story(summary)
+    tables: list[RenderableType] = [table(summary, follows_story=bool(told))]
     if comparison is not None:
         tables = [arms_table(comparison), *([claims_table(comparison)] if comparison.settled else [])]
-    tell(tables, [*missing, *remarks], out, stream)
+    tell(tables, [*missing, *remarks], out, stream, story=told)
 
 
 def _first_codistilled(scenario: ScenarioConfig, arms: Sequence[ArmResult]) -> ArmConfig | None:

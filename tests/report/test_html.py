@@ -121,10 +121,10 @@ def test_the_page_of_a_single_site_shows_what_is_known_and_nothing_else(make_arm
     )
     page = Page((tmp_path / "report.html").read_text(encoding="utf-8"))
     assert "fewer bytes sent than with all-reduce117×" in page.text
-    assert "the bytes of raw fp16 for checkpoints1.0×" in page.text
+    assert "as large checkpoints as plain 16-bit weights1.0×" in page.text
     assert "The site's configuration" in page.text and "The scenario file" not in page.text
     assert "all-reduce of fp32 gradients" in page.text
-    assert not any(word in page.text for word in ("lone loss", "gap closed", "worst site", "dashed"))
+    assert not any(word in page.text for word in ("match alone", "gap closed", "worst site", "dashed"))
 
 
 def test_a_lone_site_is_compared_with_nothing(make_arms, write):

@@ -143,9 +143,9 @@ def test_what_was_learnt_from_is_compared_with_fp16_as_in_the_report():
 
 
 def test_checkpoints_that_took_more_than_fp16_are_not_called_smaller():
-    assert against_fp16(20.04) == "20.0 times smaller than fp16"
-    assert against_fp16(0.5) == "2.0 times the bytes of fp16"
-    assert against_fp16(1.04) == "1.0 times the bytes of fp16"
+    assert against_fp16(20.04) == "checkpoints 20.0 times smaller than 16-bit weights"
+    assert against_fp16(1 / 1.2) == "checkpoints 20% larger than 16-bit weights"
+    assert against_fp16(1.04) == "checkpoints as large as 16-bit weights"
 
 
 def test_refusals_are_counted_and_the_last_is_kept():
@@ -246,7 +246,7 @@ def test_describe_says_what_is_known_and_nothing_else():
     )
     assert describe(progress) == (
         "training, step 60/100, loss 1.250, held-out 1.500, tokyo 0 steps stale, 1/1 peers, "
-        "sent 1.6 MB, received 800.0 kB, 18.0 times smaller than fp16, 10.0 steps/s, 0:04 left"
+        "sent 1.6 MB, received 800.0 kB, checkpoints 18.0 times smaller than 16-bit weights, 10.0 steps/s, 0:04 left"
     )
 
 

@@ -206,7 +206,7 @@ def test_several_seeds_give_mean_and_half_the_range():
         "mean": pytest.approx(0.7),
         "half_range": pytest.approx(0.1),
     }
-    assert "70 ± 10% of the gap" in headline(summary)
+    assert "gains 70 ± 10% as much" in headline(summary)
     assert "mean of 2 seeds" in headline(summary)
 
 
@@ -216,7 +216,7 @@ def test_a_seed_with_a_small_gap_counts_for_little():
     summary = summarise("pair", arms, 100)
     assert summary["gap_closed_ratio"] == pytest.approx(0.82 / 1.1)
     assert summary["gap_closed_ratio"] == summary["over_seeds"]["gap_closed_ratio"]["mean"]
-    assert "75 ± 30% of the gap" in headline(summary)
+    assert "gains 75 ± 30% as much" in headline(summary)
     assert headline(summary).endswith("Each figure is the mean of 2 seeds, ± half their range.")
 
 
@@ -314,7 +314,7 @@ def test_what_travelled_is_compared_with_fp16():
     assert summarise("pair", arms, 100)["bytes_vs_fp16_ratio"] == pytest.approx(4)
     assert "Checkpoints were 4.0 times smaller" in headline(summarise("pair", arms, 100))
     tokyo.fetched["berlin"].num_bytes = 780
-    assert "Checkpoints took 2.0 times the bytes of raw fp16." in headline(summarise("pair", arms, 100))
+    assert "Checkpoints were 100% larger than plain 16-bit weights." in headline(summarise("pair", arms, 100))
 
 
 def test_arms_of_one_kind_are_not_averaged_and_the_first_is_compared():

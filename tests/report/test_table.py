@@ -8,6 +8,7 @@ from rich.console import Console
 from rich.text import Text
 
 from p2pcodistill.report.results import tell
+from p2pcodistill.report.story import story
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.table import headline, table
 
@@ -15,10 +16,43 @@ from p2pcodistill.report.table import headline, table
 def test_the_headline_of_a_good_run(make_arms):
     assert headline(summarise("pair", make_arms(), 2000)) == (
         "The final held-out loss, in nats/byte, is 1.485 for codistilled sites, 1.601 for lone sites, 1.479 for one site "
-        "with all data pooled. 95% of the gap between alone and pooled is closed, without moving a byte of training data. "
+        "with all data pooled. Codistillation gains 95% as much over lone sites as pooling the data does. "
         "The lone sites' best loss is reached after 0.63 of their steps. Training took 1.33 times as long as "
-        "alone. Checkpoints took 1.0 times the bytes of raw fp16."
+        "alone. Checkpoints were as large as plain 16-bit weights."
     )
+
+
+def test_three_plain_lines_come_before_the_table_which_does_not_repeat_them(make_arms, tmp_path):
+    summary, stream = summarise("pair", make_arms(), 2000), io.StringIO()
+    tell([table(summary, follows_story=True)], [], tmp_path, stream, story=story(summary))
+    _, *lines, _, title = stream.getvalue().splitlines()[:6]
+    assert lines == [
+        "Learning from each other, the sites' loss is 1.485; alone, it is 1.601. Lower is better.",
+        "One site with everybody's data reaches 1.479.",
+        "A site kept its data, sent 64.5 MB, and trained 1.3 times as long as alone.",
+    ]
+    assert title.strip() == "pair: 2000 steps"
+    assert stream.getvalue().count("1.485") == 1 and "gains 95% as much" in stream.getvalue()
+
+
+def test_the_story_of_a_classifier_is_about_its_accuracy_and_admits_an_unfair_comparison(make_arms):
+    metrics = {
+        "codistilled": {"accuracy": 0.9, "data_passes": 5},
+        "alone": {"accuracy": 0.8},
+        "pooled": {"accuracy": 0.925, "data_passes": 2.5},
+    }
+    assert story(summarise("pair", make_arms(metrics=metrics), 2000))[:2] == [
+        "Learning from each other, the sites' accuracy is 90.0%; alone, it is 80.0%.",
+        "One site with everybody's data reaches 92.5%, but has read it less often.",
+    ]
+
+
+def test_there_is_no_story_if_an_arm_is_missing_unfinished_or_one_of_several(make_arms):
+    arms = make_arms()
+    assert story(summarise("pair", arms[:2], 2000)) == []
+    assert story(summarise("pair", [replace(arms[0], name="averaged"), *arms], 2000)) == []
+    arms[1].sites["tokyo"].finished, arms[1].sites["tokyo"].evaluations = False, []
+    assert story(summarise("pair", arms, 2000)) == []
 
 
 def test_the_headline_of_nothing():
@@ -50,7 +84,7 @@ def test_a_narrow_terminal_goes_without_the_least_important_columns(make_arms, w
     heading = next(line for line in lines if "site" in line)
     assert max(map(len, lines)) <= width
     assert not any(word in heading for word in gone)
-    assert "sent" in heading and "loss at" in heading
+    assert "sent" in heading and "match alone" in heading
     row = next(line for line in lines if "codistilled " in line)
     assert "berlin" in row and "1.473" in row and "64.5 MB" in row
 
@@ -119,7 +153,7 @@ def test_a_classifier_leads_with_its_accuracy(make_arms):
         "The final held-out accuracy is 90.0% for codistilled sites, 80.0% for lone sites, 92.5% for one site with all "
         "data pooled. The final held-out loss"
     )
-    assert "95% of the gap in loss" in headline(summary)
+    assert "gains 95% as much in loss" in headline(summary)
     row = next(line for line in rendered(summary, 60) if "berlin" in line)
     assert row.split()[:4] == ["codistilled", "berlin", "90.0%", "1.473"]
 

@@ -142,8 +142,8 @@ def _transport_tiles(summary: Summary) -> list[dict[str, str]]:
         ),
         _factor(
             summary["bytes_vs_fp16_ratio"],
-            "smaller checkpoints than raw fp16",
-            "the bytes of raw fp16 for checkpoints",
+            "smaller checkpoints than plain 16-bit weights",
+            "as large checkpoints as plain 16-bit weights",
         ),
         {
             "value": percent(summary["worst_exchange_stall_ratio"], 2),
@@ -194,7 +194,7 @@ def _training_figures(values: Mapping[str, Any], summary: Summary) -> dict[str, 
         "calibration error": percent(values["metrics"].get("calibration_error"), 1),
         "steps": str(values["num_steps"]) + ("" if values["finished"] else " (not finished)"),
         "data passes": number(values["data_passes"], 2),
-        "lone loss reached at": percent(values["steps_to_baseline_loss_ratio"]),
+        "steps to match alone": percent(values["steps_to_baseline_loss_ratio"]),
         "steps/s": number(values["steps_per_s"], 1),
     }
 
