@@ -93,7 +93,9 @@ def load_model(options: argparse.Namespace) -> SavedModel:
 
 def _tell_of_local_base(config: TaskConfig, path: Path, assignments: Sequence[str]) -> None:
     """Adapters that were trained on a folder's model remember where that is. Away from their run, they may be another's."""
-    base = Path(getattr(config, "pretrained", None) or "")
+    from p2pcodistill.config.tasks.common_keys import pretrained_of
+
+    base = Path(pretrained_of(config) or "")
     is_chosen = any(each.partition("=")[0].strip() == "task.pretrained" for each in assignments)
     is_at_home = RunPaths(path.absolute().parent).training.is_dir()
     if base.is_absolute() and (path / "adapter_config.json").is_file() and not (is_chosen or is_at_home):

@@ -11,6 +11,7 @@ from pydantic import Field, model_validator
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.strict import PositiveFloat, PositiveInt, StrictModel, with_defaults
 from p2pcodistill.config.table_format import simplified
+from p2pcodistill.config.tasks.common_keys import ReadsTables
 from p2pcodistill.config.tasks.fine_tuning import SequenceTaskConfig
 from p2pcodistill.config.tasks.images import ImagesConfig
 from p2pcodistill.config.tasks.table import TableConfig
@@ -149,7 +150,7 @@ def fit_to_privacy(config: NodeConfig) -> NodeConfig:
     tables["global_model"] = without_private_paths(config.global_model, privacy.num_units)
     if config.uses_task:
         tables["privacy"] = with_defaults(privacy, _TASK_DEFAULTS.get(config.task.name, {}))
-    if config.uses_task and privacy.unit_column and hasattr(config.task, "group_column"):
+    if config.uses_task and privacy.unit_column and isinstance(config.task, ReadsTables):
         tables["task"] = with_defaults(config.task, {"group_column": privacy.unit_column})
     if why := next(_uncovered(config, privacy), None):
         raise ConfigError(f"with [privacy], {why}")

@@ -9,6 +9,7 @@ from typing import Any
 from p2pcodistill.config.cards import FIELDS, FIGURES
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.sums import is_exact
+from p2pcodistill.config.tasks.common_keys import pretrained_of
 from p2pcodistill.consortium.members import fingerprint
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.sum_terms import what_is_summed
@@ -48,7 +49,7 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
             f"{', '.join(map(str, own)) or 'the data that comes with the task'}; no row leaves this site",
         )
         if name := run_file.settings.get("task", {}).get("pretrained"):
-            is_own = getattr(config.task, "pretrained", name) != name
+            is_own = pretrained_of(config.task) not in (None, name)
             yield (
                 "loads",
                 "its own copy of the model"
@@ -116,7 +117,7 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
     if config.uses_task and config.global_model is not None and is_exact(config.task, config.sums):
         yield "nothing but its parts of the sums below, unless a member has [privacy]; then all train by steps, and it sends"
     yield "the weights that it trains, which can reveal something of its data"
-    if config.uses_task and getattr(config.task, "measured_columns", ()) != ():
+    if config.uses_task and config.task.measured_columns != ():
         yield "the mean, standard deviation and share of gaps of its numeric columns, unless task.scales has them"
         yield "hashes of the frequent categories in its other columns, unless task.categories lists them"
     if (global_model := config.global_model) is not None:

@@ -26,7 +26,7 @@ from __future__ import annotations
 import hashlib
 import random
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 import torch
@@ -65,6 +65,19 @@ class Student(Protocol):
         """Make one update, which ends with a call of `Codistiller.step`. Returns False after the last one."""
 
 
+@runtime_checkable
+class PreparingStudent(Protocol):
+    """A student that computes the start of a global model from sums."""
+
+    @property
+    def is_preparing(self) -> bool:
+        """Whether it is still at that. Until then, it is called although its site is held."""
+
+
+def _is_preparing(student: Student | None) -> bool:
+    return isinstance(student, PreparingStudent) and student.is_preparing
+
+
 MakeStudent = Callable[[str, Join], Student]
 """(site, join) -> the student of that site. It has to call `join(model)` once, which returns its codistiller.
 
@@ -86,7 +99,7 @@ class Copies:
     With `global_model`, students train one. Nothing waits in virtual time: while its site is held, a student is not called.
     Its last update calls `Codistiller.finish`, and its model is the global one when `run` returns. With `sums`, a
     student may advance a generator of `Codistiller.sums` in each update. One that does so to compute the global model's
-    start sets `is_preparing` until then.
+    start is a `PreparingStudent`.
 
     Each student has its own random states of Python, torch and its model's device, derived from `settings.seed` and its
     site's name.
@@ -391,7 +404,7 @@ class _TrainingRanks:
     def _advance(self, student: Student) -> None:
         restore_random_states(self._random_states, self._device)
         codistiller = self._codistiller
-        is_preparing = getattr(student, "is_preparing", False) and not self._has_updated_last
+        is_preparing = _is_preparing(student) and not self._has_updated_last
         if codistiller is not None and not is_preparing:
             codistiller.poll()
         if is_preparing or not (self._has_updated_last or (codistiller is not None and codistiller.is_held)):
@@ -399,11 +412,7 @@ class _TrainingRanks:
         self._random_states = random_states(self._device)
         if codistiller is not None and not codistiller.is_held:
             self._last_reason = ""
-        is_held = (
-            codistiller is not None
-            and codistiller.is_held
-            and not getattr(self.student, "is_preparing", False)
-        )
+        is_held = codistiller is not None and codistiller.is_held and not _is_preparing(self.student)
         if not self._has_updated_last or is_held:
             self._wait()
             return

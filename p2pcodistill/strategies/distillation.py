@@ -17,6 +17,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context, Teaching
 from p2pcodistill.strategies.checks.dry_run import dry_run
 from p2pcodistill.strategies.checks.inference import Inference
+from p2pcodistill.strategies.offers import TakesShare
 from p2pcodistill.teachers.bank import map_tensors
 from p2pcodistill.teachers.batch_checks import keep_sound
 from p2pcodistill.teachers.outputs import Outputs
@@ -65,15 +66,11 @@ class _Batch(NamedTuple):
 
     @classmethod
     def of(cls, logits: Tensor, inputs: Any, targets: Any, mask: Tensor | None, share: float) -> _Batch:
-        """The first `share` of a batch, always the same number of rows: teachers may carry a state for each.
-
-        Inputs whose rows are not those of the logits have a method `take_share(share)`. It returns the first `share` of
-        them, and how many of the first rows of logits belong to that.
-        """
+        """The first `share` of a batch, always the same number of rows: teachers may carry a state for each."""
         uncut = None
         if share < 1:
             num_rows = len(logits)
-            if hasattr(inputs, "take_share"):
+            if isinstance(inputs, TakesShare):
                 inputs, num_taken = inputs.take_share(share)
             else:
                 num_taken = max(1, round(num_rows * share))

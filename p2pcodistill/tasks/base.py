@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks import TaskConfig
+from p2pcodistill.config.tasks.common_keys import TakesPretrained
 from p2pcodistill.tasks.fine_tuning.hub import kept_commit
 from p2pcodistill.tasks.folder import offered
 from p2pcodistill.tasks.model_folder import describe_model
@@ -102,9 +103,9 @@ class FineTuning:
 
 def pinned(spec: GroupSpec, *, may_write: bool = False) -> GroupSpec:
     """`spec` with its pretrained model, if it has one, at the commit of the run's first start."""
-    if (pretrained := getattr(spec.task, "pretrained", None)) is None:
+    if not isinstance(spec.task, TakesPretrained) or spec.task.pretrained is None:
         return spec
-    revision = getattr(spec.task, "revision", "main")
+    pretrained, revision = spec.task.pretrained, spec.task.revision
     commit = kept_commit(pretrained, revision, spec.training_folder, may_write=may_write)
     return spec.model_copy(update={"task": spec.task.model_copy(update={"revision": commit or revision})})
 

@@ -5,14 +5,33 @@ from __future__ import annotations
 import numbers
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 
 from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import FineTuning, Task
 from p2pcodistill.teachers.part import Published
+
+
+class IndexedTask(Task, Protocol):
+    """A built-in task whose training examples can be read in any order, as private training needs."""
+
+    num_examples: int
+    groups: Sequence[Any]
+    """The value of `group_column` for each example."""
+
+    def read_batch(self, indices_B: Tensor) -> tuple[Any, Any]:
+        """Like `next_batch`, for these examples."""
+
+
+class ClassifyingTask(IndexedTask, Protocol):
+    """One whose model can get its head from sums."""
+
+    labels_N: Tensor
+    """The class of each training example."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +51,10 @@ class Offers:
     """The site's training examples, which are its weight in the global model."""
     class_counts: Sequence[float] | None = None
     """How many of these each class has."""
+    lengths_N: Tensor | None = None
+    """The length of each of these. Where the order is free, batches then have like lengths and need little padding."""
+    origins: Sequence[int] | None = None
+    """The row that each of these comes from, if the task cuts rows into several examples."""
     row_losses: Callable[[nn.Module], RowLosses] | None = None
     """The loss of a model in eval mode on each validation example, if that does not follow from `predict`."""
     doubt_convergence: Callable[[nn.Module], str | None] | None = None
@@ -56,9 +79,17 @@ class Offers:
             num_held_out=None if num_held_out is None else int(num_held_out),
             num_examples=None if num_examples is None else float(num_examples),
             class_counts=getattr(task, "class_counts", None),
+            lengths_N=offered("lengths_N", Tensor),
+            origins=getattr(task, "origins", None),
             row_losses=row_losses if callable(row_losses := getattr(task, "row_losses", None)) else None,
             doubt_convergence=doubt if callable(doubt := getattr(task, "doubt_convergence", None)) else None,
         )
+
+    def by_length(self, num_examples: int) -> Tensor:
+        """The indices of the training examples, the shortest first if they have lengths."""
+        if self.lengths_N is None:
+            return torch.arange(num_examples, device="cpu")
+        return self.lengths_N.argsort(stable=True)
 
     def meaning(self, task: Task, *, is_custom: bool) -> dict[str, Any]:
         """The keywords of `join` that say what the outputs of `task` mean, and how the gate judges them."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from typing import Protocol, runtime_checkable
 
-from torch import nn
+from torch import Tensor, nn
 
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 
@@ -15,11 +16,19 @@ _COLUMNS = re.compile(r"columns_[0-9a-f]{16}")
 _logger = logging.getLogger("p2pcodistill")
 
 
+@runtime_checkable
+class NoticesChanges(Protocol):
+    """A model that keeps statistics of its columns."""
+
+    def changes_since(self, saved: Mapping[str, Tensor]) -> list[str]:
+        """Warnings about columns that meant something else when this state was saved."""
+
+
 def load_fitting(checkpoints: TrainingCheckpoints, model: nn.Module) -> TrainingCheckpoint | None:
     """On every rank: the checkpoint from which `model` goes on; None if there is none.
 
-    Checkpoints of a model with other columns are set aside, with a warning. If the model has `changes_since`, which takes
-    the saved state, its warnings are logged. Raises like `TrainingCheckpoints.load`.
+    Checkpoints of a model with other columns are set aside, with a warning. The warnings of one that `NoticesChanges` are
+    logged. Raises like `TrainingCheckpoints.load`.
     """
     if (checkpoint := checkpoints.load()) is None:
         return None
@@ -34,8 +43,8 @@ def load_fitting(checkpoints: TrainingCheckpoints, model: nn.Module) -> Training
             folder,
         )
         return None
-    if now and (changes_since := getattr(model, "changes_since", None)) is not None:
-        for warning in changes_since(saved):
+    if now and isinstance(model, NoticesChanges):
+        for warning in model.changes_since(saved):
             _logger.warning("%s", warning)
     return checkpoint
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterator
-from typing import Any
+from typing import cast
 
 import torch
 from torch import Tensor, nn
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.sums.head import Batch, Head, LastLayer, Rows, fit_head
 from p2pcodistill.sums.summing import Steps, Sums
+from p2pcodistill.tasks.offers import ClassifyingTask
 from p2pcodistill.trainer.learner import Learner
 
 
@@ -36,18 +37,19 @@ class HeadStart:
     def fit(self, sums: Sums, rows: Rows) -> Steps[Head]:
         """Give the model the head that follows from `rows` and `sums`. Without steps, each stage has a new one."""
         spec = self._learner.spec
-        balances = getattr(spec.task, "balances_classes", False)
         return fit_head(
-            sums, self.layer, rows, is_lasting=spec.training.num_steps > 0, balances_classes=balances
+            sums,
+            self.layer,
+            rows,
+            is_lasting=spec.training.num_steps > 0,
+            balances_classes=spec.task.is_balanced,
         )
 
 
 def rows_of(learner: Learner, model: nn.Module, rank: int = 0, num_ranks: int = 1) -> Rows:
     """A rank's share of the training rows of `learner`, as `model` sees them."""
-    task: Any = learner.task
-    lengths_N = getattr(task, "lengths_N", None)  # batches of like lengths need little padding
-    order_N = torch.arange(len(task.labels_N)) if lengths_N is None else lengths_N.argsort(stable=True)
-    own_N = order_N[rank::num_ranks]
+    task = cast(ClassifyingTask, learner.task)
+    own_N = learner.offers.by_length(len(task.labels_N))[rank::num_ranks]
 
     def batches() -> Iterator[Batch]:
         # Without gradients, twice as many rows fit as in a step.
@@ -59,6 +61,6 @@ def rows_of(learner: Learner, model: nn.Module, rank: int = 0, num_ranks: int = 
 
 def _logits(learner: Learner, model: nn.Module, indices_B: Tensor) -> Tensor:
     """In float32 at all sites, whatever precision they train in."""
-    task: Any = learner.task
+    task = cast(ClassifyingTask, learner.task)
     logits_BK: Tensor = task.forward(model, task.read_batch(indices_B)[0], None)[0]
     return logits_BK

@@ -3,35 +3,36 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import cast
 
-import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.config.privacy import PrivacySpec
 from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.privacy.training import PrivateTraining
+from p2pcodistill.tasks.base import Task
 from p2pcodistill.tasks.guesses import refuse_guesses
+from p2pcodistill.tasks.offers import IndexedTask, Offers
 from p2pcodistill.teachers.criterion import IGNORED_CLASS
 
 
-def make_private(task: Any, config: TaskConfig, model: nn.Module, spec: PrivacySpec) -> PrivateTraining:
-    """The private training of a `task` that has `read_batch(indices)` and `groups`, the unit of each training example. If
-    it cuts a row into several examples, `origins` has the row of each. Raises DataError."""
+def make_private(task: Task, config: TaskConfig, model: nn.Module, spec: PrivacySpec) -> PrivateTraining:
+    """The private training of `task`, whose `groups` are the units if there is a `unit_column`. Raises DataError."""
     refuse_guesses(config, config.data)
-    # Rows are numbered by their length, if they have one, so that the parts of a batch need little padding.
-    order_N = getattr(task, "lengths_N", torch.zeros(task.num_examples, device="cpu")).argsort(stable=True)
+    offers, indexed = Offers.of(task), cast(IndexedTask, task)
+    order_N = offers.by_length(indexed.num_examples)
 
     def losses(rows_B: Tensor) -> Tensor:
-        inputs, targets = task.read_batch(order_N[rows_B])
+        inputs, targets = indexed.read_batch(order_N[rows_B])
         logits = task.forward(model, inputs, None)[0].float()
-        return _losses_of(logits, targets, getattr(task, "outputs", "classes"))
+        return _losses_of(logits, targets, offers.outputs or "classes")
 
     are_rows = spec.plan.unit_column is None
-    if are_rows and not hasattr(task, "origins"):
-        return PrivateTraining(losses, num_rows=task.num_examples, untrained=_untrained(model))
-    owners = task.origins if are_rows else task.groups
+    if are_rows and offers.origins is None:
+        return PrivateTraining(losses, num_rows=indexed.num_examples, untrained=_untrained(model))
+    owners = offers.origins if are_rows else indexed.groups
+    assert owners is not None
     units = [owners[row] for row in order_N.tolist()]
     return PrivateTraining(losses, units=units, units_are_rows=are_rows, untrained=_untrained(model))
 

@@ -136,6 +136,22 @@ class DataSource(StrictModel):
         """Whether all sites start from the same weights, as they do with a pretrained model."""
         return False
 
+    @property
+    def is_balanced(self) -> bool:
+        """Whether the model is to predict as if all classes were equally frequent."""
+        return False
+
+    @property
+    def exact_keys(self) -> list[str]:
+        """The keys in use that only an exact fit from sums can follow, and training by steps cannot."""
+        return []
+
+    @property
+    def measured_columns(self) -> tuple[str, ...] | None:
+        """The columns whose type, categories or scale follow from the data; None if even the columns do. If there are none,
+        the model depends on the data only through its gradients."""
+        return ()
+
     def suggested(self) -> Mapping[str, Mapping[str, Any]]:
         """By table, values for keys that the user leaves out, where the usual defaults do not suit this task."""
         return {}

@@ -94,7 +94,7 @@ class TableConfig(DataSource):
 
     @property
     def exact_keys(self) -> list[str]:
-        """The keys in use that only an exact fit from sums can follow, and training by steps cannot."""
+        """See `DataSource`."""
         is_used = {
             "time_column": self.time_column is not None,
             "family": self.family == "poisson",
@@ -121,8 +121,7 @@ class TableConfig(DataSource):
 
     @property
     def measured_columns(self) -> tuple[str, ...] | None:
-        """The columns whose type, categories or scale follow from the data; None if even the columns do. If there are none,
-        the model depends on the data only through its gradients."""
+        """See `DataSource`."""
         if not self.features:
             return None
         listed = [*self.scales, *(name for name, values in self.categories.items() if values)]

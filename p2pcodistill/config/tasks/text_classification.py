@@ -73,6 +73,11 @@ class TextClassificationConfig(DataSource):
         """See `DataSource`."""
         return True
 
+    @property
+    def is_balanced(self) -> bool:
+        """See `DataSource`."""
+        return self.balances_classes
+
     def suggested(self) -> Mapping[str, Mapping[str, Any]]:
         """See `DataSource`."""
         tables = for_fine_tuning(self.adapter_rank)

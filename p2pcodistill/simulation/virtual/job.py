@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from p2pcodistill.config.tasks.common_keys import pretrained_of
 from p2pcodistill.errors import UserError
 from p2pcodistill.group.orphans import die_with_parent
 from p2pcodistill.simulation.faults import impostor_of
@@ -68,7 +69,7 @@ def _import_libraries(scenario: ScenarioConfig) -> None:
     torch.optim.SGD([torch.zeros(1)])
     importlib.import_module("p2pcodistill.simulation.virtual.training_job")
     # PEFT may import libraries that initialise CUDA, which no fork can use afterwards.
-    if getattr(scenario.task, "pretrained", None) and not torch.cuda.device_count():
+    if pretrained_of(scenario.task) and not torch.cuda.device_count():
         with contextlib.suppress(ImportError):  # the job says what to install
             importlib.import_module("peft")
 
