@@ -125,6 +125,7 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.cli.evaluate_together import evaluating, print_evaluation, require_evaluable
         from p2pcodistill.node import Node
         from p2pcodistill.node.process import RESTARTING
+        from p2pcodistill.report.convergence import convergence_in_words
         from p2pcodistill.report.terminal.live import make_view
         from p2pcodistill.tasks.data_summary import overview_of
         from p2pcodistill.tasks.preflight import require_own_data
@@ -162,6 +163,9 @@ def _node(options: argparse.Namespace) -> int:
         if outcome.reason == "finished":
             for told in tell_endings(config.name, node.state):
                 print(f"p2pcodistill: {told}", file=sys.stderr)
+            if (judged := node.state.convergence) is not None:
+                told = convergence_in_words(judged, str(options.file or "FILE"))
+                print(f"p2pcodistill: {escaped(told)}", file=sys.stderr)
             if options.describe:
                 print_table_one(node.run_folder)
         folder, here = node.run_folder, Path.cwd()

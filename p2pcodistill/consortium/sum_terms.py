@@ -26,6 +26,7 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
     if config.uses_task and config.training.num_steps:
         by_steps = "if it trains by steps, " * is_regression(config.task)
         yield f"{by_steps}its number of training rows, and how many a step reads"
+        yield f"{by_steps}its number of validation rows, and their loss at five points of the run, with its variance"
     if config.uses_task:
         yield "a model's scores on its rows, if it runs `node --evaluate`"
     yield (

@@ -10,6 +10,7 @@ from typing import Any
 from rich.filesize import decimal
 
 from p2pcodistill.report.arms import KINDS, ArmResult
+from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words
 from p2pcodistill.telemetry.state.ending import tell_endings
@@ -29,6 +30,7 @@ def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
             found += [f"{told}." for told in tell_endings(name, history.state)]
             found += [f"{name} {told}" for told in _on_training(history, summary["num_steps"])]
             found += [f"{name} {told}" for told in _on_exchange(history)]
+    found += convergence_of_arms(arms, is_simulated=summary["is_compared"])
     with_baseline = [of["seed"] for of in summary["by_seed"] if of["final_val_loss"]["alone"] is not None]
     for arm in summary["arms"]:
         has_baseline = arm["kind"] == "codistilled" and arm["seed"] in with_baseline

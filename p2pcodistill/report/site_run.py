@@ -10,6 +10,7 @@ from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.node.plan import RunDescription
 from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.federation import overview_lines, read_overview
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.notes import step_in_words
@@ -116,4 +117,9 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     ]
     if len(overview.members) > 1 or overview.outcome:
         print(*overview_lines(overview), sep="\n", end="\n\n", file=stream)
-    tell([table(summary)], [*run.unfinished, *endings], out, stream)
+    tell(
+        [table(summary)],
+        [*run.unfinished, *endings, *convergence_of_arms(run.results, is_simulated=False)],
+        out,
+        stream,
+    )

@@ -12,6 +12,7 @@ from rich.console import RenderableType
 from p2pcodistill.errors import GroupError, RunFolderError
 from p2pcodistill.files.atomic import write_whole
 from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms
+from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.recorded import loss_unit_of_task
 from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, tell, write_summary
@@ -125,7 +126,7 @@ def _report_training(
     tables: list[RenderableType] = [table(summary, follows_story=bool(told))]
     if comparison is not None:
         tables = [arms_table(comparison), *([claims_table(comparison)] if comparison.settled else [])]
-    tell(tables, [*missing, *remarks], out, stream, story=told)
+    tell(tables, [*missing, *remarks, *convergence_of_arms(arms)], out, stream, story=told)
 
 
 def _first_codistilled(scenario: ScenarioConfig, arms: Sequence[ArmResult]) -> ArmConfig | None:

@@ -51,6 +51,22 @@ class LengthChosen(Event):
         return f"makes {self.num_steps} steps{why if self.num_rows else ', since no rows are counted'}"
 
 
+@dataclass(frozen=True, slots=True)
+class ConvergenceJudged(Event):
+    """On `num_rows` validation rows of `num_sites`, the model had these `losses` at these `steps`, the last of which is the
+    end. The `verdict` is `improving`, `level`, `overfitted` or `unclear`. `stage` is that of the global model; 0 without
+    one. A run that `has_head` began with a head from sums."""
+
+    name: ClassVar[str] = "convergence-judged"
+    verdict: str
+    steps: list[int]
+    losses: list[float]
+    num_rows: int
+    num_sites: int
+    stage: int
+    has_head: bool
+
+
 def sum_in_words(event: SumAwaited | SumTaken) -> str | None:
     """What a site tells its user; None if there is nothing to say."""
     if isinstance(event, SumTaken):

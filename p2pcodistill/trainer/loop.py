@@ -10,6 +10,7 @@ resume is just as complete, but cuDNN may compute different last bits.
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Callable, Mapping
 
@@ -44,6 +45,7 @@ from p2pcodistill.telemetry.training_events import (
     TrainingStarted,
 )
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
+from p2pcodistill.trainer.convergence import Convergence
 from p2pcodistill.trainer.corrected_data import load_fitting
 from p2pcodistill.trainer.ending import Ending
 from p2pcodistill.trainer.head import HeadStart
@@ -152,7 +154,7 @@ class Training:
         """Whether training still waits for the other members of the global model, and for their contributions."""
         is_fresh = checkpoint is None and not self.seeks_start
         head = head if is_fresh else None
-        self._preparing = self._prepare(head) if head is not None or self._config.num_passes else None
+        self._summing = self._prepare(head) if head is not None or self._config.num_passes else None
         if not config.num_steps:  # nothing but sums leaves the site
             self.seeks_members, self._codistiller.own_model_share = False, 0.0
         self._ending = Ending(learner, self._codistiller, is_lead=self.is_lead)
@@ -225,8 +227,8 @@ class Training:
 
     @property
     def seeks_sums(self) -> bool:
-        """Whether training still waits for the sums from which the model's last layer or the run's length follow."""
-        return self._preparing is not None
+        """Whether training waits for sums: those of its head and its length, or at the end that of the validation loss."""
+        return self._summing is not None
 
     @property
     def is_under_way(self) -> bool:
@@ -264,9 +266,9 @@ class Training:
         While training waits for a teacher's checkpoint to start from, or after the last update for their last ones, this
         looks for these instead.
         """
-        if self._preparing is not None:
-            if next(self._preparing, True):
-                self._preparing = None
+        if self._summing is not None:
+            if next(self._summing, True):
+                self._summing = None
             return
         if self.seeks_members and not self._seek_members():
             return
@@ -276,6 +278,8 @@ class Training:
         if self.seeks_start:
             self._seek_start()
             return
+        if (convergence := self._convergence) is not None:
+            convergence.before_step(self._step, self.kept_model)
         self.compute_gradient()
         self.update()
         self.conclude_step()
@@ -353,6 +357,15 @@ class Training:
                 self._saved_step = 0  # the checkpoint has other weights
             self._evaluate()
             self._save_results()
+        if self._codistiller.has_global_model and (convergence := self._convergence) is not None:
+            self._summing = (
+                None if self._codistiller.stop_requested else convergence.judge_together(self.model)
+            )
+
+    @functools.cached_property
+    def _convergence(self) -> Convergence | None:
+        """Only with `[sums]`. It is first needed once the length is known."""
+        return None if self._codistiller.sums.config is None else Convergence(self.learner, self._codistiller)
 
     def note_replacement(self) -> None:
         """An arm has given the model other weights, which are no step of this training: its average begins anew."""
@@ -374,6 +387,8 @@ class Training:
             self._evaluate()
         if is_last and not self._codistiller.has_global_model:
             self._save_results()
+            if self._convergence is not None:
+                self._convergence.judge_alone(self.kept_model)
         if is_last or (self._step % config.checkpoint_interval_steps == 0 and self._may_save()):
             self._save_checkpoint()
         self.seeks_mean = is_last and (self._may_take_mean or self._codistiller.has_global_model)

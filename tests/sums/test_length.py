@@ -3,7 +3,9 @@
 import io
 import json
 import random
+import re
 
+import numpy as np
 import pytest
 import tomli_w
 from tiny_models import write_rows
@@ -12,13 +14,16 @@ from p2pcodistill.config.length import steps_for
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.metrics.convergence import Curve
+from p2pcodistill.metrics.paired import RowLosses
+from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
-from p2pcodistill.telemetry.sum_events import LengthChosen, SumAwaited
-from p2pcodistill.telemetry.training_events import GlobalModelFinished, StepMeasured, TrainingEnded
+from p2pcodistill.telemetry.sum_events import ConvergenceJudged, LengthChosen, SumAwaited
+from p2pcodistill.telemetry.training_events import Evaluated, GlobalModelFinished, StepMeasured, TrainingEnded
 from p2pcodistill.topology.build import build_topology
 
 CLASSIFIER = {"name": "text-classification", "pretrained": "a/b", "classes": ["x", "y"], "data": ["t.csv"]}
@@ -135,3 +140,50 @@ def test_all_arms_of_a_scenario_make_the_same_steps(tmp_path):
         if record["event"] == TrainingEnded.name
     ]
     assert ends == [(15, True)] * 7
+
+
+def steps_of(num_steps, learning_rate):
+    return {"num_steps": num_steps, "batch_size": 20, "learning_rate": learning_rate}
+
+
+@pytest.mark.parametrize(
+    ("verdict", "num_rows", "training", "data", "advice"),
+    [
+        ("improving", 200, steps_of(40, 2e-2), {}, "p2pcodistill continue a.toml"),
+        (
+            "overfitted",
+            20,
+            steps_of(40, 5e-2),
+            {"noise": 1.0, "num_columns": 8},
+            "training.num_steps = 10",
+        ),
+        ("level", 200, steps_of(40, 1e-6), {}, "is 0.[67]"),
+    ],
+)
+def test_the_end_says_whether_the_run_was_too_short_or_too_long(
+    tmp_path, verdict, num_rows, training, data, advice
+):
+    events, _ = run(tmp_path, dict.fromkeys("ab", (num_rows, training)), num_held_out=150, **data)
+    (judged,), (other,) = (all_of(told, ConvergenceJudged) for told in events.values())
+    assert judged == other and (judged.verdict, judged.num_rows, judged.num_sites) == (verdict, 300, 2)
+    last_losses = [all_of(told, Evaluated)[-1].val_loss for told in events.values()]
+    assert judged.losses[-1] == pytest.approx(sum(last_losses) / 2, rel=1e-4)
+    assert judged.steps == [0, 10, 20, 30, 40]
+    assert re.search(advice, convergence_in_words(judged, "a.toml"))
+
+
+def test_a_restart_keeps_the_measured_losses_and_a_member_that_is_gone_is_not_awaited(tmp_path):
+    faults = [("kill", "b", 26.0), ("restart", "b", 29.0), ("kill", "gone", 8.0), ("restart", "gone", 400.0)]
+    events, _ = run(tmp_path, dict.fromkeys(("a", "b", "gone"), (100, steps_of(40, 2e-2))), faults)
+    for name in "ab":
+        assert all_of(events[name], ConvergenceJudged)[0].num_sites == 2
+        assert not [wait for wait in all_of(events[name], SumAwaited) if "gone" in wait.members]
+    assert all_of(events["gone"], TrainingEnded)[-1].finished
+
+
+def test_a_change_within_the_noise_of_the_rows_gets_no_verdict():
+    chance = np.random.default_rng(0)
+    for num_rows, verdict in ((20, "unclear"), (2000, "improving")):
+        noise_N = chance.normal(size=num_rows)
+        earlier = RowLosses(1.1 + noise_N - noise_N.mean())
+        assert Curve.of([*[earlier] * 4, RowLosses(np.ones(num_rows))]).judge() == verdict

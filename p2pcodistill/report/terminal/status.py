@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from p2pcodistill.errors import RunFolderError
+from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.link_words import link_sentence
 from p2pcodistill.report.table import byte_count, number
 from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words, wait_in_words
@@ -172,6 +173,8 @@ class SiteStatus:
         yield "loss", f"{number(state.loss, 3)}, held-out {number(state.val_loss, 3)}"
         if metric := main_metric_in_words(state):
             yield "metric", metric
+        if state.convergence is not None:
+            yield "length", convergence_in_words(state.convergence)
         if gain := gain_in_words(state):
             yield "gain", gain
         if advice := advice_in_words(state):

@@ -46,7 +46,13 @@ from p2pcodistill.telemetry.state.refusals import Refusals
 from p2pcodistill.telemetry.state.scores import ScoreState
 from p2pcodistill.telemetry.state.teachers import TeacherTracker
 from p2pcodistill.telemetry.state.totals import TrafficTotals
-from p2pcodistill.telemetry.sum_events import LengthChosen, SumAwaited, SumTaken, sum_in_words
+from p2pcodistill.telemetry.sum_events import (
+    ConvergenceJudged,
+    LengthChosen,
+    SumAwaited,
+    SumTaken,
+    sum_in_words,
+)
 from p2pcodistill.telemetry.training_events import (
     BaselineAdvanced,
     BaselineCompared,
@@ -168,6 +174,7 @@ class SiteState:
     privacy: PrivacySpent | None = None
     """None unless the site trains one."""
     has_summed: bool = False
+    convergence: ConvergenceJudged | None = None
     sum_awaited: str | None = None
     """For whom a sum waits, in words; None if none does."""
     num_published: int = 0
@@ -320,6 +327,8 @@ class SiteState:
                 self.has_joined = True
             case TaskDescribed():
                 self.facts = [*map(printable, event.facts)]
+            case ConvergenceJudged():
+                self.convergence = event if len(event.steps) == len(event.losses) > 1 else None
             case LengthChosen():
                 self.num_steps = event.num_steps
             case SumAwaited():
@@ -342,7 +351,7 @@ class SiteState:
             case StartAwaited():
                 self.state = "joining"
             case TrainingStarted():
-                self.state = "training"
+                self.state, self.convergence = "training", None
                 self.step, self.num_steps = event.start_step, event.num_steps or None
                 self._smooth_step_s = None
             case TrainingEnded():
