@@ -116,7 +116,9 @@ def _write_run(options: argparse.Namespace) -> None:
         raise ConfigError(f"{existing[0]} exists already: give another folder, or remove the file")
     table = _whole_table(options, run)
     told = table.pop("consortium", {})
-    config = parse_model(NodeConfig, table, source=source)
+    # Keys of a table, such as `penalty`, may need the sums that are only added below.
+    is_table = isinstance(table.get("task"), dict) and table["task"].get("name") == "table"
+    config = parse_model(NodeConfig, ({"sums": {}} if is_table else {}) | table, source=source)
     require_not_over(config)
     is_suited = "task" in table and config.task.starts_alike and not config.task.exchanges_predictions
     if is_suited and not options.no_global_model:
