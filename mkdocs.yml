@@ -48,6 +48,7 @@ nav:
   - How-to guides:
       - how-to/from-flower.md
       - how-to/compare.md
+      - how-to/notebooks.md
       - how-to/sizing.md
       - how-to/tasks.md
       - how-to/tables.md

@@ -21,6 +21,9 @@ if TYPE_CHECKING:
     from p2pcodistill.config.site import CodistillationConfig as CodistillationConfig
     from p2pcodistill.group.evaluating import evaluate_teachers as evaluate_teachers
     from p2pcodistill.group.joining import join as join
+    from p2pcodistill.notebook import compare as compare
+    from p2pcodistill.notebook import load_model as load_model
+    from p2pcodistill.notebook import run_site as run_site
     from p2pcodistill.privacy.training import PrivateTraining as PrivateTraining
     from p2pcodistill.strategies.base import Strategy as Strategy
     from p2pcodistill.strategies.shared_examples import Shared as Shared
@@ -37,9 +40,12 @@ _HOMES = {
     "PrivateTraining": "p2pcodistill.privacy.training",
     "Shared": "p2pcodistill.strategies.shared_examples",
     "Strategy": "p2pcodistill.strategies.base",
+    "compare": "p2pcodistill.notebook",
     "evaluate_teachers": "p2pcodistill.group.evaluating",
     "join": "p2pcodistill.group.joining",
+    "load_model": "p2pcodistill.notebook",
     "load_table_model": "p2pcodistill.tasks.table.saved",
+    "run_site": "p2pcodistill.notebook",
 }
 
 __all__ = [
@@ -50,9 +56,12 @@ __all__ = [
     "Shared",
     "Strategy",
     "__version__",
+    "compare",
     "evaluate_teachers",
     "join",
+    "load_model",
     "load_table_model",
+    "run_site",
 ]
 
 

@@ -16,7 +16,7 @@ import argparse
 import io
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from p2pcodistill.cli.compare import add_compare
@@ -84,22 +84,29 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):  # not every terminal or log can show every character
             stream.reconfigure(errors="replace")
+    return run(arguments, {}, lambda error: print(f"p2pcodistill: {error}", file=sys.stderr))
+
+
+def run(
+    arguments: Sequence[str] | None, replaced: Mapping[str, Any], tell: Callable[[UserError], None]
+) -> int:
+    """Like `main`, with the values of some parsed options `replaced`. What the user has to fix goes to `tell`."""
     options = _parser().parse_args(arguments)
-    if sys.platform == "win32":
-        print("p2pcodistill: Windows is not supported: use Linux, or WSL on Windows", file=sys.stderr)
-        return USER_ERROR_STATUS
+    vars(options).update(replaced)
     try:
+        if sys.platform == "win32":
+            raise UserError("Windows is not supported: use Linux, or WSL on Windows")
         status: int = options.call(options)
         sys.stdout.flush()
     except UserError as error:
-        print(f"p2pcodistill: {error}", file=sys.stderr)
+        tell(error)
         return MachineError.exit_status if may_pass(error) else error.exit_status
     except BrokenPipeError:  # the reader closed the pipe, as `head` does
         drop_output()
         return 128 + signal.SIGPIPE
     except OSError as error:  # for example a full disk, a missing permission, or a folder in place of a file
         where = escaped(f"{error.filename}: ") if error.filename else ""
-        print(f"p2pcodistill: {where}{error.strerror or error}", file=sys.stderr)
+        tell(UserError(f"{where}{error.strerror or error}"))
         return MachineError.exit_status if may_pass(error) else USER_ERROR_STATUS
     except KeyboardInterrupt:  # while starting or reporting; a running node handles signals itself
         return 128 + signal.SIGINT

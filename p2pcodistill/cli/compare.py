@@ -84,7 +84,7 @@ def add_compare(commands: Commands) -> None:
         default=Path("runs"),
         help="where to keep everything (default: runs)",
     )
-    parser.set_defaults(call=_compare)
+    parser.set_defaults(call=_compare, folder=None)
 
 
 def _compare(options: argparse.Namespace) -> int:
@@ -116,5 +116,6 @@ def _compare(options: argparse.Namespace) -> int:
         test=options.test,
         seeds=options.seeds,
         overrides=options.set,
+        folder=options.folder,
     )
     return compare(comparison, run_root=options.runs, stream=sys.stdout)

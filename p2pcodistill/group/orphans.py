@@ -25,15 +25,15 @@ def _prctl(option: int, value: int) -> None:
         ctypes.CDLL(None, use_errno=True).prctl(option, value, 0, 0, 0)
 
 
-def die_with_parent(expected_parent_pid: int | None = None) -> None:
-    """Have the kernel kill this process (SIGKILL) as soon as its parent dies. Exits immediately if the parent is already
-    dead.
+def die_with_parent(expected_parent_pid: int | None = None, signum: int = signal.SIGKILL) -> None:
+    """Have the kernel send this process `signum` as soon as its parent dies. Exits immediately if the parent is
+    already dead.
 
     Every rank calls this before anything else. `expected_parent_pid` closes the race with a parent that dies before the
     call.
     """
     parent_pid = os.getppid() if expected_parent_pid is None else expected_parent_pid
-    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    _prctl(_PR_SET_PDEATHSIG, signum)
     if os.getppid() != parent_pid:
         os._exit(1)
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -44,6 +44,15 @@ class SavedModel(Protocol):
 
     def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:
         """The metrics on all of `data`; see `metrics/`. `advance` is told how many more rows are done."""
+
+
+@runtime_checkable
+class SavedClassifier(Protocol):
+    """A `SavedModel` that may predict the probabilities of classes."""
+
+    @property
+    def classes(self) -> Sequence[str]:
+        """These, in the order of its outputs; none if it predicts something else."""
 
 
 def class_columns(

@@ -45,8 +45,9 @@ class Dealing:
 
 @dataclass(slots=True)
 class SiteRows:
-    """The rows of one site."""
+    """The rows of one site. `label` is its value in the table, if it has one."""
 
+    label: str = ""
     train: list[Row] = field(default_factory=list)
     validation: list[Row] = field(default_factory=list)
     test: list[Row] = field(default_factory=list)
@@ -134,7 +135,7 @@ def _split(name: str, units: Sequence[Unit], validation_share: float, *, keeps_t
         index < num_test if unit.is_test is None else unit.is_test for index, unit in enumerate(units)
     ]
     num_validation = max(1, round(validation_share * are_test.count(False)))
-    rows = SiteRows()
+    rows = SiteRows(units[0].site)
     for unit, is_test in zip(units, are_test, strict=True):
         if is_test:
             rows.test += unit.rows

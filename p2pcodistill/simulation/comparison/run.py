@@ -16,9 +16,11 @@ from p2pcodistill.config.strict import override, parse_model
 from p2pcodistill.config.sums import is_of_use, is_regression
 from p2pcodistill.config.table_format import TableFormat, simplified
 from p2pcodistill.config.tasks import TaskConfig
+from p2pcodistill.config.tasks.common_keys import HasLabels, ReadsTables
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.simulation.comparison.dealing import Dealing, Row, SiteRows, deal
-from p2pcodistill.simulation.comparison.scoring import ALL_SITES, describe, score_arms
+from p2pcodistill.simulation.comparison.layout import ALL_SITES, OF_A_SCENARIO, RESULTS_FILE, TABLES
+from p2pcodistill.simulation.comparison.scoring import describe, model_places, score_arms
 from p2pcodistill.simulation.comparison.units import Columns, read_units, write_rows
 from p2pcodistill.simulation.files import create_run_folder
 from p2pcodistill.simulation.processes.run import simulate
@@ -26,11 +28,6 @@ from p2pcodistill.simulation.scenario.file import load_scenario_table
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.tasks.folder import offered
 
-RESULTS_FILE = "comparison.json"
-_TABLES = ("task", "training", "codistillation", "frames", "sums", "global_model")
-"""What a comparison takes of a site's file."""
-_OF_A_SCENARIO = ("arms", "search")
-"""What the file may have besides."""
 _OF_ONE_SITE = ("data", "held_out", "shards", "num_shards")
 _OF_VALUES = {"decimal", "missing", "max_missing_share"}
 """The keys of `[task.format]` that still apply once rows have been written as JSON Lines."""
@@ -40,7 +37,8 @@ _OF_VALUES = {"decimal", "missing", "max_missing_share"}
 class Comparison:
     """What the user has asked for; see `p2pcodistill compare --help`."""
 
-    file: Path
+    file: Path | None
+    """None if `overrides` have all keys."""
     data: Sequence[Path]
     dealing: Dealing
     site_column: str | None = None
@@ -48,51 +46,48 @@ class Comparison:
     test: Sequence[Path] = ()
     seeds: Sequence[int] = (0,)
     overrides: Sequence[str] = ()
+    folder: Path | None = None
+    """One that the caller has made for it."""
 
 
 def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     """Run it in a new folder in `run_root`, report on `stream`, and return the exit status. Raises UserError."""
-    file = override(load_scenario_table(comparison.file), comparison.overrides)
+    source = str(comparison.file or "compare")
+    file = override(load_scenario_table(comparison.file) if comparison.file else {}, comparison.overrides)
     if "privacy" in file:
         raise ConfigError(
             f"compare trains without differential privacy, so its figures would not be those of {comparison.file}: give it "
             "a copy without the table [privacy]"
         )
-    tables = {name: file[name] for name in _TABLES if name in file}
-    config = parse_model(
-        NodeConfig, {"name": "site", "global_model": {}, **tables}, source=str(comparison.file)
-    )
+    tables = {name: file[name] for name in TABLES if name in file}
+    config = parse_model(NodeConfig, {"name": "site", "global_model": {}, **tables}, source=source)
     # A site's file, or a study with arms of its own, is compared as it is. An exact fit would disregard [training].
-    decided = {"global_model", *_OF_A_SCENARIO, *["training"] * is_regression(config.task)}
+    decided = {"global_model", *OF_A_SCENARIO, *["training"] * is_regression(config.task)}
     if is_of_use(config.task) and decided.isdisjoint(file):
         tables.setdefault("sums", {})
-    task = config.task.located_in(comparison.file.parent.absolute())
-    table_format = getattr(task, "format", None)
-    if not isinstance(table_format, TableFormat) or offered(task.name, "saved", "load") is None:
+    task = config.task.located_in((comparison.file.parent if comparison.file else Path()).absolute())
+    if not isinstance(task, ReadsTables) or offered(task.name, "saved", "load") is None:
         raise ConfigError(
             f"compare is for built-in tasks that read tables with labels or answers, not for {task.name}: write a scenario "
             "for p2pcodistill simulate"
         )
-    data = comparison.data or task.data
+    data, table_format = comparison.data or task.data, task.format
     if not data:
-        raise ConfigError(
-            f"there is nothing to deal: name a table after {comparison.file}, or in its task.data"
-        )
-    has_label = comparison.dealing.alpha is not None
-    label = (getattr(task, "label_column", None) or "label") if has_label else None
-    columns = Columns(
-        comparison.site_column, comparison.split_column, label, getattr(task, "group_column", None)
-    )
+        raise ConfigError(f"there is nothing to deal: name a table after {source}, or in its task.data")
+    label = None
+    if comparison.dealing.alpha is not None:
+        label = (task.label_column if isinstance(task, HasLabels) else None) or "label"
+    columns = Columns(comparison.site_column, comparison.split_column, label, task.group_column)
     sites = deal(read_units(data, table_format, columns), comparison.dealing, keeps_test=not comparison.test)
     common_test = _read_test(comparison.test, task, table_format, like=next(iter(sites.values())).train[0])
 
-    folder = create_run_folder(run_root, "compare", datetime.now()).absolute()
+    folder = comparison.folder or create_run_folder(run_root, "compare", datetime.now()).absolute()
     keys = task.model_dump(mode="json", exclude_unset=True, exclude_none=True, exclude={*_OF_ONE_SITE})
     keys["format"] = table_format.model_dump(mode="json", exclude_unset=True, include=_OF_VALUES)
     if "pictures_folder" in type(task).model_fields:  # paths of pictures start from the table's folder
         keys.setdefault("pictures_folder", str(Path(data[0]).absolute().parent))
     scenario = _scenario(sites, folder, tables | {"task": keys}, config, seeds=comparison.seeds)
-    scenario |= {key: file[key] for key in _OF_A_SCENARIO if file.get(key)}
+    scenario |= {key: file[key] for key in OF_A_SCENARIO if file.get(key)}
     path = folder / "scenario.toml"
     path.write_text(tomli_w.dumps(scenario), encoding="utf-8")
     if status := simulate(path, run_root=folder, stream=stream):
@@ -111,6 +106,12 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     sizes = {name: len(rows.train) for name, rows in sites.items()}
     sizes[ALL_SITES] = sum(sizes.values())
     summary = {"seeds": [*comparison.seeds], "num_training_rows": sizes, **asdict(results)}
+    summary |= {
+        "site_labels": {name: rows.label for name, rows in sites.items() if rows.label},
+        "models": model_places(loaded, (folder / "latest").resolve(), folder.resolve()),
+        # The models have only seen rows to which these keys had been applied.
+        "format": table_format.model_dump(mode="json", exclude_unset=True, include={"values", "units"}),
+    }
     (folder / RESULTS_FILE).write_text(json.dumps(summary, indent=2) + "\n", encoding="utf-8")
     print(
         "", *describe(results, sizes), f"These figures are in {folder / RESULTS_FILE}", sep="\n", file=stream
@@ -172,8 +173,7 @@ def _scenario(
         "arms": [
             {"name": "alone", "kind": "alone"},
             # It trains by steps, which some regressions cannot.
-            *[{"name": "fedavg", "kind": "fedavg", "weighting": "size"}]
-            * (not getattr(config.task, "exact_keys", ())),
+            *[{"name": "fedavg", "kind": "fedavg", "weighting": "size"}] * (not config.task.exact_keys),
             {"name": "global-model", "kind": "global-model"},
             # It reads as many rows as all sites together.
             {

@@ -6,6 +6,7 @@ import contextlib
 import hashlib
 import logging
 import math
+import os
 import statistics
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,6 +19,7 @@ from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.federation.overview import metric_in_words
 from p2pcodistill.metrics.scores import Scores, few_rows_caveat, show
 from p2pcodistill.runfolder import RunPaths
+from p2pcodistill.simulation.comparison.layout import ALL_SITES
 from p2pcodistill.simulation.comparison.own_models import OWN_ARM, own_model_of, teaching_arm
 from p2pcodistill.simulation.files import node_files
 from p2pcodistill.simulation.jobs import make_jobs
@@ -25,7 +27,6 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.tasks.folder import offered
 from p2pcodistill.trainer.model_file import saved_as
 
-ALL_SITES = "all sites"
 _LOSSES = ("log_loss", "loss")
 _LOWER_IS_BETTER = ("loss", "error", "rmse", "mae", "perplexity", "deviance")
 
@@ -110,6 +111,26 @@ def _models(scenario: ScenarioConfig, folder: Path) -> Iterator[tuple[str, int, 
             yield job.arm.name, job.seed, None if job.arm.of_kind.sites == "one" else place.site, path
             if job.arm.name == teaching_arm(scenario) and (own := own_model_of(place, path)) is not None:
                 yield OWN_ARM, job.seed, place.site, own
+
+
+def model_places(scenario: ScenarioConfig, folder: Path, start: Path) -> dict[str, dict[str, list[str]]]:
+    """By arm and site, the model of each seed as a path from `start`. If one model serves all, that is `ALL_SITES`."""
+    found: dict[str, dict[str, dict[int, Path]]] = {}
+    for arm, seed, site, path in _models(scenario, folder):
+        found.setdefault(arm, {}).setdefault(site or ALL_SITES, {})[seed] = path
+    for by_site in found.values():
+        if (
+            len({tuple(_digest_of(paths[seed]) for seed in scenario.seeds) for paths in by_site.values()})
+            == 1
+        ):
+            by_site.setdefault(ALL_SITES, next(iter(by_site.values())))
+    return {
+        arm: {
+            site: [os.path.relpath(paths[seed], start) for seed in scenario.seeds]
+            for site, paths in by_site.items()
+        }
+        for arm, by_site in found.items()
+    }
 
 
 def _digest_of(model: Path) -> bytes:

@@ -44,21 +44,21 @@ class SavedImageClassifier:
 
     def __init__(self, config: ImagesConfig, path: Path, device: torch.device) -> None:
         """Raises ConfigError."""
-        model, self._classes, self._format = (_load_new if config.pretrained is None else _load_pretrained)(
+        model, self.classes, self._format = (_load_new if config.pretrained is None else _load_pretrained)(
             config, path
         )
-        self._config = config.model_copy(update={"classes": self._classes, "group_column": None})
+        self._config = config.model_copy(update={"classes": self.classes, "group_column": None})
         self._model, self._normalised = model.to(device).eval(), Normaliser(config, device)
 
     def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:
         """See `SavedModel`."""
-        labelled = open_images(data, self._config, self._classes, self._format)
+        labelled = open_images(data, self._config, self.classes, self._format)
         probabilities = []
         for indices_B in torch.split(torch.arange(len(labelled.labels_N)), self._normalised.batch_size):
             probabilities.append(self._probabilities(labelled.images.read(indices_B)))
             advance(len(indices_B))
         score = score_labels if self._config.multi_label else score_classes
-        return score(np.concatenate(probabilities), labelled.labels_N.numpy(), self._classes)
+        return score(np.concatenate(probabilities), labelled.labels_N.numpy(), self.classes)
 
     def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
         """See `SavedModel`. An entry is a picture, a folder with pictures at any depth, or what the task trains on."""
@@ -93,11 +93,11 @@ class SavedImageClassifier:
 
     def _columns(self, source: PictureSource, indices: Sequence[int]) -> dict[str, list[Any]]:
         images = ImagesInPlace([(source, index, 0) for index in indices], self._format)
-        parts = [np.empty((0, len(self._classes)), np.float32)]
+        parts = [np.empty((0, len(self.classes)), np.float32)]
         for rows_B in torch.split(torch.arange(len(indices)), self._normalised.batch_size) if indices else ():
             parts.append(self._probabilities(images.read(rows_B)))
         probabilities_BK = np.concatenate(parts)
-        return (label_columns if self._config.multi_label else class_columns)(probabilities_BK, self._classes)
+        return (label_columns if self._config.multi_label else class_columns)(probabilities_BK, self.classes)
 
     @torch.no_grad()
     def _probabilities(self, images_BCHW: Tensor) -> NDArray[np.float32]:

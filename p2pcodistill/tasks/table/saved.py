@@ -17,8 +17,10 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
 from p2pcodistill.config.strict import parse_model
+from p2pcodistill.config.table_format import simplified
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.data.batches import row_batches
+from p2pcodistill.data.data_frames import columns_of
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.classification import score_classes
 from p2pcodistill.metrics.intervals import Array
@@ -188,12 +190,7 @@ class SavedTableModel:
 
     def outputs_for(self, frame: Any) -> Array:
         """The outputs_NK for a data frame of pandas, or for a mapping from names of columns to their cells."""
-        if hasattr(frame, "notna"):  # pandas has several values for gaps
-            frame = frame.astype(object).where(frame.notna(), None)
-        columns = {
-            str(name): cells.tolist() if hasattr(cells, "tolist") else list(cells)
-            for name, cells in frame.items()
-        }
+        columns = columns_of(frame, "the data frame", lambda name: simplified(name) in self.features.names)
         table = TableInMemory("the data frame", columns, self.config.format)
         self.features.require_in(table)
         outputs = [

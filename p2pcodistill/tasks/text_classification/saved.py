@@ -37,7 +37,7 @@ class SavedTextClassifier:
 
     def __init__(self, config: TextClassificationConfig, folder: Path, device: torch.device) -> None:
         """Raises ConfigError, or MachineError if the pretrained model of adapters cannot be fetched."""
-        self._config, self._device = config, device
+        self._config, self._device, self.classes = config, device, config.classes
         self._tokenizer = load_tokenizer(str(folder), "main")
         self._max_tokens = min(config.max_tokens, max_tokens_of(str(folder), "main", self._tokenizer))
         network = load_saved_network(

@@ -1,0 +1,45 @@
+"""The process that runs a command for `command.run_command`. Its request is on standard input."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+
+from p2pcodistill.cli.commands import run
+from p2pcodistill.codistill.recommendation import forget
+from p2pcodistill.errors import UserError
+from p2pcodistill.group.orphans import die_with_parent
+
+_PATH_OPTIONS = ("file", "folder", "data", "test")
+
+
+def main() -> int:
+    """Run the command, tell the parent of any error, and return the exit status."""
+    request = json.load(sys.stdin)
+    stops = (signal.SIGINT, signal.SIGTERM)
+    try:
+        for signum in stops:  # the parent may have ignored them
+            signal.signal(signum, signal.default_int_handler)
+        die_with_parent(request["parent"], signal.SIGTERM)
+        options = request["options"]
+        for key in _PATH_OPTIONS:
+            if value := options.get(key):
+                options[key] = [*map(Path, value)] if isinstance(value, list) else Path(value)
+
+        def reply(error: UserError) -> None:
+            os.write(request["reply"], json.dumps([type(error).__name__, str(error)]).encode())
+
+        return run(request["arguments"], options, reply)
+    except KeyboardInterrupt:
+        return 128 + signal.SIGINT
+    finally:  # the parent does this too, unless it has died
+        for signum in stops:
+            signal.signal(signum, signal.SIG_IGN)
+        forget(*map(Path, request["rows"]))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,137 @@
+"""Runs a command in a process of its own, passes its output on, and raises its error."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import selectors
+import signal
+import site
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from p2pcodistill import errors
+from p2pcodistill.codistill.recommendation import forget
+
+_PREFIX = "p2pcodistill: "
+_GLANCE_S = 0.2
+_NUM_GENTLE_INTERRUPTS = 2
+"""As in a terminal, the first stops the command at a checkpoint, and the second at once."""
+_OF_JUPYTER = ("FORCE_COLOR", "CLICOLOR", "CLICOLOR_FORCE", "MPLBACKEND")
+
+
+def run_command(
+    arguments: Sequence[str],
+    options: Mapping[str, Any],
+    *,
+    rows: Sequence[Path],
+    reword: Callable[[str], str],
+    verbose: bool,
+) -> None:
+    """Parse `arguments`, replace the parsed `options`, and run that. Raises UserError, or KeyboardInterrupt once the command
+    has stopped.
+
+    The files and folders in `rows` are removed in the end, also if one of the two processes is killed. Each message passes
+    through `reword`, and a line is left out if that makes it empty. Standard output is only passed on if `verbose`.
+    """
+    try:
+        with tempfile.TemporaryFile() as request, tempfile.TemporaryFile() as reply:
+            asked = {"arguments": arguments, "options": options, "rows": rows}
+            asked |= {"parent": os.getpid(), "reply": reply.fileno()}  # type: ignore[dict-item]
+            request.write(json.dumps(asked, default=str).encode())
+            request.seek(0)
+            with subprocess.Popen(
+                [sys.executable, "-P", "-u", "-m", "p2pcodistill.notebook.child"],
+                stdin=request,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                pass_fds=[reply.fileno()],
+                env=_environment(),
+                start_new_session=True,  # or it would get the interrupts of a terminal or of Jupyter twice
+            ) as child:
+                last_words = _Output(child, reword, verbose=verbose).follow()
+            reply.seek(0)
+            told = reply.read()
+    finally:
+        forget(*rows)
+    if told:
+        kind, message = json.loads(told)
+        raise vars(errors).get(kind, errors.UserError)(reword(message))
+    if child.returncode < 0 or child.returncode > 128:
+        name = signal.Signals(abs(child.returncode) % 128).name
+        raise errors.MachineError(f"{arguments[0]} was ended by {name} from outside: run it again")
+    if child.returncode:
+        raise errors.GroupError(last_words or f"{arguments[0]} has ended with status {child.returncode}")
+
+
+def _environment() -> dict[str, str]:
+    environment = {key: value for key, value in os.environ.items() if key not in _OF_JUPYTER}
+    environment["PYTHONIOENCODING"] = "utf-8"
+    home = str(Path(__file__).parents[2])
+    if home not in (*site.getsitepackages(), site.getusersitepackages()):  # as after `sys.path.append`
+        environment["PYTHONPATH"] = os.pathsep.join(filter(None, [home, environment.get("PYTHONPATH")]))
+    return environment
+
+
+class _Output:
+    """Passes the lines of `child` on to this process's streams."""
+
+    def __init__(
+        self, child: subprocess.Popen[bytes], reword: Callable[[str], str], *, verbose: bool
+    ) -> None:
+        assert child.stdout is not None and child.stderr is not None
+        self._child, self._reword, self._verbose = child, reword, verbose
+        self._errors = child.stderr.fileno()
+        self._unfinished = {child.stdout.fileno(): b"", self._errors: b""}
+        self._last_words = ""
+
+    def follow(self) -> str:
+        """Return the last line of standard error when the child has ended. Whatever is raised meanwhile stops the child, and
+        is raised again after its end."""
+        raised: list[BaseException] = []
+        while True:
+            try:
+                self._pass_on()
+                self._child.wait()
+                break
+            except BaseException as error:
+                raised.append(error)
+                if len(raised) <= _NUM_GENTLE_INTERRUPTS:
+                    self._child.send_signal(signal.SIGINT)
+                    continue
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(self._child.pid, signal.SIGKILL)
+                self._child.wait()
+                break
+        if raised:
+            raise raised[0]
+        return self._last_words
+
+    def _pass_on(self) -> None:
+        with selectors.DefaultSelector() as selector:
+            for descriptor in self._unfinished:
+                selector.register(descriptor, selectors.EVENT_READ)
+            while selector.get_map():
+                has_ended = self._child.poll() is not None
+                ready = selector.select(_GLANCE_S)
+                if has_ended and not ready:  # one of its own children may still have the pipes
+                    return
+                for key, _ in ready:
+                    if not (piece := os.read(key.fd, 1 << 16)):
+                        selector.unregister(key.fd)
+                    *lines, self._unfinished[key.fd] = (self._unfinished[key.fd] + piece).split(b"\n")
+                    for line in lines:
+                        self._write(line.decode(errors="replace"), is_error=key.fd == self._errors)
+
+    def _write(self, line: str, *, is_error: bool) -> None:
+        if line and not (line := self._reword(line)):
+            return
+        if is_error:
+            self._last_words = line.removeprefix(_PREFIX) or self._last_words
+        if is_error or self._verbose:
+            print(line, file=sys.stderr if is_error else sys.stdout, flush=True)
