@@ -15,6 +15,7 @@ from typing import Any
 
 from p2pcodistill.config.site import NodeConfig, PeerConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import parse_or_list
+from p2pcodistill.config.tasks.common_keys import pretrained_of
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.standing import Standing, among_members
 from p2pcodistill.consortium.sum_terms import how_long, what_is_missed, what_is_summed
@@ -145,7 +146,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
     is_running = is_locked(plan.run_folder)
     is_own = not config.uses_task
     if not is_own and config.task.starts_alike:
-        yield f"loading {getattr(config.task, 'pretrained', 'the model')} and the data, which takes a while ..."
+        yield f"loading {pretrained_of(config.task) or 'the model'} and the data, which takes a while ..."
     data, training = ([], "") if is_own else _check_workers(config, plan, is_running=is_running)
     columns = ColumnOverview([], []) if is_own else overview_of(plan.task)
     if is_own:

@@ -7,6 +7,8 @@ from typing import Any, TypeVar
 
 from p2pcodistill.config.strict import StrictModel, with_defaults
 from p2pcodistill.config.tasks import DataSource
+from p2pcodistill.config.tasks.common_keys import pretrained_of
+from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.config.training import TrainingConfig
 from p2pcodistill.errors import ConfigError
 
@@ -23,9 +25,9 @@ _PASSES_OF_NEW_NETWORKS = 10.0
 
 def usual_passes(task: DataSource) -> float:
     """The default of `training.num_passes` with `[sums]`; 0 for a task that has none."""
-    if getattr(task, "pretrained", None):
+    if pretrained_of(task):
         return _PASSES_OF_PRETRAINED.get(task.name, 0.0)
-    is_network = task.name == "images" or (task.name == "table" and getattr(task, "hidden_sizes", ()))
+    is_network = task.name == "images" or (isinstance(task, TableConfig) and task.hidden_sizes)
     return _PASSES_OF_NEW_NETWORKS if is_network else 0.0
 
 

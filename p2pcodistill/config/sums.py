@@ -10,6 +10,8 @@ from p2pcodistill.config.global_model import MAX_MEMBERS
 from p2pcodistill.config.length import usual_passes
 from p2pcodistill.config.strict import PositiveInt, StrictModel
 from p2pcodistill.config.tasks import DataSource
+from p2pcodistill.config.tasks.common_keys import pretrained_of
+from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -35,7 +37,7 @@ class SumsConfig(StrictModel):
 
 def takes_head(task: DataSource) -> bool:
     """Whether `[sums]` gives this task's model its last layer: that of a pretrained classifier of texts or pictures."""
-    is_pretrained = task.name in ("text-classification", "images") and getattr(task, "pretrained", None)
+    is_pretrained = task.name in ("text-classification", "images") and pretrained_of(task)
     return bool(is_pretrained) and not task.exchanges_predictions
 
 
@@ -46,7 +48,7 @@ def is_of_use(task: DataSource) -> bool:
 
 def is_regression(task: DataSource) -> bool:
     """Whether this task is a table without a network."""
-    return task.name == "table" and not getattr(task, "hidden_sizes", ())
+    return isinstance(task, TableConfig) and not task.hidden_sizes
 
 
 def is_exact(task: DataSource, sums: SumsConfig | None) -> bool:

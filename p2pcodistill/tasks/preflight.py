@@ -11,6 +11,7 @@ from p2pcodistill.config.tasks import (
     TaskConfig,
     is_hub_source,
 )
+from p2pcodistill.config.tasks.base import DATA_FRAME
 from p2pcodistill.data.entries import have_overlap
 from p2pcodistill.data.folders import linked_folders
 from p2pcodistill.errors import DataError
@@ -73,6 +74,11 @@ def is_read_early(task: TaskConfig) -> bool:
 def _require_paths(paths: Iterable[Path]) -> None:
     """Raise DataError unless all of `paths` exist. Data sets of the hub are not checked."""
     for path in paths:
+        if path == DATA_FRAME:
+            raise DataError(
+                f"the site's file has {path} in task.data or task.held_out: give that frame to p2pcodistill.run_site in "
+                "Python, or name files there"
+            )
         if not is_hub_source(path) and not path.exists():
             raise DataError(f"no such file or folder: {path}")
 

@@ -129,7 +129,7 @@ class Training:
             published=self._offers.published,
             optimizer=self._optimizer,
             weight=self.num_examples,
-            class_counts=None if getattr(spec.task, "balances_classes", False) else self._offers.class_counts,
+            class_counts=None if spec.task.is_balanced else self._offers.class_counts,
             num_steps=self._config.num_steps,
             private=self._private,
             shared=self._offers.shared,

@@ -98,8 +98,11 @@ def test_a_site_in_a_notebook_fits_the_pooled_rows_with_one_that_runs_from_a_fil
         == 0
     )
     capsys.readouterr()
-    assert main(["accept", "trial/trial.run.toml", "--name", "tokyo"]) == 0
+    assert main(["accept", "trial/trial.run.toml", "--name", "tokyo", "--data-frame"]) == 0
     assert main(["admit", "trial/berlin.toml", capsys.readouterr().out.strip()]) == 0
+
+    with pytest.raises(DataError, match=r"give that frame to p2pcodistill\.run_site"):
+        p2pcodistill.run_site(file="tokyo.toml")
 
     names = {"p2pcodistill": p2pcodistill, "patients": tumours.iloc[:100], "new_patients": tumours.iloc[500:]}
     command = [sys.executable, "-m", "p2pcodistill", "node", "trial/berlin.toml"]
@@ -126,7 +129,7 @@ def test_a_site_in_a_notebook_fits_the_pooled_rows_with_one_that_runs_from_a_fil
 
 def test_what_the_command_refuses_is_raised_in_terms_of_the_frame() -> None:
     assert main(["keygen", "a"]) == 0
-    with pytest.raises(DataError, match=r"^data has no column 'label': set task.label_column"):
+    with pytest.raises(DataError, match=r"^data has no column 'label': set task\.label_column"):
         p2pcodistill.run_site({"x": [1, 2], "y": [0, 1]}, name="a", task={"name": "table"})
     assert [*Path("runs").iterdir()] == []
 

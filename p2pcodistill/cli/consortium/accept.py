@@ -15,6 +15,7 @@ from p2pcodistill.config.cards import FIELDS, FIGURES
 from p2pcodistill.config.consortium import ConsortiumConfig
 from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import load_toml, override, parse_model
+from p2pcodistill.config.tasks.base import DATA_FRAME
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import Member, MemberList, fingerprint
 from p2pcodistill.consortium.request import PREFIX, Request, terms_of
@@ -38,6 +39,7 @@ from p2pcodistill.transport.base import check_address
 
 OWN_FLAGS = (
     "data",
+    "data_frame",
     "listen",
     "proxy",
     "pretrained",
@@ -62,8 +64,11 @@ def own_table(options: argparse.Namespace) -> dict[str, Any]:
     for key in ("data", "pretrained", "script", "address", "proxy"):
         if (value := getattr(options, key)) == "" or (isinstance(value, list) and "" in value):
             raise ConfigError(f"{flag_of(key)} has an empty value: is a variable of your shell not set?")
-    if options.only_relays and options.data:
-        raise ConfigError("with --only-relays, nothing trains here: leave out --data")
+    if options.only_relays and (options.data or options.data_frame):
+        flag = "--data" if options.data else "--data-frame"
+        raise ConfigError(f"with --only-relays, nothing trains here: leave out {flag}")
+    if options.data and options.data_frame:
+        raise ConfigError("give either --data or --data-frame")
     address = options.address and full_address(options.address)
     is_private = any(assignment.lstrip().startswith("privacy") for assignment in options.set)
     fields = [name for name in FIELDS if options.cards and not (is_private and name in FIGURES)]
@@ -73,6 +78,8 @@ def own_table(options: argparse.Namespace) -> dict[str, Any]:
         "task": {key: getattr(options, key) for key in ("pretrained", "data", "label_column", "text_column")},
         "group": {"script": options.script},
     }
+    if options.data_frame:  # private training needs validation rows of its own
+        tables["task"] |= {key: [str(DATA_FRAME)] for key in ("data", *["held_out"] * is_private)}
     table = {
         "name": check_site_name(options.name),
         "listen": options.listen or listen_for(address),
@@ -95,7 +102,7 @@ def check_new_site(
     require_own_part(config, run_file)
     if config.group.script is not None and not (folder / config.group.script).is_file():
         raise ConfigError(f"no such script: {folder / config.group.script}")
-    if config.uses_task:
+    if config.uses_task and DATA_FRAME not in config.task.data:
         require_own_data(config, folder)
         columns = overview_of(config.task.located_in(folder))
         for line in (*columns.lines, *columns.warnings):

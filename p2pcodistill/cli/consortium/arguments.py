@@ -212,6 +212,11 @@ def _add_own(parser: argparse._ActionsContainer, pretrained_help: str) -> None:
         "--data", metavar="PATH", nargs="+", action="extend", help="this site's files or folders to train on"
     )
     parser.add_argument(
+        "--data-frame",
+        action="store_true",
+        help="in place of --data: the rows will be a data frame, which p2pcodistill.run_site is given in Python",
+    )
+    parser.add_argument(
         "--address",
         metavar="HOST:PORT",
         help="where other sites can reach this one (default: nowhere, it only dials out)",

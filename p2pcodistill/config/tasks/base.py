@@ -21,6 +21,8 @@ from p2pcodistill.errors import ConfigError
 
 HUB_PREFIX = "hf:"
 """Marks an entry of `data` as a data set of the Hugging Face hub instead of a path; see `data/hub.py`."""
+DATA_FRAME = Path("(data frame)")
+"""An entry of `data` or `held_out` that stands for the rows which `p2pcodistill.run_site` will be given."""
 
 
 def is_hub_source(entry: Path) -> bool:
@@ -31,6 +33,8 @@ def is_hub_source(entry: Path) -> bool:
 def entry_in(base_folder: Path, entry: Path) -> Path:
     """The absolute path of an entry of `data` or `held_out`, relative to `base_folder`. Data sets of the hub stay the same,
     unless there is a folder of that name."""
+    if entry == DATA_FRAME:
+        return entry
     if not is_hub_source(entry):
         return (base_folder / entry).absolute()
     name, *rest = re.split("(?=[:#])", str(entry).removeprefix(HUB_PREFIX), maxsplit=1)
