@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from p2pcodistill.config.site import CodistillationConfig as CodistillationConfig
     from p2pcodistill.group.evaluating import evaluate_teachers as evaluate_teachers
     from p2pcodistill.group.joining import join as join
-    from p2pcodistill.notebook import compare as compare
-    from p2pcodistill.notebook import load_model as load_model
-    from p2pcodistill.notebook import run_site as run_site
+    from p2pcodistill.notebook.comparison import compare as compare
+    from p2pcodistill.notebook.model import load_model as load_model
+    from p2pcodistill.notebook.site import run_site as run_site
     from p2pcodistill.privacy.training import PrivateTraining as PrivateTraining
     from p2pcodistill.strategies.base import Strategy as Strategy
-    from p2pcodistill.strategies.shared_examples import Shared as Shared
+    from p2pcodistill.strategies.shared_examples.predictions import Shared as Shared
     from p2pcodistill.tasks.table.saved import load_table_model as load_table_model
 
 __version__ = "0.2.0"
@@ -38,14 +38,14 @@ _HOMES = {
     "Codistiller": "p2pcodistill.codistill.codistiller",
     "OwnModel": "p2pcodistill.codistill.own_model",
     "PrivateTraining": "p2pcodistill.privacy.training",
-    "Shared": "p2pcodistill.strategies.shared_examples",
+    "Shared": "p2pcodistill.strategies.shared_examples.predictions",
     "Strategy": "p2pcodistill.strategies.base",
-    "compare": "p2pcodistill.notebook",
+    "compare": "p2pcodistill.notebook.comparison",
     "evaluate_teachers": "p2pcodistill.group.evaluating",
     "join": "p2pcodistill.group.joining",
-    "load_model": "p2pcodistill.notebook",
+    "load_model": "p2pcodistill.notebook.model",
     "load_table_model": "p2pcodistill.tasks.table.saved",
-    "run_site": "p2pcodistill.notebook",
+    "run_site": "p2pcodistill.notebook.site",
 }
 
 __all__ = [
