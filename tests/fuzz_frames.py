@@ -107,6 +107,7 @@ class Parts:
     entries: list[list[Any]]
     aliases: list[list[Any]]
     pieces: list[list[bytes]]
+    version: int = 3
 
     def say_sizes(self) -> None:
         """Correct the sizes in the footer."""
@@ -123,7 +124,7 @@ def split(frame: bytes) -> Parts:
     unpacker = msgpack.Unpacker()
     unpacker.feed(zlib.decompress(frame[-8 - num_footer_bytes : -8]))
     first, *rest = unpacker
-    parts = Parts(first, rest[: first[3]], rest[first[3] :], [])
+    parts = Parts(first, rest[: first[3]], rest[first[3] :], [], frame[4])
     offset = 8
     for entry in parts.entries:
         own = []
@@ -136,12 +137,12 @@ def split(frame: bytes) -> Parts:
 
 def join(parts: Parts) -> bytes:
     footer = b"".join(msgpack.packb(part) for part in (parts.first, *parts.entries, *parts.aliases))
-    return wrap(b"".join(piece for own in parts.pieces for piece in own), footer)
+    return wrap(b"".join(piece for own in parts.pieces for piece in own), footer, parts.version)
 
 
-def wrap(body: bytes, footer: bytes) -> bytes:
+def wrap(body: bytes, footer: bytes, version: int = 3) -> bytes:
     footer = zlib.compress(footer, 9)
-    return struct.pack("<4sI", b"P2PF", 3) + body + footer + struct.pack("<I4s", len(footer), b"P2PF")
+    return struct.pack("<4sI", b"P2PF", version) + body + footer + struct.pack("<I4s", len(footer), b"P2PF")
 
 
 # --- mutations of bytes ------------------------------------------------------------------------------------------------

@@ -48,7 +48,7 @@ class Plain(NamedTuple):
 
 def decode(frame: bytes, base: Plain | None) -> Plain:
     magic, version = struct.unpack_from("<4sI", frame)
-    assert magic == b"P2PF" and version == 3
+    assert magic == b"P2PF" and version in (3, 4)
     num_footer_bytes, magic = struct.unpack_from("<I4s", frame, len(frame) - 8)
     assert magic == b"P2PF"
     unpacker = msgpack.Unpacker()
@@ -138,6 +138,8 @@ def decode_tensor(
 
 
 def symbols_of(piece: bytes) -> np.ndarray:
+    if not piece.startswith(b"pco!"):  # only in version 4
+        return np.frombuffer(blosc2.decompress2(piece), np.uint8)
     symbols = standalone.simple_decompress(piece)
     return np.zeros(0, np.uint8) if symbols is None else symbols
 
@@ -145,9 +147,11 @@ def symbols_of(piece: bytes) -> np.ndarray:
 def codes_of(mask_piece: bytes, others_piece: bytes, encoding: str) -> np.ndarray:
     num_levels, num_digits = LEVELS_AND_DIGITS[encoding]
     num_codes = 2 * num_levels + 1
-    is_other = np.unpackbits(symbols_of(mask_piece), bitorder="little").astype(bool)
-    symbols = np.full(len(is_other), (num_codes**num_digits - 1) // 2, np.uint8)
-    symbols[is_other] = symbols_of(others_piece)
+    symbols = others = symbols_of(others_piece)
+    if mask_piece:  # always in version 3
+        is_other = np.unpackbits(symbols_of(mask_piece), bitorder="little").astype(bool)
+        symbols = np.full(len(is_other), (num_codes**num_digits - 1) // 2, np.uint8)
+        symbols[is_other] = others
     digits = [np.arange(num_codes**num_digits) // num_codes**place % num_codes for place in range(num_digits)]
     codes_of_symbol = (np.stack(digits, axis=1) - num_levels).astype(np.float32)
     return codes_of_symbol[symbols].reshape(-1)

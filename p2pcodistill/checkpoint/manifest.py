@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -24,6 +25,7 @@ from typing import Literal, NamedTuple
 import msgpack
 from blake3 import blake3
 
+from p2pcodistill.checkpoint.cores import usable_cores
 from p2pcodistill.errors import MalformedError, OversizedError
 from p2pcodistill.files.limits import open_patiently
 from p2pcodistill.identity import Identity, PublicIdentity
@@ -52,6 +54,8 @@ MAX_MANIFEST_BYTES = 2 * 1024**2 + 4096
 """Room for 65,536 digests and the other fields: frames of 16 GiB in chunks of DEFAULT_CHUNK_BYTES, or of 64 GiB in chunks of
 1 MiB or more."""
 
+_BYTES_PER_THREAD = 32 << 20
+_MAX_THREADS = 4
 _NUM_FIELDS = 13
 _MAX_NAMES_BYTES = 8 * MAX_NAME_CHARS + 32
 
@@ -265,14 +269,29 @@ def verify_manifest(body: bytes, signature: bytes, public: PublicIdentity) -> Si
 
 
 def digest_chunks(source: Path | bytes | memoryview, chunk_bytes: int) -> tuple[bytes, ...]:
-    """The `digest_chunk` of each chunk of a file (read chunk by chunk) or of bytes, in order. Raises OSError."""
+    """The `digest_chunk` of each chunk of a file or of bytes, in order. A file is read chunk by chunk, a large one by
+    several threads. Raises OSError."""
     if not isinstance(source, Path):
         view = memoryview(source)
         return tuple(
             digest_chunk(view[start : start + chunk_bytes]) for start in range(0, len(view), chunk_bytes)
         )
     with os.fdopen(open_patiently(source, os.O_RDONLY), "rb") as file:
-        return tuple(digest_chunk(chunk) for chunk in iter(lambda: file.read(chunk_bytes), b""))
+        num_bytes = os.fstat(file.fileno()).st_size
+        num_threads = min(num_bytes // _BYTES_PER_THREAD, _MAX_THREADS)
+        if num_threads < 2 or (num_threads := min(num_threads, usable_cores())) < 2:
+            return tuple(digest_chunk(chunk) for chunk in iter(lambda: file.read(chunk_bytes), b""))
+
+        def digest(offsets: range) -> list[bytes]:  # reading and hashing both release the GIL
+            return [digest_chunk(os.pread(file.fileno(), chunk_bytes, offset)) for offset in offsets]
+
+        offsets = range(0, num_bytes, chunk_bytes)
+        size = -(-len(offsets) // num_threads)
+        with ThreadPoolExecutor(num_threads) as threads:
+            shares = threads.map(
+                digest, [offsets[start : start + size] for start in range(0, len(offsets), size)]
+            )
+            return tuple(one for share in shares for one in share)
 
 
 def digest_chunk(data: bytes | memoryview) -> bytes:

@@ -23,7 +23,7 @@ from torch import Tensor
 from p2pcodistill.checkpoint.chain import shortest_chain
 from p2pcodistill.checkpoint.codec.decoder import decode_frame, read_codes
 from p2pcodistill.checkpoint.codec.entries import TensorEntry
-from p2pcodistill.checkpoint.codec.frames import FORMAT_VERSION, FrameHeader, read_header
+from p2pcodistill.checkpoint.codec.frames import FrameHeader, read_header
 from p2pcodistill.checkpoint.codec.quantize import ALPHABETS, BLOCK_ELEMENTS, Alphabet
 from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.manifest import Manifest, Version, digest_chunks
@@ -75,7 +75,7 @@ def _describe(view: memoryview, max_bytes: int) -> dict[str, Any]:
     ]
     num_fp16_bytes = sum(_num_fp16_bytes(entry) for entry in header.entries)
     return {
-        "format_version": FORMAT_VERSION,
+        "format_version": header.version,
         "kind": header.kind,
         "step": header.step,
         "checksum": _hex(header.checksum),

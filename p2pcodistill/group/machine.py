@@ -11,9 +11,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO, Protocol, TypeVar
+from typing import BinaryIO, Protocol, TypeVar, cast
 
 from p2pcodistill.checkpoint.codec.reference import keep_denormals
+from p2pcodistill.files.writeback import EarlyWriteback
 
 _logger = logging.getLogger("p2pcodistill")
 
@@ -89,7 +90,7 @@ def _create(path: Path) -> Iterator[BinaryIO]:
     partial = path.with_name(path.name + ".part")
     try:
         with partial.open("wb") as file:
-            yield file
+            yield cast(BinaryIO, EarlyWriteback(file))  # the node flushes it before it announces it
         partial.replace(path)
     except BaseException:
         with contextlib.suppress(OSError):

@@ -251,6 +251,7 @@ class SitePlan:
             "may_change": [
                 *(("members", "topology") if self._config.consortium else ()),
                 "codistillation",
+                "frames.format_version",
                 *(of_a_stage if self._stage > stage_of(self.run_folder) else ()),
                 *(f"training.{key}" for key in _INTERVALS),
             ],

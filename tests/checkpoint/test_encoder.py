@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from p2pcodistill.checkpoint.codec import encoder as encoder_module
-from p2pcodistill.checkpoint.codec import pieces
+from p2pcodistill.checkpoint.codec import quantize
 from p2pcodistill.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.checkpoint.codec.encoder import FrameEncoder, encode_reference_keyframe
 from p2pcodistill.checkpoint.codec.frames import read_header
@@ -429,7 +429,7 @@ def test_one_quantizer_a_device_codes_all_tensors_of_all_frames(model, monkeypat
         devices.append(device)
         return Quantizer(device)
 
-    monkeypatch.setattr(pieces, "Quantizer", make)
+    monkeypatch.setattr(quantize, "Quantizer", make)
     encoder = FrameEncoder(FramesConfig(delta="ternary"))
     for step in range(4):
         encode(encoder, model, step)
@@ -439,13 +439,13 @@ def test_one_quantizer_a_device_codes_all_tensors_of_all_frames(model, monkeypat
 
 def test_keyframes_of_8_bits_are_not_cast_to_fp16_first(model, monkeypatch):
     scanned = []
-    scan_tensor = encoder_module.scan_tensor
+    scan_each = encoder_module.scan_each
 
-    def scan(tensor, source):
-        scanned.append(tuple(tensor.shape))
-        return scan_tensor(tensor, source)
+    def scan(copies, threads):
+        scanned.extend(tuple(tensor.shape) for tensor, _ in copies)
+        return scan_each(copies, threads)
 
-    monkeypatch.setattr(encoder_module, "scan_tensor", scan)
+    monkeypatch.setattr(encoder_module, "scan_each", scan)
     _, data = encode(FrameEncoder(FramesConfig(keyframe="int8")), model, 0)
     entries = read_header(memoryview(data), max_bytes=MAX_BYTES).entries
     assert {entry.encoding for entry in entries} == {"exact", "int8"}

@@ -199,7 +199,7 @@ REFUSED = {
     "too short": (KEY[:15], MalformedError),
     "other magic": (b"P2PG" + KEY[4:], MalformedError),
     "older version": (KEY[:4] + b"\2" + KEY[5:], MalformedError),
-    "newer version": (KEY[:4] + b"\4" + KEY[5:], MalformedError),
+    "newer version": (KEY[:4] + b"\5" + KEY[5:], MalformedError),
     "footer is not compressed": (KEY[:8] + b"\x95" + struct.pack("<I4s", 1, b"P2PF"), MalformedError),
     "footer is cut off": (recompress(lambda footer: footer[:-1]), MalformedError),
     "something behind the footer": (recompress(lambda footer: footer + b"\0"), MalformedError),

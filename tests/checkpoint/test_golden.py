@@ -14,10 +14,11 @@ from safetensors import safe_open
 from torch import Tensor
 
 from p2pcodistill.checkpoint.codec.decoder import decode_frame
-from p2pcodistill.checkpoint.codec.frames import read_header
+from p2pcodistill.checkpoint.codec.frames import read_header, read_pieces
 from p2pcodistill.checkpoint.codec.quantize import ALPHABETS
 from p2pcodistill.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.checkpoint.snapshot import dtype_name
+from p2pcodistill.errors import MalformedError
 
 GOLDEN = Path(__file__).parent / "golden"
 CHAINS = {
@@ -132,3 +133,25 @@ def test_the_golden_frames_join_tensors_in_every_encoding_and_fill_bundles() -> 
         for frame in bundles
     ]
     assert any(len(frame) > len(set(frame)) for frame in kinds)
+
+
+def test_the_golden_frames_of_version_4_cover_what_it_adds() -> None:
+    kinds = []
+    for path in CHAINS["v4", "chain"][1:]:
+        frame = memoryview(path.read_bytes())
+        header = read_header(frame, max_bytes=MAX_BYTES)
+        ((_, (_, *codes)),) = read_pieces(frame, header)
+        assert header.version == 4
+        kinds.append([{b"": "empty", b"pco!": "symbols"}.get(bytes(piece[:4]), "raw") for piece in codes])
+    assert kinds == [["empty", "raw"], ["raw", "raw"], ["symbols", "symbols"]]
+
+
+@pytest.mark.parametrize("index", [1, 2])
+def test_a_frame_of_version_3_may_not_hold_raw_codes(index: int) -> None:
+    """Otherwise, sites of different releases would disagree on it."""
+    reference = None
+    *before, frame = (path.read_bytes() for path in CHAINS["v4", "chain"][: index + 1])
+    for earlier in before:
+        reference = decode_frame(earlier, reference, max_bytes=MAX_BYTES)
+    with pytest.raises(MalformedError, match="a piece of a frame"):
+        decode_frame(frame[:4] + b"\3" + frame[5:], reference, max_bytes=MAX_BYTES)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
-import threading
 from collections.abc import Iterator, Sequence
+from functools import partial
 
 import numpy as np
 import torch
@@ -21,17 +22,15 @@ from p2pcodistill.checkpoint.codec.entries import (
 )
 from p2pcodistill.checkpoint.codec.entropy import (
     MAX_RAW_BYTES,
-    count_others,
+    decompress_codes,
     decompress_raw,
     decompress_symbols,
-    join_zeros,
 )
-from p2pcodistill.checkpoint.codec.frames import FrameHeader, read_header, read_pieces
+from p2pcodistill.checkpoint.codec.frames import RAW_CODES_VERSION, FrameHeader, read_header, read_pieces
 from p2pcodistill.checkpoint.codec.quantize import (
     ALPHABETS,
     SEGMENT_ELEMENTS,
-    Alphabet,
-    Quantizer,
+    Quantizers,
     decode_int8,
     decode_lossless,
     joined_in_blocks,
@@ -45,21 +44,13 @@ from p2pcodistill.checkpoint.codec.scan import (
     largest_magnitude,
     scan_tensor,
 )
+from p2pcodistill.checkpoint.codec.threads import Job, Threads
 from p2pcodistill.checkpoint.snapshot import Schema
 from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError
 
 _BF16_EXPONENT = 0x7F80
 """All of these bits are set in NaN and infinity."""
-
-
-class _OfThread(threading.local):
-    """Making a quantizer's buffers takes as long as decoding a frame of adapters, so each thread keeps its own."""
-
-    def __init__(self) -> None:
-        self.quantizer = Quantizer(torch.device("cpu"))
-
-
-_OF_THREAD = _OfThread()
+_QUANTIZERS = Quantizers()
 
 
 def decode_frame(
@@ -74,16 +65,20 @@ def decode_frame(
     """
     view = memoryview(frame).cast("B")
     header = read_header(view, max_bytes=max_bytes)
+    threads = Threads(sum(entry.num_elements for entry in header.entries))
     if header.base is None:
         if schema is not None:
             schema.check(header.schema, is_header=True)
-        reference = _decode_keyframe(view, header)
+        reference = _decode_keyframe(view, header, threads)
         if schema is not None and schema.note is not None:
             schema.check(reference.schema)
     else:
         reference = _check_base(header, base)
-        _apply_delta(view, header, reference)
-        reference.step, reference.checksum = header.step, checksum_tensors(reference.tensors.values())
+        threads.run_groups([list(_delta_jobs(view, header, reference))])
+        reference.step, reference.checksum = (
+            header.step,
+            checksum_tensors(reference.tensors.values(), threads),
+        )
     if reference.checksum != header.checksum:
         raise ChecksumError("a frame's tensors do not match its checksum")
     return reference
@@ -96,7 +91,9 @@ def read_codes(frame: bytes | memoryview, *, max_bytes: int) -> Iterator[tuple[T
     for bundle, pieces in read_pieces(view, header):
         if bundle.encoding in ALPHABETS and pieces:
             alphabet = ALPHABETS[bundle.encoding]
-            parts = list(_read_segments(bundle.whole, pieces, alphabet))
+            parts = [
+                _read_codes(bundle.whole, pieces, header.version, index) for index in _segments(bundle.whole)
+            ]
             scales = torch.cat([scales for scales, _ in parts])
             symbols = torch.cat([symbols for _, symbols in parts])
             for entry, blocks in _split_blocks(bundle):
@@ -104,21 +101,41 @@ def read_codes(frame: bytes | memoryview, *, max_bytes: int) -> Iterator[tuple[T
                 yield entry, rows.view(-1), scales[blocks]
 
 
-def _decode_keyframe(view: memoryview, header: FrameHeader) -> Reference:
-    tensors: dict[str, Tensor] = {}
-    checksums: list[int] = []
-    for bundle, pieces in read_pieces(view, header):
-        (entry,) = bundle.members
-        tensors[entry.name] = tensor = empty_tensor(entry.shape, entry.wire_dtype)
-        if entry.encoding == INT8:
-            _read_int8(entry, pieces, tensor.view(-1))
-        else:
-            _read_exact(entry, pieces, tensor)
-        scan = scan_tensor(tensor)
-        check_finite(entry.name, scan.largest)
-        checksums.append(scan.checksum)
+def _decode_keyframe(view: memoryview, header: FrameHeader, threads: Threads) -> Reference:
+    tensors = {entry.name: empty_tensor(entry.shape, entry.wire_dtype) for entry in header.entries}
+    jobs = [
+        list(_filling_jobs(bundle.whole, pieces, tensors[bundle.whole.name]))
+        for bundle, pieces in read_pieces(view, header)
+    ]
+    checksum = combine_checksums(map(sum, threads.run_groups(jobs)))
     dtypes = {entry.name: entry.dtype for entry in header.entries}
-    return Reference(header.step, tensors, dtypes, header.aliases, combine_checksums(checksums))
+    return Reference(header.step, tensors, dtypes, header.aliases, checksum)
+
+
+def _filling_jobs(entry: TensorEntry, pieces: Sequence[memoryview], tensor: Tensor) -> Iterator[Job[int]]:
+    """The jobs that fill a new tensor and check it. Their results add up to its checksum."""
+    num_pieces, size = (
+        (2, SEGMENT_ELEMENTS) if entry.encoding == INT8 else (1, MAX_RAW_BYTES // tensor.itemsize)
+    )
+    for index in range(len(pieces) // num_pieces):
+        part = tensor.view(-1)
+        if len(pieces) > num_pieces:
+            part = part[index * size : (index + 1) * size]
+        own = pieces[index * num_pieces : (index + 1) * num_pieces]
+        yield part.numel(), partial(_fill, entry, own, part, index * size * tensor.itemsize)
+
+
+def _fill(entry: TensorEntry, pieces: Sequence[memoryview], part: Tensor, first_byte: int) -> int:
+    if entry.encoding == INT8:
+        scales = _read_scales(entry, pieces[0], num_blocks(len(part)))
+        codes = np.empty(len(part), np.uint8)
+        decompress_raw(pieces[1], codes, 1)
+        decode_int8(torch.from_numpy(codes.view(np.int8)), scales, part)
+    else:
+        _read_exact(entry, pieces[0], part)
+    scan = scan_tensor(part, first_byte=first_byte)
+    check_finite(entry.name, scan.largest)
+    return scan.checksum
 
 
 def _check_base(header: FrameHeader, base: Reference | None) -> Reference:
@@ -138,35 +155,48 @@ def _check_base(header: FrameHeader, base: Reference | None) -> Reference:
     return base
 
 
-def _apply_delta(view: memoryview, header: FrameHeader, reference: Reference) -> None:
+def _delta_jobs(view: memoryview, header: FrameHeader, reference: Reference) -> Iterator[Job[object]]:
+    """The jobs that move `reference`. Exact tensors are replaced, not overwritten: others may keep the old ones."""
     for bundle, pieces in read_pieces(view, header):
-        if bundle.encoding == SAME:
-            continue
-        if bundle.encoding == EXACT:
-            _replace_exact(bundle, pieces, reference)
-        elif bundle.encoding == LOSSLESS:
-            _move_lossless(bundle, pieces, reference)
-        else:
-            _move_by_codes(bundle, pieces, reference, _OF_THREAD.quantizer)
+        whole = bundle.whole
+        held = [reference.tensors[entry.name] for entry in bundle.members]
+        if bundle.encoding == EXACT and len(held) > 1:
+            yield whole.num_elements, partial(_replace_joined, bundle, pieces[0], reference)
+        elif bundle.encoding == EXACT:
+            reference.tensors[whole.name] = empty_tensor(whole.shape, whole.wire_dtype)
+            yield from _filling_jobs(whole, pieces, reference.tensors[whole.name])
+        elif bundle.encoding != SAME:
+            for index in _segments(whole):
+                parts = [tensor.view(-1) for tensor in held]
+                if len(parts) == 1:
+                    parts = [parts[0][index * SEGMENT_ELEMENTS : (index + 1) * SEGMENT_ELEMENTS]]
+                num_elements = sum(map(torch.numel, parts))
+                if bundle.encoding == LOSSLESS:
+                    yield num_elements, partial(_move_lossless, bundle, pieces[index], parts)
+                else:
+                    yield num_elements, partial(_move_by_codes, whole, pieces, header.version, index, parts)
 
 
-def _replace_exact(bundle: Bundle, pieces: Sequence[memoryview], reference: Reference) -> None:
+def _segments(entry: TensorEntry) -> range:
+    return range(-(-entry.num_elements // SEGMENT_ELEMENTS))
+
+
+def _replace_joined(bundle: Bundle, piece: memoryview, reference: Reference) -> None:
     whole = empty_tensor(bundle.whole.shape, bundle.whole.wire_dtype)
-    _read_exact(bundle.whole, pieces, whole)
-    if len(bundle.members) == 1:
-        parts = [whole]
-    else:
-        sizes = [entry.num_elements for entry in bundle.members]
-        parts = [part.clone() for part in whole.split_with_sizes(sizes)]
+    _read_exact(bundle.whole, piece, whole)
+    parts = whole.split_with_sizes([entry.num_elements for entry in bundle.members])
     for entry, part in zip(bundle.members, parts, strict=True):
-        reference.tensors[entry.name] = part.view(entry.shape)
+        reference.tensors[entry.name] = part.clone().view(entry.shape)
         largest_magnitude(entry.name, part)
 
 
-def _move_lossless(bundle: Bundle, pieces: Sequence[memoryview], reference: Reference) -> None:
-    held = [reference.tensors[entry.name].view(-1) for entry in bundle.members]
-    whole = held[0] if len(held) == 1 else torch.cat(held)
-    _read_lossless(pieces, whole)
+def _move_lossless(bundle: Bundle, piece: memoryview, held: Sequence[Tensor]) -> None:
+    """Move a segment of one tensor, or joined ones."""
+    whole = held[0] if len(held) == 1 else torch.cat(list(held))
+    is_short = whole.element_size() == 2
+    zigzag = np.empty(len(whole), np.uint16 if is_short else np.uint32)
+    decompress_symbols(piece, zigzag)
+    decode_lossless(torch.from_numpy(zigzag.view(np.int16 if is_short else np.int32)), whole)
     if len(held) > 1:
         for tensor, part in zip(held, whole.split_with_sizes([*map(len, held)]), strict=True):
             tensor.copy_(part)
@@ -176,19 +206,12 @@ def _move_lossless(bundle: Bundle, pieces: Sequence[memoryview], reference: Refe
 
 
 def _move_by_codes(
-    bundle: Bundle, pieces: Sequence[memoryview], reference: Reference, quantizer: Quantizer
+    entry: TensorEntry, pieces: Sequence[memoryview], version: int, index: int, held: Sequence[Tensor]
 ) -> None:
-    alphabet = ALPHABETS[bundle.encoding]
-    segments = _read_segments(bundle.whole, pieces, alphabet)
-    if len(bundle.members) == 1:
-        held = reference.tensors[bundle.members[0].name].view(-1)
-        for index, (scales, symbols) in enumerate(segments):
-            segment = slice(index * SEGMENT_ELEMENTS, (index + 1) * SEGMENT_ELEMENTS)
-            quantizer.decode(symbols, scales, held[segment], alphabet)
-        return
-    ((scales, symbols),) = segments
-    with joined_in_blocks([reference.tensors[entry.name].view(-1) for entry in bundle.members]) as joined:
-        quantizer.decode(symbols, scales, joined, alphabet)
+    """Move a segment of one tensor, or joined ones."""
+    scales, symbols = _read_codes(entry, pieces, version, index)
+    with joined_in_blocks(held) if len(held) > 1 else contextlib.nullcontext(held[0]) as moved:
+        _QUANTIZERS.on(moved.device).decode(symbols, scales, moved, ALPHABETS[entry.encoding])
 
 
 def _split_blocks(bundle: Bundle) -> Iterator[tuple[TensorEntry, slice]]:
@@ -200,48 +223,24 @@ def _split_blocks(bundle: Bundle) -> Iterator[tuple[TensorEntry, slice]]:
         start = blocks.stop
 
 
-def _read_exact(entry: TensorEntry, pieces: Sequence[memoryview], tensor: Tensor) -> None:
-    raw = raw_bytes(tensor).numpy()
-    for index, piece in enumerate(pieces):
-        part = raw[index * MAX_RAW_BYTES : (index + 1) * MAX_RAW_BYTES]
-        decompress_raw(piece, part, entry.wire_dtype.itemsize)
-    if entry.wire_dtype == torch.bool and entry.num_bytes and raw.max() > 1:
+def _read_exact(entry: TensorEntry, piece: memoryview, part: Tensor) -> None:
+    raw = raw_bytes(part).numpy()
+    decompress_raw(piece, raw, entry.wire_dtype.itemsize)
+    if entry.wire_dtype == torch.bool and raw.max() > 1:
         raise MalformedError(f"a frame's boolean tensor {entry.name!r} holds other values")
 
 
-def _read_int8(entry: TensorEntry, pieces: Sequence[memoryview], into: Tensor) -> None:
-    for index in range(len(pieces) // 2):
-        segment = into[index * SEGMENT_ELEMENTS : (index + 1) * SEGMENT_ELEMENTS]
-        scales = _read_scales(entry, pieces[2 * index], num_blocks(len(segment)))
-        codes = np.empty(len(segment), np.uint8)
-        decompress_raw(pieces[2 * index + 1], codes, 1)
-        decode_int8(torch.from_numpy(codes.view(np.int8)), scales, segment)
-
-
-def _read_lossless(pieces: Sequence[memoryview], held: Tensor) -> None:
-    is_short = held.element_size() == 2
-    for index, piece in enumerate(pieces):
-        segment = held[index * SEGMENT_ELEMENTS : (index + 1) * SEGMENT_ELEMENTS]
-        zigzag = np.empty(len(segment), np.uint16 if is_short else np.uint32)
-        decompress_symbols(piece, zigzag)
-        decode_lossless(torch.from_numpy(zigzag.view(np.int16 if is_short else np.int32)), segment)
-
-
-def _read_segments(
-    entry: TensorEntry, pieces: Sequence[memoryview], alphabet: Alphabet
-) -> Iterator[tuple[Tensor, Tensor]]:
-    """(bf16 scales, symbols) of each segment."""
-    for index in range(len(pieces) // CODE_PIECES):
-        num_elements = min(SEGMENT_ELEMENTS, entry.num_elements - index * SEGMENT_ELEMENTS)
-        scales_piece, mask_piece, others_piece = pieces[CODE_PIECES * index : CODE_PIECES * (index + 1)]
-        scales = _read_scales(entry, scales_piece, num_blocks(num_elements))
-        symbols = np.empty(len(scales) * alphabet.block_symbols, np.uint8)
-        mask = np.empty(len(symbols) // 8, np.uint8)
-        decompress_symbols(mask_piece, mask)
-        others = np.empty(count_others(mask), np.uint8)
-        decompress_symbols(others_piece, others)
-        join_zeros(mask, others, alphabet.zero_symbol, symbols)
-        yield scales, torch.from_numpy(symbols)
+def _read_codes(
+    entry: TensorEntry, pieces: Sequence[memoryview], version: int, index: int
+) -> tuple[Tensor, Tensor]:
+    """The bf16 scales and the symbols of one segment."""
+    alphabet = ALPHABETS[entry.encoding]
+    num_elements = min(SEGMENT_ELEMENTS, entry.num_elements - index * SEGMENT_ELEMENTS)
+    scales_piece, mask, others = pieces[CODE_PIECES * index : CODE_PIECES * (index + 1)]
+    scales = _read_scales(entry, scales_piece, num_blocks(num_elements))
+    symbols = np.empty(len(scales) * alphabet.block_symbols, np.uint8)
+    decompress_codes(mask, others, alphabet.zero_symbol, symbols, may_be_raw=version >= RAW_CODES_VERSION)
+    return scales, torch.from_numpy(symbols)
 
 
 def _read_scales(entry: TensorEntry, piece: memoryview, num_scales: int) -> Tensor:

@@ -10,6 +10,7 @@ joined.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import BinaryIO
 
@@ -28,15 +29,17 @@ from p2pcodistill.checkpoint.codec.entries import (
     is_small,
     join_entries,
 )
-from p2pcodistill.checkpoint.codec.frames import FrameWriter
+from p2pcodistill.checkpoint.codec.frames import FORMAT_VERSION, RAW_CODES_VERSION, FrameWriter
 from p2pcodistill.checkpoint.codec.pieces import (
-    CodeWriter,
+    PieceJob,
+    code_jobs,
+    exact_jobs,
+    int8_jobs,
     join_flat,
-    write_exact,
-    write_int8,
-    write_lossless,
+    lossless_jobs,
+    write_entries,
 )
-from p2pcodistill.checkpoint.codec.quantize import BLOCK_ELEMENTS
+from p2pcodistill.checkpoint.codec.quantize import BLOCK_ELEMENTS, SEGMENT_ELEMENTS, Quantizers
 from p2pcodistill.checkpoint.codec.rate import (
     MIN_SAMPLES,
     NUM_SAMPLES,
@@ -48,12 +51,14 @@ from p2pcodistill.checkpoint.codec.rate import (
 )
 from p2pcodistill.checkpoint.codec.reference import Reference, checksum_tensors, combine_checksums, raw_bytes
 from p2pcodistill.checkpoint.codec.scan import (
-    checksum_tensor,
+    check_finite,
+    checksum_each,
     empty_tensor,
-    find_largest,
     largest_magnitude,
-    scan_tensor,
+    largest_of_each,
+    scan_each,
 )
+from p2pcodistill.checkpoint.codec.threads import Threads
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.config.site import FramesConfig
 
@@ -90,7 +95,7 @@ class FrameEncoder:
         self._config = config
         self._reference: Reference | None = None
         self._rate = RateControl(config) if config.delta not in ("lossless", "off") else None
-        self._codes = CodeWriter()
+        self._quantizers = Quantizers()
         self._num_keyframe_bytes = 0
         self._num_delta_bytes = 0
         self.num_deltas = 0
@@ -134,9 +139,11 @@ class FrameEncoder:
             self._begin_chain(frame)
         else:
             # Values that are not finite are found here, before anything has changed.
-            largest = {name: largest_magnitude(name, tensor) for name, tensor in snapshot.tensors.items()}
+            threads = _threads_for(snapshot.tensors)
+            found = _largest_by_name(snapshot.tensors, threads)
+            largest = {name: check_finite(name, magnitude) for name, magnitude in found.items()}
             self._reference = None
-            frame = self._encode_delta(snapshot, largest, reference, sink)
+            frame = self._encode_delta(snapshot, largest, reference, sink, threads)
             self._reference = reference
             self._num_delta_bytes += frame.num_bytes
             self.num_deltas += 1
@@ -155,40 +162,40 @@ class FrameEncoder:
         self._num_keyframe_bytes, self._num_delta_bytes, self.num_deltas = keyframe.num_bytes, 0, 0
 
     def _encode_keyframe(self, snapshot: Snapshot, sink: BinaryIO) -> tuple[EncodedFrame, Reference]:
-        tensors: dict[str, Tensor] = {}
-        checksums: dict[str, int] = {}
-        for (
-            name,
-            tensor,
-        ) in snapshot.tensors.items():  # cast all before writing anything, as one may not be finite
-            if self._fits_int8(snapshot, name):
-                tensors[name] = empty_tensor(tensor.shape, torch.float16, tensor.device)
-            else:
-                tensors[name], checksums[name] = self._cast_for_keyframe(snapshot, name)
+        threads, sources = _threads_for(snapshot.tensors), snapshot.tensors
+        # Cast all before writing anything, as one may not be finite.
+        tensors = {
+            name: empty_tensor(source.shape, self._choose_wire_dtype(snapshot, name, 0.0), source.device)
+            for name, source in sources.items()
+        }
+        coded = self._find_int8(snapshot, tensors, threads)
+        checksums = self._cast(snapshot, tensors, [name for name in tensors if name not in coded], threads)
+        dtypes = {name: source.dtype for name, source in sources.items()}
+        entries = [
+            _entry(name, dtypes[name], tensors[name], INT8 if name in coded else EXACT) for name in dtypes
+        ]
+        jobs = [
+            int8_jobs(sources[name], wire) if name in coded else exact_jobs(wire)
+            for name, wire in tensors.items()
+        ]
         writer = FrameWriter(sink)
-        for name, tensor in snapshot.tensors.items():
-            wire = tensors[name]
-            encoding = EXACT if name in checksums else INT8
-            if encoding == INT8:
-                write_int8(writer, tensor, wire)
-                checksums[name] = checksum_tensor(wire)
-            else:
-                write_exact(writer, wire)
-            writer.end_tensor(name, tensor.dtype, wire.dtype, tensor.shape, encoding)
-        dtypes = {name: tensor.dtype for name, tensor in snapshot.tensors.items()}
+        write_entries(writer, entries, jobs, threads)
+        checksums |= zip(coded, checksum_each(coded.values(), threads), strict=True)
         checksum = combine_checksums(checksums[name] for name in tensors)
         reference = Reference(snapshot.step, tensors, dtypes, snapshot.aliases, checksum)
         writer.finish(reference.step, None, reference.checksum, reference.aliases)
         return _describe(writer, reference, None, f"{self._config.keyframe}+blosc2"), reference
 
     def _encode_delta(
-        self, snapshot: Snapshot, largest: dict[str, float], reference: Reference, sink: BinaryIO
+        self,
+        snapshot: Snapshot,
+        largest: dict[str, float],
+        reference: Reference,
+        sink: BinaryIO,
+        threads: Threads,
     ) -> EncodedFrame:
-        writer = FrameWriter(sink)
         base = reference.step, reference.checksum
-        coded = [
-            name for name in snapshot.tensors if self._is_coded(snapshot, reference, name, largest[name])
-        ]
+        coded = _find_coded(snapshot, reference, largest, threads)
         kinds = {
             name: self._choose_whole(snapshot, name, reference, largest[name])
             for name in snapshot.tensors.keys() - coded
@@ -204,18 +211,16 @@ class FrameEncoder:
             for name, tensor in snapshot.tensors.items()
         ]
         bundles = {bundle.members[-1].name: bundle for bundle in join_entries(entries, is_joining=True)}
-        num_coded_bytes = 0
-        for entry in entries:
-            before = writer.num_bytes
-            if entry.name in bundles:
-                self._write_bundle(writer, bundles[entry.name], snapshot, largest, reference, plan, rms)
-            if entry.encoding == encoding:
-                num_coded_bytes += writer.num_bytes - before
-            writer.end_tensor(entry.name, entry.dtype, entry.wire_dtype, entry.shape, entry.encoding)
+        jobs = [
+            self._jobs(bundles[name], snapshot, largest, reference, plan, rms) if name in bundles else ()
+            for name in snapshot.tensors
+        ]
+        writer = FrameWriter(sink, self._config.format_version if plan else FORMAT_VERSION)
+        sizes_bytes = zip(entries, write_entries(writer, entries, jobs, threads), strict=True)
         if plan is not None and self._rate is not None:
-            self._rate.learn(plan, num_coded_bytes)
+            self._rate.learn(plan, sum(size for entry, size in sizes_bytes if entry.encoding == encoding))
         reference.step = snapshot.step
-        reference.checksum = checksum_tensors(reference.tensors.values())
+        reference.checksum = checksum_tensors(reference.tensors.values(), threads)
         writer.finish(reference.step, base, reference.checksum, reference.aliases)
         codec = f"{plan.alphabet.name}+pco" if plan else "lossless+pco"
         return _describe(writer, reference, base[0], codec)
@@ -237,95 +242,85 @@ class FrameEncoder:
         plan = self._rate.plan(list(samples.values()), num_whole_bytes)
         return plan, {name: sample.rms for name, sample in samples.items()}
 
-    def _is_coded(self, snapshot: Snapshot, reference: Reference, name: str, largest: float) -> bool:
-        held = reference.tensors[name]
-        if not is_codable(snapshot, name) or held.dtype not in CODABLE_DTYPES or not held.numel():
-            return False
-        largest_coded = min(_LARGEST[held.dtype], _LARGEST_CODED)
-        # Nor can the difference be measured if the reference holds numbers that are too large to be squared.
-        is_held_far = _LARGEST[held.dtype] > _LARGEST_CODED and find_largest(held) > _LARGEST_CODED
-        return largest <= largest_coded and not is_held_far
-
     def _choose_whole(
         self, snapshot: Snapshot, name: str, reference: Reference, largest: float
     ) -> tuple[str, torch.dtype]:
         """The encoding and wire dtype, in a delta frame, of a tensor without codes."""
         tensor, held = snapshot.tensors[name], reference.tensors[name]
         wire_dtype = self._choose_wire_dtype(snapshot, name, largest)
-        if _is_unchanged(held, tensor.to(wire_dtype)):
+        if held.dtype == wire_dtype and _is_unchanged(held, tensor):
             return SAME, wire_dtype
         entry = TensorEntry(name, tensor.dtype, wire_dtype, tuple(tensor.shape), LOSSLESS, ())
         is_moved = held.dtype == wire_dtype and wire_dtype in CODABLE_DTYPES and is_small(entry)
         return LOSSLESS if is_moved else EXACT, wire_dtype
 
-    def _write_bundle(
+    def _jobs(
         self,
-        writer: FrameWriter,
         bundle: Bundle,
         snapshot: Snapshot,
         largest: dict[str, float],
         reference: Reference,
         plan: Plan | None,
         rms: dict[str, float],
-    ) -> None:
-        """Write the pieces of one tensor, or of joined ones, and update the reference."""
+    ) -> Iterable[PieceJob]:
+        """The jobs that make the pieces of one tensor, or of joined ones, and update the reference."""
         names = [entry.name for entry in bundle.members]
-        wire_dtype = bundle.whole.wire_dtype
         if bundle.encoding == SAME:
-            return
+            return ()
+        tensors = [snapshot.tensors[name] for name in names]
+        for name, tensor in zip(names, tensors, strict=True):
+            if reference.tensors[name].dtype != bundle.whole.wire_dtype:  # only an exact tensor can change it
+                reference.tensors[name] = empty_tensor(tensor.shape, bundle.whole.wire_dtype, tensor.device)
+        held = [reference.tensors[name] for name in names]
+        if bundle.encoding == LOSSLESS:
+            return lossless_jobs(tensors, held)
         if bundle.encoding == EXACT:
-            wires = [snapshot.tensors[name].to(wire_dtype) for name in names]
-            for name, wire in zip(names, wires, strict=True):
-                if reference.tensors[name].dtype == wire_dtype:
-                    reference.tensors[name].copy_(wire)
-                else:
-                    reference.tensors[name] = wire.clone() if wire is snapshot.tensors[name] else wire
-            write_exact(writer, join_flat(wires))
-        elif bundle.encoding == LOSSLESS:
-            held = [reference.tensors[name].view(-1) for name in names]
             if len(names) == 1:
-                write_lossless(writer, snapshot.tensors[names[0]], held[0])
-                return
-            joined = join_flat(held)
-            write_lossless(
-                writer, join_flat([snapshot.tensors[name].to(wire_dtype) for name in names]), joined
-            )
-            for tensor, part in zip(held, joined.split_with_sizes([*map(len, held)]), strict=True):
-                tensor.copy_(part)
-        elif plan is not None:
-            runs = []
-            for name in names:
-                weights, moved = snapshot.tensors[name].view(-1), reference.tensors[name].view(-1)
-                runs.append((weights, moved, plan.step * rms[name], largest[name]))
-            self._codes.write(writer, runs, plan.alphabet)
+                return exact_jobs(tensors[0], held[0])
+            return exact_jobs(join_flat([*map(Tensor.copy_, held, tensors)]))
+        assert plan is not None, "codes have a plan"
+        differences = [
+            (weights.view(-1), moved.view(-1), plan.step * rms[name], largest[name])
+            for name, weights, moved in zip(names, tensors, held, strict=True)
+        ]
+        may_be_raw = self._config.format_version >= RAW_CODES_VERSION
+        return code_jobs(differences, plan.alphabet, self._quantizers, may_be_raw=may_be_raw)
 
-    def _fits_int8(self, snapshot: Snapshot, name: str) -> bool:
-        """Whether a tensor travels as 8-bit codes in a keyframe. Raises NonFiniteError if such a tensor is not finite."""
-        tensor = snapshot.tensors[name]
-        return (
-            self._config.keyframe == "int8"
-            and is_codable(snapshot, name)
-            and tensor.numel() > 0
-            and self._choose_wire_dtype(snapshot, name, 0.0) == torch.float16
-            and self._choose_wire_dtype(snapshot, name, largest_magnitude(name, tensor)) == torch.float16
-        )
+    def _find_int8(self, snapshot: Snapshot, wires: dict[str, Tensor], threads: Threads) -> dict[str, Tensor]:
+        """Those of a keyframe's `wires` that travel as 8-bit codes. Raises NonFiniteError if such a tensor is not finite."""
+        if self._config.keyframe != "int8":
+            return {}
+        narrow = {
+            name: snapshot.tensors[name]
+            for name, wire in wires.items()
+            if is_codable(snapshot, name) and wire.numel() and wire.dtype == torch.float16
+        }
+        return {
+            name: wires[name]
+            for name, largest in _largest_by_name(narrow, threads).items()
+            if self._choose_wire_dtype(snapshot, name, check_finite(name, largest)) == torch.float16
+        }
 
-    def _cast_for_keyframe(self, snapshot: Snapshot, name: str) -> tuple[Tensor, int]:
-        """A copy of a tensor as it travels, and its checksum. Raises NonFiniteError.
+    def _cast(
+        self, snapshot: Snapshot, wires: dict[str, Tensor], names: list[str], threads: Threads
+    ) -> dict[str, int]:
+        """Fill these of a keyframe's `wires`, or wider ones in their place, and return their checksums. Raises
+        NonFiniteError.
 
         Values are compared with the dtype's range only if the result reaches its edge, as only then can any have exceeded
         it.
         """
-        tensor = snapshot.tensors[name]
-        dtype = self._choose_wire_dtype(snapshot, name, 0.0)
-        wire = empty_tensor(tensor.shape, dtype, tensor.device)
-        scan = scan_tensor(wire, tensor)
-        if not scan.largest < _LARGEST.get(dtype, math.inf):
-            wider = self._choose_wire_dtype(snapshot, name, largest_magnitude(name, tensor))
-            if wider != dtype:
-                wire = empty_tensor(tensor.shape, wider, tensor.device)
-                scan = scan_tensor(wire, tensor)
-        return wire, scan.checksum
+        checksums = {}
+        scans = scan_each([(wires[name], snapshot.tensors[name]) for name in names], threads)
+        for name, scan in zip(names, scans, strict=True):
+            tensor, dtype = snapshot.tensors[name], wires[name].dtype
+            if not scan.largest < _LARGEST.get(dtype, math.inf):
+                wider = self._choose_wire_dtype(snapshot, name, largest_magnitude(name, tensor))
+                if wider != dtype:
+                    wires[name] = empty_tensor(tensor.shape, wider, tensor.device)
+                    (scan,) = scan_each([(wires[name], tensor)], threads)
+            checksums[name] = scan.checksum
+        return checksums
 
     def _choose_wire_dtype(self, snapshot: Snapshot, name: str, largest: float) -> torch.dtype:
         dtype = snapshot.tensors[name].dtype
@@ -335,6 +330,36 @@ class FrameEncoder:
             if largest <= _LARGEST[candidate] and not _is_too_coarse(snapshot, name, candidate):
                 return candidate
         return dtype
+
+
+def _threads_for(tensors: Mapping[str, Tensor]) -> Threads:
+    return Threads(sum(map(torch.numel, tensors.values())), {tensor.device for tensor in tensors.values()})
+
+
+def _largest_by_name(tensors: Mapping[str, Tensor], threads: Threads) -> dict[str, float]:
+    return dict(zip(tensors, largest_of_each(tensors.values(), threads), strict=True))
+
+
+def _entry(name: str, dtype: torch.dtype, wire: Tensor, encoding: str) -> TensorEntry:
+    return TensorEntry(name, dtype, wire.dtype, tuple(wire.shape), encoding, ())
+
+
+def _find_coded(
+    snapshot: Snapshot, reference: Reference, largest: dict[str, float], threads: Threads
+) -> list[str]:
+    """The tensors that a delta frame moves by codes, or by lossless differences if it has no codes."""
+    held = {
+        name: tensor
+        for name, tensor in reference.tensors.items()
+        if is_codable(snapshot, name)
+        and tensor.dtype in CODABLE_DTYPES
+        and tensor.numel()
+        and largest[name] <= min(_LARGEST[tensor.dtype], _LARGEST_CODED)
+    }
+    # Nor can the difference be measured if the reference holds numbers that are too large to be squared.
+    wide = {name: tensor for name, tensor in held.items() if _LARGEST[tensor.dtype] > _LARGEST_CODED}
+    largest_held = _largest_by_name(wide, threads)
+    return [name for name in held if largest_held.get(name, 0.0) <= _LARGEST_CODED]
 
 
 def _is_too_coarse(snapshot: Snapshot, name: str, dtype: torch.dtype) -> bool:
@@ -351,9 +376,10 @@ def _is_too_coarse(snapshot: Snapshot, name: str, dtype: torch.dtype) -> bool:
 def encode_reference_keyframe(reference: Reference, sink: BinaryIO) -> EncodedFrame:
     """Write a reference as a keyframe, bit for bit."""
     writer = FrameWriter(sink)
-    for name, tensor in reference.tensors.items():
-        write_exact(writer, tensor)
-        writer.end_tensor(name, reference.dtypes[name], tensor.dtype, tensor.shape, EXACT)
+    entries = [_entry(name, reference.dtypes[name], wire, EXACT) for name, wire in reference.tensors.items()]
+    write_entries(
+        writer, entries, [*map(exact_jobs, reference.tensors.values())], _threads_for(reference.tensors)
+    )
     writer.finish(reference.step, None, reference.checksum, reference.aliases)
     return _describe(writer, reference, None, "reference+blosc2")
 
@@ -370,8 +396,16 @@ def is_codable(snapshot: Snapshot, name: str) -> bool:
     )
 
 
-def _is_unchanged(held: Tensor, wire: Tensor) -> bool:
-    return held.dtype == wire.dtype and torch.equal(raw_bytes(held), raw_bytes(wire))
+def _is_unchanged(held: Tensor, tensor: Tensor) -> bool:
+    """Whether `tensor` has the bits of `held` when it is cast to that one's dtype."""
+    parts = (torch.split(one.view(-1), SEGMENT_ELEMENTS) for one in (held, tensor))
+    for old, new in zip(*parts, strict=True):
+        pair = [raw_bytes(old), raw_bytes(new.to(old.dtype))]
+        if not any(len(raw) % 8 or raw.storage_offset() % 8 for raw in pair):  # eight times as fast
+            pair = [raw.view(torch.int64) for raw in pair]
+        if not torch.equal(*pair):
+            return False
+    return True
 
 
 def _is_same_model(snapshot: Snapshot, reference: Reference) -> bool:

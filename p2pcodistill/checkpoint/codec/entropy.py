@@ -3,7 +3,8 @@
 *Raw* bytes (fp16 and other values) are Blosc2 chunks: a byte shuffle, then zstd. This comes within a percent of the order-0
 entropy of the byte planes, and decodes at memory speed. *Symbols* (packed codes of delta frames, scales, differences) go
 through Pcodec. Its tANS coder stays within a few percent of the entropy even far below one bit per weight, where the Huffman
-coder inside zstd cannot go.
+coder inside zstd cannot go. But it encodes at an eighth of the speed, so from version 4 on, codes are raw where that is
+about as small.
 
 Decoding trusts nothing. The caller says how many numbers must come out, and no more than that is ever written. A Blosc2
 chunk must look like one written here before Blosc2 sees it, because a chunk's header can name other codecs and filters, even
@@ -35,6 +36,11 @@ MAX_OVERHEAD_BYTES = 4096
 _SYMBOLS_CONFIG = ChunkConfig(
     compression_level=8, mode_spec=ModeSpec.classic(), delta_spec=DeltaSpec.no_op(), enable_8_bit=True
 )
+_SYMBOLS_MAGIC = b"pco!"  # a Blosc2 chunk begins with its version, a small number
+_SAMPLE_SYMBOLS = 1 << 14
+_MIN_RAW_BITS = 2.5  # of entropy a symbol; with less, zstd finds matches by chance, which cost time and bytes
+_MAX_RAW_EXCESS = 1.03
+_SPLIT_SYMBOLS = 1 << 17  # their indices, of 8 bytes each, stay in the cache
 _CHUNK_HEADER = struct.Struct("<4B3i6s2B6s2B")
 # Flags: 32-byte header; content copied instead of compressed; delta filter; and above these, the codec.
 _CHUNK_EXTENDED = 0x05
@@ -112,15 +118,62 @@ def decompress_symbols(piece: memoryview, into: NDArray[Any]) -> None:
         raise MalformedError("a piece of a frame holds another number of codes than its tensor needs")
 
 
-# Most symbols of a delta frame stand for "nothing has moved". Separating these first saves an eighth of the entropy coder's
-# time, and lets it price symbols that are rarer than its tables resolve.
+def compress_codes(symbols: NDArray[np.uint8], zero: int, *, may_be_raw: bool) -> tuple[bytes, bytes]:
+    """The pieces *mask* and *others* for the symbols of a segment, of which `zero` stands for "nothing has moved".
+
+    Separating those first saves the entropy coder's time, and lets it price symbols that are rarer than its tables resolve.
+    `may_be_raw` allows what version 4 adds: Blosc2 chunks, and an empty mask with all symbols in the other piece.
+    """
+    if may_be_raw and (whole := _raw_if_as_small(symbols)):
+        return b"", whole
+    mask, others = (
+        (may_be_raw and _raw_if_as_small(part)) or compress_symbols(part)
+        for part in split_zeros(symbols, zero)
+    )
+    return mask, others
+
+
+def _raw_if_as_small(symbols: NDArray[np.uint8]) -> bytes | None:
+    """Many symbols as a Blosc2 chunk, if that comes close to the entropy of a sample of them."""
+    if len(symbols) < _SAMPLE_SYMBOLS:
+        return None
+    counts = np.bincount(symbols[:: len(symbols) // _SAMPLE_SYMBOLS | 1])  # odd: not in step with rows
+    shares = counts[counts > 0] / counts.sum()
+    num_bits = -float((shares * np.log2(shares)).sum())
+    if num_bits < _MIN_RAW_BITS:
+        return None
+    chunk = compress_raw(symbols, 1)
+    return chunk if 8 * len(chunk) <= _MAX_RAW_EXCESS * num_bits * len(symbols) else None
+
+
+def decompress_codes(
+    mask_piece: memoryview, others_piece: memoryview, zero: int, into: NDArray[np.uint8], *, may_be_raw: bool
+) -> None:
+    """The inverse of `compress_codes`: fill `into`, whose length is the expected one. Raises MalformedError."""
+
+    def read(piece: memoryview, array: NDArray[np.uint8]) -> NDArray[np.uint8]:
+        if may_be_raw and len(array) and piece[: len(_SYMBOLS_MAGIC)] != _SYMBOLS_MAGIC:
+            decompress_raw(piece, array, 1)
+        else:
+            decompress_symbols(piece, array)
+        return array
+
+    if may_be_raw and not mask_piece:
+        read(others_piece, into)
+        return
+    mask = read(mask_piece, np.empty(len(into) // 8, np.uint8))
+    join_zeros(mask, read(others_piece, np.empty(count_others(mask), np.uint8)), zero, into)
 
 
 def split_zeros(symbols: NDArray[np.uint8], zero: int) -> tuple[NDArray[np.uint8], NDArray[np.uint8]]:
     """Return a bitmap (lowest bit first) of the symbols that are not `zero`, and those symbols."""
-    mask = symbols != zero
-    # Selecting by index is several times as fast as by mask.
-    return np.packbits(mask, bitorder="little"), symbols.take(np.flatnonzero(mask))
+    masks, others = [], []
+    for start in range(0, max(len(symbols), 1), _SPLIT_SYMBOLS):
+        part = symbols[start : start + _SPLIT_SYMBOLS]
+        mask = part != zero
+        masks.append(np.packbits(mask, bitorder="little"))
+        others.append(part.take(np.flatnonzero(mask)))  # several times as fast as selecting by mask
+    return np.concatenate(masks), np.concatenate(others)
 
 
 def count_others(mask: NDArray[np.uint8]) -> int:
@@ -133,4 +186,7 @@ def join_zeros(
 ) -> None:
     """The inverse of `split_zeros`."""
     into.fill(zero)
-    into[np.flatnonzero(np.unpackbits(mask, bitorder="little").view(np.bool_))] = others
+    for start in range(0, len(into), _SPLIT_SYMBOLS):
+        bits = np.unpackbits(mask[start // 8 : (start + _SPLIT_SYMBOLS) // 8], bitorder="little")
+        places = np.flatnonzero(bits.view(np.bool_))
+        into[start:][places], others = others[: len(places)], others[len(places) :]

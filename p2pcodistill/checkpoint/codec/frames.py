@@ -9,7 +9,7 @@ import math
 import struct
 import zlib
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import BinaryIO, cast
 
 import msgpack
@@ -31,6 +31,9 @@ from p2pcodistill.errors import MalformedError, OversizedError
 
 MAGIC = b"P2PF"
 FORMAT_VERSION = 3
+"""What every release reads, and what is written unless the site's file asks for a later version."""
+RAW_CODES_VERSION = 4
+"""The newest version, in which the codes of a delta frame may be raw pieces."""
 KEYFRAME = "keyframe"
 DELTA = "delta"
 
@@ -75,6 +78,7 @@ class FrameHeader:
     aliases: dict[str, str]
     bundles: tuple[Bundle, ...]
     """The entries, grouped by the pieces they share, in the body's order."""
+    version: int = FORMAT_VERSION
 
     @property
     def kind(self) -> str:
@@ -92,11 +96,11 @@ class FrameHeader:
 class FrameWriter:
     """Writes a frame piece by piece, so that it is never in memory as a whole."""
 
-    def __init__(self, sink: BinaryIO) -> None:
+    def __init__(self, sink: BinaryIO, version: int = FORMAT_VERSION) -> None:
         self._sink = sink
         self._entries: list[tuple[object, ...]] = []
         self._pieces: list[int] = []
-        self.num_bytes = sink.write(_HEAD.pack(MAGIC, FORMAT_VERSION))
+        self.num_bytes = sink.write(_HEAD.pack(MAGIC, version))
         """Bytes written so far."""
 
     def add_piece(self, piece: bytes) -> None:
@@ -133,9 +137,10 @@ def read_header(frame: memoryview, *, max_bytes: int) -> FrameHeader:
     magic, version = _HEAD.unpack_from(frame)
     if magic != MAGIC:
         raise MalformedError("these bytes are not a frame")
-    if version != FORMAT_VERSION:
+    if not FORMAT_VERSION <= version <= RAW_CODES_VERSION:
         raise MalformedError(
-            f"a frame has format version {version}; this version of p2pcodistill reads {FORMAT_VERSION}"
+            f"a frame has format version {version}; this version of p2pcodistill reads {FORMAT_VERSION} and "
+            f"{RAW_CODES_VERSION}"
         )
     num_footer_bytes, magic = _TAIL.unpack_from(frame, len(frame) - _TAIL.size)
     if magic != MAGIC:
@@ -151,7 +156,7 @@ def read_header(frame: memoryview, *, max_bytes: int) -> FrameHeader:
     header = _parse_footer(_decompress_footer(footer), max_bytes=max_bytes)
     if num_body_bytes != sum(entry.num_wire_bytes for entry in header.entries):
         raise MalformedError("a frame's body is not as long as its footer says")
-    return header
+    return replace(header, version=version)
 
 
 def read_pieces(frame: memoryview, header: FrameHeader) -> Iterator[tuple[Bundle, list[memoryview]]]:

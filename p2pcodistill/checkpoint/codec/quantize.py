@@ -16,13 +16,12 @@ from __future__ import annotations
 
 import contextlib
 import math
+import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.errors import MalformedError
@@ -39,6 +38,8 @@ DEAD_ZONE = 0.6
 """For codes with several levels, in steps. Below half a step, it costs more in bits than it gains in precision."""
 INT8_LEVELS = 127
 _MAX_REACHES = 4
+_HARMLESS_MOVE = 8.0
+"""The largest number of any wire dtype plus this is still rounded to that number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +127,8 @@ class _Buffers:
         self.base_blocks, self.delta_blocks, self.code_blocks = (
             buffer.view(-1, BLOCK_ELEMENTS) for buffer in (self.base, self.delta, self.codes)
         )
-        self.int8 = torch.zeros(num_padded, dtype=torch.int8, device=device)
+        self.int8, self.spare = (torch.zeros(num_padded, dtype=torch.int8, device=device) for _ in range(2))
+        self.spare_words = self.spare.view(torch.int64).view(-1, BLOCK_ELEMENTS // 8)
         self.scales = torch.zeros(len(self.base_blocks), dtype=torch.float32, device=device)
         self.scale_column = self.scales[:, None]
         self.held, self.moved = self.base[:num_elements], self.delta[:num_elements]
@@ -193,7 +195,7 @@ class Quantizer:
             else:
                 buffers.moved.copy_(target).sub_(buffers.held)
             quantize(buffers, alphabet, chunk_step, chunk_scales)
-            _move(buffers, chunk_scales, held)
+            _move(buffers, alphabet, chunk_scales, held)
             _pack(buffers.int8, alphabet, chunk_symbols.view(-1))
         return scales, symbols.view(-1)
 
@@ -224,8 +226,8 @@ class Quantizer:
         ):
             buffers = self._buffers(len(held))
             buffers.held.copy_(held)
-            _unpack(chunk_symbols, alphabet, buffers.codes)
-            _move(buffers, chunk_scales, held)
+            _unpack(chunk_symbols, alphabet, buffers)
+            _move(buffers, alphabet, chunk_scales, held)
 
     def _buffers(self, num_elements: int) -> _Buffers:
         """Buffers are reused for chunks of full size. On the host, where memory is cheap, so are those of the last shorter
@@ -240,6 +242,19 @@ class Quantizer:
         if self._whole is None:
             self._whole = _Buffers(num_elements, self._device)
         return self._whole
+
+
+class Quantizers(threading.local):
+    """A quantizer for each thread and device. Making its buffers takes as long as decoding a frame of adapters."""
+
+    def __init__(self) -> None:
+        self._of_device: dict[torch.device, Quantizer] = {}
+
+    def on(self, device: torch.device) -> Quantizer:
+        """This thread's quantizer for `device`."""
+        if device not in self._of_device:
+            self._of_device[device] = Quantizer(device)
+        return self._of_device[device]
 
 
 def _must_round(weights: Tensor, reference: Tensor, alphabet: Alphabet, step: float, largest: float) -> bool:
@@ -267,8 +282,9 @@ def _quantize_ternary(
     buffers.int8.copy_(buffers.codes.sign_())
     buffers.delta.mul_(buffers.codes)
     sums = buffers.delta_blocks.sum(1)
-    torch.mul(buffers.codes, buffers.codes, out=buffers.delta)
-    counts = buffers.delta_blocks.sum(1)
+    torch.abs(buffers.int8, out=buffers.spare)
+    # Eight bytes are added at once: with 128 words in a block, none of them overflows.
+    counts = buffers.spare_words.sum(1, keepdim=True).view(torch.uint8).sum(1)
     scales.copy_(sums.div_(counts.clamp_(min=1)))
 
 
@@ -278,30 +294,34 @@ def _quantize_uniform(buffers: _Buffers, alphabet: Alphabet, step: float | Tenso
     So that this does not take long, levels are further apart in a block whose largest difference is far beyond the last one.
     """
     delta, codes, blocks = buffers.delta, buffers.codes, buffers.delta_blocks
-    scales.copy_((blocks.abs().amax(1) / (_MAX_REACHES * alphabet.num_levels)).clamp_(min=step))
-    steps = scales.float().clamp_(min=torch.finfo(torch.float32).tiny)[:, None]
-    blocks.div_(steps)
     torch.sign(delta, out=codes)
-    codes.mul_(delta.abs_().add_(1 - DEAD_ZONE).floor_().clamp_(max=alphabet.num_levels))
-    codes.add_(0.0)  # -0.0 becomes 0.0, which is what receivers add: the two differ for a reference of -0.0
-    scales.mul_(buffers.code_blocks.any(1))
-    buffers.int8.copy_(codes)
+    largest = blocks.abs_().amax(1)
+    scales.copy_((largest / (_MAX_REACHES * alphabet.num_levels)).clamp_(min=step))
+    steps = scales.float().clamp_(min=torch.finfo(torch.float32).tiny)
+    blocks.div_(steps[:, None]).add_(1 - DEAD_ZONE).clamp_(max=alphabet.num_levels)
+    # Integers are rounded towards zero, and have no -0.0, which receivers do not add either.
+    codes.copy_(buffers.int8.copy_(codes.mul_(delta)))
+    scales.mul_(largest.div_(steps).add_(1 - DEAD_ZONE) >= 1)  # none for a block without codes
 
 
-def _move(buffers: _Buffers, scales: Tensor, reference: Tensor) -> None:
+def _move(buffers: _Buffers, alphabet: Alphabet, scales: Tensor, reference: Tensor) -> None:
     """reference <- round(reference + codes * scales), clamped to the range of the dtype."""
     buffers.scales.copy_(scales)
     buffers.base_blocks.addcmul_(buffers.code_blocks, buffers.scale_column)
-    largest = _MAX_OF[reference.dtype]
-    buffers.base.clamp_(-largest, largest)
+    # On an accelerator, asking would take longer than clamping.
+    reach = float(np.abs(buffers.scales.numpy()).max(initial=0)) if scales.device.type == "cpu" else math.inf
+    if not reach * alphabet.num_levels <= _HARMLESS_MOVE:
+        largest = _MAX_OF[reference.dtype]
+        buffers.base.clamp_(-largest, largest)
     reference.copy_(buffers.held)
 
 
 # --- symbols -----------------------------------------------------------------------------------------------
 
 # Multiplying a word whose four bytes are ternary digits by this puts their value in base 3 into its highest byte. Nothing
-# carries into that byte, as the sums below it stay under 256.
+# carries into that byte, as the sums below it stay under 256. Pairs of digits are packed in the same way.
 _TERNARY_WORD = 1 << 24 | 3 << 16 | 9 << 8 | 27
+_TERNARY_CODES = (np.arange(81)[:, None] // 3 ** np.arange(4) % 3 - 1).astype(np.float32)  # of every symbol
 
 
 def _pack(codes: Tensor, alphabet: Alphabet, symbols: Tensor) -> None:
@@ -311,35 +331,28 @@ def _pack(codes: Tensor, alphabet: Alphabet, symbols: Tensor) -> None:
     if alphabet.num_digits == 1:
         symbols.copy_(digits)
     elif alphabet.num_digits == 2:
-        pairs = digits.view(-1, 2)
-        torch.add(pairs[:, 0], pairs[:, 1], alpha=alphabet.base, out=symbols)
+        symbols.copy_(codes.view(torch.int16).mul_(1 << 8 | alphabet.base).bitwise_right_shift_(8))
     else:
         words = codes.view(torch.int32)
         symbols.copy_(words.mul_(_TERNARY_WORD).bitwise_right_shift_(24))
 
 
-def _unpack(symbols: Tensor, alphabet: Alphabet, codes: Tensor) -> None:
-    """The inverse of `_pack`; the codes are fp32."""
-    if symbols.device.type == "cpu":
+def _unpack(symbols: Tensor, alphabet: Alphabet, buffers: _Buffers) -> None:
+    """The inverse of `_pack`, into the buffer of fp32 codes."""
+    if alphabet.num_digits == 1:
+        buffers.codes.copy_(symbols).sub_(alphabet.num_levels)
+    elif alphabet.num_digits == 2:
+        pairs, high = buffers.int8.view(torch.int16).copy_(symbols), buffers.spare.view(torch.int16)
+        # For numbers below the base's square, this divides by it.
+        torch.mul(pairs, math.ceil(2**11 / alphabet.base), out=high).bitwise_right_shift_(11)
+        pairs.add_(high, alpha=256 - alphabet.base)
+        buffers.codes.copy_(buffers.int8.sub_(alphabet.num_levels))
+    elif symbols.device.type == "cpu":
         # To NumPy, a row of the table is one number, which it looks up at memory speed.
-        table = _TABLES[alphabet.name]
-        rows = codes.numpy().view(table.dtype)
-        np.take(table, symbols.numpy(), out=rows, mode="clip")
+        rows = buffers.codes.numpy().view(np.complex128)
+        np.take(_TERNARY_CODES.view(np.complex128).reshape(-1), symbols.numpy(), out=rows, mode="clip")
     else:
-        digits = torch.from_numpy(_TABLES[alphabet.name].view(np.float32)).view(-1, alphabet.num_digits)
-        codes.copy_(digits.to(symbols.device)[symbols.long()].view(-1))
-
-
-def _make_table(alphabet: Alphabet) -> NDArray[Any]:
-    """The fp32 codes of every symbol, each row viewed as one number with as many bytes."""
-    symbols = np.arange(256)
-    digits = [symbols // alphabet.base**index % alphabet.base for index in range(alphabet.num_digits)]
-    codes = (np.stack(digits, axis=1) - alphabet.num_levels).astype(np.float32)
-    row_dtype = {1: np.float32, 2: np.float64, 4: np.complex128}[alphabet.num_digits]
-    return np.ascontiguousarray(codes).view(row_dtype).reshape(-1)
-
-
-_TABLES = {name: _make_table(alphabet) for name, alphabet in ALPHABETS.items()}
+        buffers.codes.copy_(torch.from_numpy(_TERNARY_CODES).to(symbols.device)[symbols.long()].view(-1))
 
 
 # --- keyframes of 8 bits -------------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from p2pcodistill.checkpoint.base_note import BaseNote
 from p2pcodistill.checkpoint.codec.scan import MIX, checksum_each
+from p2pcodistill.checkpoint.codec.threads import Threads
 from p2pcodistill.checkpoint.snapshot import START, Schema, dtype_name, num_fp16_bytes
 
 
@@ -61,7 +62,7 @@ def keep_denormals() -> None:
     torch.set_flush_denormal(False)
 
 
-def checksum_tensors(tensors: Iterable[Tensor]) -> int:
+def checksum_tensors(tensors: Iterable[Tensor], threads: Threads | None = None) -> int:
     """A 64-bit checksum of the tensors' bytes, in order. It detects accidents, not malice, which is what signatures are for.
 
     A tensor's bytes, padded with zeros, are rows of 128 little-endian 64-bit words w. Let m = w + (w >> 32) (an arithmetic
@@ -69,7 +70,7 @@ def checksum_tensors(tensors: Iterable[Tensor]) -> int:
     sum is s = sum (2i + 1) r_i + 0x9E3779B97F4A7C15 * sum (2j + 1) c_j, and over the tensors c = c * 0x9E3779B97F4A7C15 + s,
     all modulo 2^64. It uses only integers, so it is the same on every device.
     """
-    return combine_checksums(checksum_each(tensors))
+    return combine_checksums(checksum_each(tensors, threads))
 
 
 def combine_checksums(checksums: Iterable[int]) -> int:

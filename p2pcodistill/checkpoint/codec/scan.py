@@ -6,9 +6,11 @@ cache, doing everything to one chunk before the next, and sums go into prealloca
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -17,6 +19,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
+from p2pcodistill.checkpoint.codec.threads import Job, Threads
 from p2pcodistill.errors import NonFiniteError
 
 MIX = 0x9E3779B97F4A7C15
@@ -25,6 +28,7 @@ _WORD_BYTES = 8
 _ROW_BYTES = _WORD_BYTES * _ROW_WORDS
 _CHUNK_BYTES = 1 << 20  # the cache also has to hold the source of a cast, and the words of a checksum
 _DEVICE_CHUNK_BYTES = 1 << 25  # on an accelerator, it is the number of calls that matters
+_PART_BYTES = 1 << 23  # what one job takes on the host
 _SMALL_BYTES = 1 << 17
 _HUGE_PAGE_BYTES = 1 << 21
 _CPU = torch.device("cpu")  # explicit, as the default device may be another
@@ -40,28 +44,62 @@ class Scan:
     checksum: int
 
 
-def scan_tensor(tensor: Tensor, source: Tensor | None = None) -> Scan:
+def scan_tensor(tensor: Tensor, source: Tensor | None = None, first_byte: int = 0) -> Scan:
     """Scan a contiguous tensor. If there is a `source`, it is first copied into the tensor and cast to its dtype.
 
-    A tensor that is copied into must have memory of its own.
+    A tensor that is copied into must have memory of its own. The tensor may be the part of a larger one that begins at
+    `first_byte`, a multiple of 1024: the checksums of the parts add up to that of the whole.
     """
     if not tensor.numel():
         return Scan(0.0, 0)
     assert source is None or tensor.data_ptr() % _WORD_BYTES == 0, (
         "a tensor that is copied into must be aligned to words"
     )
-    if _is_small(tensor):
+    if _is_small(tensor) and not first_byte:
         if source is not None:
             tensor.copy_(source)
         return Scan(find_largest(tensor), _checksum_small([tensor])[0])
     copied = None if source is None else source.view(-1)
-    flat, magnitude, checksum = tensor.view(-1), _Magnitude(tensor), _Checksum(tensor)
+    flat, magnitude, checksum = tensor.view(-1), _Magnitude(tensor), _Checksum(tensor, first_byte)
     for index, chunk in enumerate(_chunks(tensor)):
         if copied is not None:
             flat[chunk].copy_(copied[chunk])
         magnitude.add(chunk)
         checksum.add(index)
     return Scan(magnitude.largest, checksum.value)
+
+
+def scan_each(copies: Sequence[tuple[Tensor, Tensor]], threads: Threads) -> list[Scan]:
+    """`scan_tensor` of each (tensor, source)."""
+    jobs: list[list[Job[Scan]]] = []
+    for tensor, source in copies:
+        parts = zip(_parts(tensor), _parts(source, tensor.element_size()), strict=True)
+        jobs.append([(one.numel(), partial(scan_tensor, one, other, at)) for (one, at), (other, _) in parts])
+    return [
+        Scan(_most(scan.largest for scan in scans), sum(scan.checksum for scan in scans) % 2**64)
+        for scans in threads.run_groups(jobs)
+    ]
+
+
+def largest_of_each(tensors: Iterable[Tensor], threads: Threads) -> list[float]:
+    """`find_largest` of each."""
+    jobs = [[(part.numel(), partial(find_largest, part)) for part, _ in _parts(one)] for one in tensors]
+    return [_most(results) for results in threads.run_groups(jobs)]
+
+
+def _most(magnitudes: Iterable[float]) -> float:
+    """The maximum, or NaN if any is."""
+    return max(magnitudes, key=lambda magnitude: (math.isnan(magnitude), magnitude))
+
+
+def _parts(tensor: Tensor, itemsize: int | None = None) -> list[tuple[Tensor, int]]:
+    """The parts of a tensor for jobs, each with its first byte; with `itemsize`, as if its elements had this size."""
+    itemsize = itemsize or tensor.element_size()
+    num_bytes = _PART_BYTES if tensor.device.type == "cpu" else _DEVICE_CHUNK_BYTES
+    if tensor.numel() * itemsize <= num_bytes:
+        return [(tensor, 0)]
+    parts = torch.split(tensor.view(-1), num_bytes // itemsize)
+    return [(part, index * num_bytes) for index, part in enumerate(parts)]
 
 
 def find_largest(tensor: Tensor) -> float:
@@ -86,34 +124,37 @@ def check_finite(name: str, largest: float) -> float:
     return largest
 
 
-def checksum_tensor(tensor: Tensor) -> int:
+def checksum_tensor(tensor: Tensor, first_byte: int = 0) -> int:
     """Only `Scan.checksum`."""
     if not tensor.numel():
         return 0
-    if _is_small(tensor):
+    if _is_small(tensor) and not first_byte:
         return _checksum_small([tensor])[0]
-    checksum = _Checksum(tensor)
+    checksum = _Checksum(tensor, first_byte)
     for index, _ in enumerate(_chunks(tensor)):
         checksum.add(index)
     return checksum.value
 
 
-def checksum_each(tensors: Iterable[Tensor]) -> Iterator[int]:
-    """`checksum_tensor` of each. Small ones that follow each other are summed together, a chunk at a time."""
-    small: list[Tensor] = []
-    num_bytes = 0
-    for tensor in tensors:
-        is_small = _is_small(tensor)
-        if small and (not is_small or num_bytes >= _CHUNK_BYTES):
-            yield from _checksum_small(small)
-            small, num_bytes = [], 0
-        if is_small:
-            small.append(tensor)
-            num_bytes += max(tensor.nbytes, _ROW_BYTES)
-        else:
-            yield checksum_tensor(tensor)
-    if small:
-        yield from _checksum_small(small)
+def checksum_each(tensors: Iterable[Tensor], threads: Threads | None = None) -> list[int]:
+    """`checksum_tensor` of each. Small ones are summed together, a chunk at a time."""
+    tensors = list(tensors)
+    chunks: list[list[Tensor]] = []
+    num_bytes = _CHUNK_BYTES
+    for tensor in filter(_is_small, tensors):
+        if num_bytes >= _CHUNK_BYTES:
+            chunks.append([])
+            num_bytes = 0
+        chunks[-1].append(tensor)
+        num_bytes += max(tensor.nbytes, _ROW_BYTES)
+    small = itertools.chain.from_iterable(map(_checksum_small, chunks))
+    jobs = [
+        [(part.numel(), partial(checksum_tensor, part, at)) for part, at in _parts(tensor)]
+        for tensor in tensors
+        if not _is_small(tensor)
+    ]
+    large = iter((threads or Threads()).run_groups(jobs))
+    return [next(small) if _is_small(tensor) else sum(next(large)) % 2**64 for tensor in tensors]
 
 
 def empty_tensor(
@@ -183,7 +224,8 @@ class _Magnitude:
 class _Checksum:
     """The checksum of a tensor's bytes, chunk by chunk; see `reference.checksum_tensors` for its definition."""
 
-    def __init__(self, tensor: Tensor) -> None:
+    def __init__(self, tensor: Tensor, first_byte: int) -> None:
+        self._first_row = first_byte // _ROW_BYTES
         raw = tensor.view(-1).view(torch.uint8)
         num_whole = len(raw) // _ROW_BYTES
         chunk_rows = _chunk_bytes(tensor) // _ROW_BYTES
@@ -210,7 +252,7 @@ class _Checksum:
             row = functional.pad(self._rest, (0, _ROW_BYTES - len(self._rest))).view(torch.int64)[None]
             self._add(row, torch.empty_like(row), self._rows[-1:])
             self._rest = self._rest[:0]
-        by_row = (self._rows * _odd_numbers(self._rows)).sum()
+        by_row = (self._rows * _odd_numbers(self._rows, self._first_row)).sum()
         by_column = (self._columns * _odd_numbers(self._columns)).sum()
         return (int(by_row) + MIX * int(by_column)) % 2**64
 
@@ -256,6 +298,6 @@ def _whole_rows(tensor: Tensor) -> bytes:
     return plain.numpy().tobytes() + bytes(-tensor.nbytes % _ROW_BYTES)
 
 
-def _odd_numbers(like: Tensor) -> Tensor:
-    """1, 3, 5, ..., as many as `like` has elements."""
-    return torch.arange(1, 2 * len(like), 2, dtype=torch.int64, device=like.device)
+def _odd_numbers(like: Tensor, first: int = 0) -> Tensor:
+    """1, 3, 5, ..., without the `first` ones, and as many as `like` has elements."""
+    return torch.arange(2 * first + 1, 2 * (first + len(like)), 2, dtype=torch.int64, device=like.device)

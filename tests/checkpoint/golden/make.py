@@ -1,4 +1,4 @@
-"""Write the golden files of the current format version, once: `python tests/checkpoint/golden/make.py`.
+"""Write the golden files of a format version, once: `python tests/checkpoint/golden/make.py VERSION`.
 
 For every frame NAME.frame, NAME.safetensors holds what it decodes to, bit for bit. Dtypes that safetensors lacks are stored
 as bytes, and large tensors only as their SHA-256. The metadata has every tensor's dtypes and shape.
@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import sys
 from pathlib import Path
 
 import torch
@@ -19,13 +20,13 @@ from torch import Tensor
 
 from p2pcodistill.checkpoint.codec.encoder import FrameEncoder, encode_reference_keyframe
 from p2pcodistill.checkpoint.codec.entries import SAME
-from p2pcodistill.checkpoint.codec.frames import FORMAT_VERSION, FrameWriter
+from p2pcodistill.checkpoint.codec.frames import RAW_CODES_VERSION, FrameWriter
 from p2pcodistill.checkpoint.codec.rate import RateControl
 from p2pcodistill.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.checkpoint.snapshot import Snapshot, dtype_name
 from p2pcodistill.config.site import FramesConfig
 
-FOLDER = Path(__file__).parent / f"v{FORMAT_VERSION}"
+FOLDER = Path(__file__).parent / f"v{sys.argv[1]}"
 MAX_KEPT_BYTES = 1 << 16
 DTYPES = [
     torch.float64, torch.float32, torch.float16, torch.bfloat16,
@@ -38,6 +39,9 @@ DTYPES = [
 
 def main() -> None:
     FOLDER.mkdir()  # never overwrite old ones
+    if int(sys.argv[1]) == RAW_CODES_VERSION:  # all else is as in the version before
+        write_raw_codes()
+        return
     write_dtypes()
     for precision in ("fp16", "bf16", "fp32", "int8"):
         encoder = FrameEncoder(FramesConfig(keyframe=precision))
@@ -137,6 +141,21 @@ def write_chain() -> None:
     sink = io.BytesIO()
     encode_reference_keyframe(reference, sink)
     keep("keyframe-of-reference", sink.getvalue(), reference)
+
+
+def write_raw_codes() -> None:
+    """Codes as one raw piece; as a raw mask and raw others; and as in version 3."""
+    generator, weights = torch.Generator().manual_seed(0), torch.zeros((1 << 17) + 5)
+    encoder = FrameEncoder(FramesConfig())
+    write("chain-0-keyframe", encoder, Snapshot(0, {"weights": weights}, {}))
+    for index, (delta, share) in enumerate([("ternary", 1.0), ("8-bit", 0.2), ("4-bit", 0.002)], 1):
+        switch(encoder, FramesConfig(delta=delta, target_error=0.03, format_version=4))
+        assert encoder.reference is not None
+        is_moved = torch.rand(weights.shape, generator=generator) < share
+        weights = (
+            encoder.reference.tensors["weights"] + torch.randn(weights.shape, generator=generator) * is_moved
+        )
+        write(f"chain-{index}-{delta}", encoder, Snapshot(index, {"weights": weights}, {}))
 
 
 def write_large() -> None:

@@ -1,0 +1,18 @@
+"""How many cores there are for the work on a frame. This module is part of the byte plane."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+_QUOTA_PATH = Path("/sys/fs/cgroup/cpu.max")
+
+
+def usable_cores() -> int:
+    """The cores that this process may run on, or its container's quota if that is less."""
+    num_cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    try:
+        quota_us, period_us = map(int, _QUOTA_PATH.read_text().split())
+    except (OSError, ValueError):  # no such file, or "max"
+        return num_cores
+    return min(num_cores, max(1, quota_us // period_us))
