@@ -23,7 +23,8 @@ from benchmarks.site_pair import SITES, run_nodes, write_node_files
 
 NUM_EXCHANGES = 5
 NUM_WARM_UPS = 2  # a chain's first frame is a keyframe; the first delta frame touches its buffers
-_POLL_S = 0.001
+_POLL_S = 0.002
+_IDLE_POLL_S = 0.1  # of the rank that is not timed
 _TIMEOUT_S = 300.0
 
 
@@ -147,7 +148,7 @@ def _wait_for(path: Path) -> None:
     while not path.exists():
         if time.monotonic() > deadline_s:
             raise TimeoutError(f"the other site did not write {path.name}")
-        time.sleep(_POLL_S)
+        time.sleep(_IDLE_POLL_S)
 
 
 if __name__ == "__main__":
