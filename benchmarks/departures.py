@@ -31,6 +31,7 @@ from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
 from p2pcodistill.strategies.global_model.contribution import Contribution, Layout
+from p2pcodistill.strategies.global_model.vectors import Amounts
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.training_events import Evaluated
 from p2pcodistill.topology.build import build_topology
@@ -133,10 +134,13 @@ def _noise(own: Contribution, scale: float) -> Contribution:
     if own.note.weight != LIAR_WEIGHT:
         return own
     amounts_N = scale * torch.randn(
-        len(own.amounts_N), generator=torch.Generator().manual_seed(own.note.serial)
+        len(own.amounts), generator=torch.Generator().manual_seed(own.note.serial)
     )
     return Contribution(
-        replace(own.note, has_importance=True), amounts_N, torch.full_like(own.importance_N, 8), own.buffers
+        replace(own.note, has_importance=True),
+        Amounts(amounts_N.half()),
+        torch.full_like(own.importance_N, 8),
+        own.buffers,
     )
 
 

@@ -52,14 +52,19 @@ async def test_unequal_sites_on_a_star_end_alike_although_one_is_killed(sites):
 
 
 @pytest.mark.parametrize(
-    "kinds", [("fsdp", "plain"), pytest.param(("ddp", "fsdp"), marks=pytest.mark.soak)], ids="-".join
+    ("kinds", "size"),
+    [
+        pytest.param(("fsdp", "plain"), "small", id="fsdp-plain"),
+        pytest.param(("ddp", "fsdp"), "small", id="ddp-fsdp", marks=pytest.mark.soak),
+        pytest.param(("ddp", "fsdp"), "as-if-large", id="large"),
+    ],
 )
-async def test_all_ranks_of_all_sites_end_with_the_same_weights(sites, kinds):
+async def test_all_ranks_of_all_sites_end_with_the_same_weights(sites, kinds, size):
     made = sites.make("berlin", "tokyo", global_model={})
     for index, (site, kind) in enumerate(zip(made, kinds, strict=True)):
         group = {
             "script": str(SCRIPT),
-            "script_arguments": [kind, str(3 * index), str(40 + 30 * (1 - index))],
+            "script_arguments": [kind, str(3 * index), str(40 + 30 * (1 - index)), size],
         }
         site.set(group=group | {"num_ranks": 1 if kind == "plain" else 2, "max_restarts": 0})
         await site.start()

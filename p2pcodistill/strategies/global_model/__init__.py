@@ -13,6 +13,6 @@ whoever holds the same versions holds the same model. At each exchange, site i d
 With equal timing and without importance, this is FedAvg (McMahan et al. 2017). Importance is the root of Adam's second
 moment, as in Fisher merging (Matena and Raffel 2022). Label shift is corrected by logit adjustment (Menon et al. 2021).
 
-Begin with `strategy`, which every rank runs, and `member`, which decides on rank 0. `history` says why no contribution is
-ever taken out of the sum.
+Begin with `strategy`, which every rank runs, and `member`, which decides on rank 0. `correction` says how training can go on
+meanwhile, and `history` why no contribution is ever taken out of the sum.
 """

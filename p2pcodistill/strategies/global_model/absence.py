@@ -15,10 +15,11 @@ from torch import Tensor
 
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note
 from p2pcodistill.strategies.global_model.history import Apart
+from p2pcodistill.strategies.global_model.vectors import Amounts, empty_halves, pieces
 
 
-class Absences:
-    """Of the other members, as `site` sees them."""
+class Separations:
+    """The times that `site` trains apart from other members, and its amounts when each of them began."""
 
     def __init__(self, site: str, before: Mapping[str, Tensor], max_share: float | None) -> None:
         self._site, self._max_share = site, max_share
@@ -30,7 +31,7 @@ class Absences:
         """The note of `own`, which is about to grow by an interval without the `absent`. The members that are `level`
         with it are taken to have it as it is."""
         apart = dict(own.note.history.apart)
-        amounts_N = own.amounts_N.half() if own.note.num_exchanges else own.amounts_N.new_zeros(())
+        amounts_N = own.amounts.flat_N if own.note.num_exchanges else own.amounts.flat_N.new_zeros(())
         self._shared |= dict.fromkeys(level, amounts_N)
         for name in absent:
             shared_N = self._shared.pop(name, amounts_N)
@@ -57,7 +58,7 @@ class Absences:
             return None
         if own.note.is_final and 0 < known.num_open < own.note.num_exchanges and name not in self.before:
             return None  # no training would follow to mend a guess, so the site stays `unsettled`
-        amounts_N = own.amounts_N
+        amounts = own.amounts
         if known.num_open:
             ours = sum(
                 weight * (apart[each].num_met if apart[each].num_open else known.num_open)
@@ -71,13 +72,21 @@ class Absences:
                 )
             kept_share = ours / (ours + weights[name] * (num_met - known.num_met))
             if name not in self.before:  # no training checkpoint has it, so take the growth to have been even
-                self.before[name] = amounts_N * max(0.0, 1 - known.num_open / own.note.num_exchanges)
-            before_N = self.before[name].float()
-            amounts_N = (before_N + kept_share * (amounts_N - before_N)).half().float()
+                self.before[name] = amounts.flat_N * max(0.0, 1 - known.num_open / own.note.num_exchanges)
+            amounts = _between(self.before[name], amounts, kept_share)
             known = known._replace(num_met=num_met)
         known = known._replace(num_settled=known.num_settled + num_new)
         note = own.note.with_history(apart=dict(sorted((own.note.history.apart | {name: known}).items())))
-        return replace(own, note=note, amounts_N=amounts_N)
+        return replace(own, note=note, amounts=amounts)
+
+
+def _between(before_N: Tensor, now: Amounts, share: float) -> Amounts:
+    """This `share` of the way from `before_N`, which may be a scalar."""
+    before_N, amounts_N = before_N.expand(len(now)), empty_halves(len(now))
+    for piece in pieces(len(now)):
+        before_P = before_N[piece].float()
+        amounts_N[piece] = before_P + share * (now[piece] - before_P)
+    return Amounts(amounts_N)
 
 
 def unsettled(notes: Mapping[str, Note]) -> list[str]:

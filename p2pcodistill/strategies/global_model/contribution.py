@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import bisect
 import functools
+import itertools
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
@@ -15,8 +17,9 @@ from torch import Tensor
 from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.snapshot import MAX_NOTE_BYTES, NOTE, START, Schema, Snapshot
 from p2pcodistill.config.global_model import MAX_WEIGHT
-from p2pcodistill.errors import MalformedError
+from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.strategies.global_model.history import MAX_COUNT, Heard, History
+from p2pcodistill.strategies.global_model.vectors import Amounts, is_large, rms, zeros
 
 HIDDEN_SHARE = 0.035
 """The error (rms) that compression may leave in a contribution, relative to its size. Later frames make up for it."""
@@ -119,7 +122,7 @@ class Contribution:
     """
 
     note: Note
-    amounts_N: Tensor
+    amounts: Amounts
     importance_N: Tensor
     buffers: Mapping[str, Tensor]
 
@@ -128,6 +131,7 @@ class Layout:
     """Where each trained parameter of `state`, a model's snapshot, lies in one flat vector. They are sorted by name."""
 
     def __init__(self, state: Snapshot) -> None:
+        """Raises ConfigError for parameters that are not real numbers."""
         names = sorted(state.tensors)
         self.shapes = {name: tuple(state.tensors[name].shape) for name in names if name not in state.buffers}
         self._buffers = {
@@ -138,6 +142,17 @@ class Layout:
         self._base_note = state.note
         self._sizes = [math.prod(shape) for shape in self.shapes.values()]
         self.num_weights = sum(self._sizes)
+        ends = itertools.pairwise([0, *itertools.accumulate(self._sizes)])
+        self.places = {name: slice(*place) for name, place in zip(self.shapes, ends, strict=True)}
+        self._coarse: list[tuple[slice, torch.dtype]] = []
+        for name, place in self.places.items():
+            dtype = state.tensors[name].dtype
+            if not dtype.is_floating_point:
+                raise ConfigError(f"the parameter {name!r} is {dtype}, but a global model needs real numbers")
+            if dtype.itemsize < 4:
+                self._coarse.append((place, dtype))
+        self.is_exact = not self._coarse
+        """Whether the weights can hold any float32."""
 
     def split(self, vector_N: Tensor) -> dict[str, Tensor]:
         """Views of `vector_N` in the shapes of the parameters."""
@@ -147,9 +162,20 @@ class Layout:
             for (name, shape), part in zip(self.shapes.items(), parts, strict=True)
         }
 
-    def zeros(self, dtype: torch.dtype = torch.float32) -> Tensor:
-        """A new vector on the host."""
-        return torch.zeros(self.num_weights, dtype=dtype, device="cpu")
+    def round_like_weights(self, values_P: Tensor, piece: slice) -> Tensor:
+        """`values_P`, this `piece` of a vector, rounded in place to the precision of the weights there."""
+        first = bisect.bisect_right(self._coarse, piece.start, key=lambda each: each[0].stop)
+        for place, dtype in self._coarse[first:]:
+            if place.start >= piece.stop:
+                break
+            part = values_P[max(0, place.start - piece.start) : place.stop - piece.start]
+            part.copy_(part.to(dtype))
+        return values_P
+
+    def nothing(self, note: Note, buffers: Mapping[str, Tensor]) -> Contribution:
+        """A contribution that adds nothing, and takes next to no memory."""
+        size = self.num_weights
+        return Contribution(note, Amounts(zeros(size, torch.float16)), zeros(size, torch.int8), buffers)
 
     @functools.cached_property
     def schema(self) -> Schema:
@@ -170,39 +196,37 @@ class Layout:
     ) -> Snapshot:
         """The snapshot to publish. `start` tells which weights the site began with.
 
-        Amounts travel in float16. With `is_exact`, they lose nothing besides, so a member can repeat what others hold.
+        With `is_exact`, the amounts lose nothing, so a member can repeat what others hold.
         """
-        amounts = self.split(contribution.amounts_N.to(torch.float16, copy=True))
+        amounts = self.split(contribution.amounts.flat_N)
         exact = {name: contribution.buffers[name] for name in self._buffers}
         start = start if self._base_note is None else self._base_note.write_into(start)
         exact |= {_IMPORTANCE: contribution.importance_N, NOTE: contribution.note.encode(), START: start}
         tensors = amounts | exact
         tolerances = (
-            {} if is_exact else {name: HIDDEN_SHARE * rms(amount) for name, amount in amounts.items()}
+            {}
+            if is_exact
+            else {name: HIDDEN_SHARE * rms(amount.view(-1)) for name, amount in amounts.items()}
         )
         return Snapshot(step, tensors, {}, frozenset(tensors if is_exact else exact), tolerances)
 
     def from_reference(self, reference: Reference) -> Contribution:
-        """A copy of what a member's frames have decoded to. Raises RefusedError if its note is wrong.
+        """What a member's frames have decoded to. Raises RefusedError if its note is wrong.
 
-        The reference must have this `schema`.
+        The reference must have this `schema`. The amounts of a large model are its own tensors, so they have to
+        `copy_parts` before it moves. No frame moves the importance: it is replaced.
         """
         tensors = reference.tensors
-        amounts_N = torch.cat(
-            [tensors[name].view(-1) for name in self.shapes] or [self.zeros(torch.float16)]
-        ).cpu()
+        amounts = Amounts(*(tensors[name].view(-1) for name in self.shapes))
+        if not is_large(self.num_weights):
+            amounts.copy_parts()
         buffers = {  # the names of empty ones hold digests, which may differ with the precision of a base
             name: tensors[name].to(dtype, copy=True)
             if shape.numel()
             else torch.empty(shape, dtype=dtype, device="cpu")
             for name, (shape, dtype) in self._buffers.items()
         }
-        return Contribution(Note.decode(tensors.get(NOTE)), amounts_N, tensors[_IMPORTANCE].clone(), buffers)
-
-
-def rms(values: Tensor) -> float:
-    """The root mean square; 0 of nothing."""
-    return float(torch.linalg.vector_norm(values, dtype=torch.float32)) / math.sqrt(max(1, values.numel()))
+        return Contribution(Note.decode(tensors.get(NOTE)), amounts, tensors[_IMPORTANCE], buffers)
 
 
 def are_finite(buffers: Mapping[str, Tensor]) -> bool:

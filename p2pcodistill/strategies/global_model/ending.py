@@ -11,22 +11,20 @@ from p2pcodistill.errors import GroupError
 from p2pcodistill.strategies.global_model.absence import unsettled
 from p2pcodistill.strategies.global_model.contribution import Note
 from p2pcodistill.strategies.global_model.member import Member
-from p2pcodistill.strategies.global_model.total import digest_of
 from p2pcodistill.telemetry.training_events import GlobalModelFinished
 
 CONFIRMATION_WAIT_S = 30.0
 """The longest wait for the others to say that they have the same model, once most have, or if they have another one."""
-ECHO_WAIT_S = 60.0
-"""The longest wait for this site's own last frame to come back from its node. A full disk may have lost it, so it is then
-published again without compression, which leaves no doubt about what it decodes to."""
+STORED_WAIT_S = 60.0
+"""The longest wait for the node to store this site's last frame. A full disk may have lost it, so it is then published again
+without compression, which leaves no doubt about what it decodes to."""
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The global model with which a site ends. Sites with the same `recipe` have added up the same versions, and their
-    weights differ by no more than the last bits of their starts."""
+    """Of the global model with which a site ends, whose weights are the sum that its member knows. Sites with the same
+    `recipe` have added up the same versions, and their weights differ by no more than the last bits of their starts."""
 
-    weights_N: Tensor
     buffers: dict[str, Tensor]
     digest: str
     recipe: str
@@ -38,7 +36,7 @@ class Ending:
     def __init__(self, member: Member) -> None:
         self._member = member
         self._begun_s = member.clock()
-        self._has_echo = False
+        self._has_sent = False
         self._result: Result | None = None
         self._flaw: str | None = None
         self._confirming_s = 0.0
@@ -53,15 +51,15 @@ class Ending:
         has_changed = bool(member.listen())
         now_s = member.clock()
         if self._result is None:
-            awaited = member.worth_awaiting({*self._unfinished(), *unsettled(member.fellows.notes)})
+            awaited = member.worth_awaiting({*self._unfinished(), *unsettled(member.vetting.notes)})
             is_waiting = member.waiting.goes_on(awaited, "end", step=member.own.note.step, now_s=now_s)
-            if not self._take_echo(now_s) or is_waiting:
+            if not self._take_sent(now_s) or is_waiting:
                 return None
             self._confirming_s = now_s
         recipe = self._recipe()
         if self._result is None or has_changed or recipe != self._result.recipe:
-            weights_N, buffers = member.total.exact(), member.total.buffers()
-            self._result = Result(weights_N, buffers, digest_of(weights_N, buffers), recipe)
+            buffers = member.known.buffers()
+            self._result = Result(buffers, member.known.digest(buffers), recipe)
             self._flaw = self._find_flaw()
             member.repeat(*(("", "") if self._flaw else (self._result.digest, recipe)))
         if now_s - self._confirming_s < min(member.config.wait_s, self._patience_s(self._result)):
@@ -91,20 +89,19 @@ class Ending:
         num_agreeing = 1 + sum(name in notes and _agrees(notes[name], result) for name in trusted)
         return 2 * num_agreeing > 1 + len(trusted)
 
-    def _take_echo(self, now_s: float) -> bool:
+    def _take_sent(self, now_s: float) -> bool:
         """Replace this site's contribution by what its frames decode to, which is what the others add."""
-        member, echo = self._member, self._member.echo
-        if self._has_echo:
+        member = self._member
+        if self._has_sent:
             return True
-        if echo is not None and echo.note.serial == member.own.note.serial:
-            member.own = replace(member.own, amounts_N=echo.amounts_N.float())
-        elif member.roster.others and now_s - self._begun_s < ECHO_WAIT_S:  # a lone site gets none
+        if (sent := member.sent_amounts()) is not None:
+            member.own = replace(member.own, amounts=sent)
+        elif member.roster.others and now_s - self._begun_s < STORED_WAIT_S:  # a lone site gets none
             return False
         else:
-            member.own = replace(member.own, amounts_N=member.own.amounts_N.half().float())
             member.repeat()
-        member.total.put(member.roster.site, member.own)
-        self._has_echo = True
+        member.known.put(member.roster.site, member.own)
+        self._has_sent = True
         return True
 
     def _unfinished(self) -> list[str]:
@@ -119,41 +116,41 @@ class Ending:
                 *note.version,
                 note.weight,
                 note.is_final,
-                name in member.total.factors,
+                name in member.known.factors,
                 [each.num_met for each in note.history.apart.values()],
             )
-            for name, note in member.fellows.notes.items()
+            for name, note in member.vetting.notes.items()
             if note.num_exchanges
         ]
         return hashlib.sha256(repr((versions, member.config.max_share)).encode()).hexdigest()[:16]
 
     def _find_flaw(self) -> str | None:
         """Why the sum is no model, and what to do; None if it is one."""
-        member, fellows = self._member, self._member.fellows
-        for name, witnesses in sorted(fellows.lost().items()):
-            if name in fellows.refused and "replaced" not in fellows.refused[name]:
-                return f"the contribution of {name} is refused: {fellows.refused[name]}"
+        member, vetting = self._member, self._member.vetting
+        for name, witnesses in sorted(vetting.lost().items()):
+            if name in vetting.refused and "replaced" not in vetting.refused[name]:
+                return f"the contribution of {name} is refused: {vetting.refused[name]}"
             advice = (
                 f"it is lost: revoke {name}, so that the others train again, or begin a run with another name"
             )
-            if len(witnesses) == 1 and len(fellows.notes) > 2:
+            if len(witnesses) == 1 and len(vetting.notes) > 2:
                 advice = f"check {witnesses[0]}, since no other member says so"
             return (
                 f"{', '.join(witnesses)} trained on a contribution of {name} that this site does not have. Run the same "
                 f"command again while the other members' nodes run. If that does not help, {advice}"
             )
-        if names := unsettled(fellows.notes):
+        if names := unsettled(vetting.notes):
             return (
                 f"{', '.join(names)} trained without hearing of some members, and has to make room for what these have "
                 "learnt: run the same command again at all sites, at the same time. If that does not help, the members "
                 "mend the sum by training on: see `p2pcodistill continue --help`"
             )
-        if names := fellows.oversized():
+        if names := vetting.oversized():
             return (
                 f"the contribution of {names[0]} is too large to be training: check that site, or revoke it"
             )
         history, origin = member.own.note.history, member.origin
-        most_steps = max(note.step for note in fellows.notes.values())
+        most_steps = max(note.step for note in vetting.notes.values())
         if origin.num_spent and history.without and 2 * most_steps < origin.empty.note.num_steps:
             return (
                 f"the members' privacy budgets only had {most_steps} steps left to train again. The saved model still owes "
@@ -168,8 +165,8 @@ class Ending:
 
     def describe(self, result: Result) -> GlobalModelFinished:
         """What went into `result`, and who has the same."""
-        member, fellows, roster = self._member, self._member.fellows, self._member.roster
-        notes, own = fellows.notes, member.own.note
+        member, vetting, roster = self._member, self._member.vetting, self._member.roster
+        notes, own = vetting.notes, member.own.note
         ended = {name: note for name, note in member.others.items() if note.digest and name in member.trusted}
         left_out = dict.fromkeys(
             sorted({*roster.withdrawals} - {roster.site, *roster.others}), "it is revoked"
@@ -186,9 +183,9 @@ class Ending:
             digest=result.digest,
             steps={name: note.step for name, note in notes.items()},
             weights={name: note.weight for name, note in notes.items()},
-            unfinished=[name for name in self._unfinished() if name not in fellows.refused],
+            unfinished=[name for name in self._unfinished() if name not in vetting.refused],
             left_out=left_out,
-            refused=dict(fellows.refused),
+            refused=dict(vetting.refused),
             confirmed=sorted(name for name, note in ended.items() if _agrees(note, result)),
             differing=sorted(name for name, note in ended.items() if not _agrees(note, result)),
             lacks_majority=not self._has_majority(result),
@@ -196,7 +193,7 @@ class Ending:
             lineage={str(stage): lineage[stage] for stage in sorted(lineage)},
             without=sorted({*own.history.without}),
             retired=[name for name in roster.retired if name in notes],
-            capped=dict(member.total.factors),
+            capped=dict(member.known.factors),
         )
 
 

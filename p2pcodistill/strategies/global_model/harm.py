@@ -12,7 +12,8 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from p2pcodistill.strategies.global_model.total import Total
+from p2pcodistill.strategies.global_model.contribution_sum import ContributionSum
+from p2pcodistill.strategies.global_model.vectors import Amounts, pieces
 
 MAX_SUSPECTS = 3
 """Each costs an evaluation."""
@@ -23,22 +24,24 @@ MIN_LOSS_GAIN = 0.1
 """A suspect is named if the loss without it is at most that share of the loss with it, and lower by at least this."""
 
 
-def suspects_of(site: str, total: Total) -> dict[str, Tensor]:
-    """The amounts of the other members whose contributions point most against that of `site`."""
-    counted = total.counted
+def suspects_of(site: str, known: ContributionSum) -> list[str]:
+    """The other members whose contributions point most against that of `site`."""
+    counted = known.counted
     own = counted.get(site)
     if own is None or len(counted) < 3:  # of two that disagree, either may be right
-        return {}
-    own_N = own.amounts_N.float()
+        return []
     alignment = {
-        name: float(torch.cosine_similarity(own_N, other.amounts_N.float(), dim=0))
+        name: _cosine(own.amounts, other.amounts)
         for name, other in counted.items()
         if name != site and other.note.num_exchanges
     }
-    suspects = sorted(
-        (name for name in alignment if alignment[name] < MAX_ALIGNMENT), key=alignment.__getitem__
-    )
-    return {name: total.amounts_of(name) for name in suspects[:MAX_SUSPECTS]}
+    suspects = (name for name in alignment if alignment[name] < MAX_ALIGNMENT)
+    return sorted(suspects, key=alignment.__getitem__)[:MAX_SUSPECTS]
+
+
+def _cosine(one: Amounts, other: Amounts) -> float:
+    product = sum(float(one[piece].float().dot(other[piece].float())) for piece in pieces(len(one)))
+    return product and product / (len(one) * one.rms * other.rms)
 
 
 def without_absent_classes(class_counts: Sequence[float]) -> Tensor:

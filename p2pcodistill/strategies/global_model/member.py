@@ -11,22 +11,31 @@ from typing import TYPE_CHECKING, NoReturn
 import torch
 from torch import Tensor
 
+from p2pcodistill.checkpoint.codec.scan import find_largest
 from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
 from p2pcodistill.strategies.global_model import resuming
-from p2pcodistill.strategies.global_model.absence import Absences
+from p2pcodistill.strategies.global_model.absence import Separations
 from p2pcodistill.strategies.global_model.arrivals import Arrivals, OtherStartError
-from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note, are_finite, rms
-from p2pcodistill.strategies.global_model.fellows import Fellows
+from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note, are_finite
+from p2pcodistill.strategies.global_model.contribution_sum import ContributionSum, digest_of
 from p2pcodistill.strategies.global_model.history import MAX_BRANCHES, Branch
 from p2pcodistill.strategies.global_model.history import Roster as Roster
 from p2pcodistill.strategies.global_model.pace import Waiting, leads
 from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
-from p2pcodistill.strategies.global_model.shares import importance_of, share_of, sparing
+from p2pcodistill.strategies.global_model.shares import Shares, importance_of
 from p2pcodistill.strategies.global_model.soundness import MAX_UNVETTED_RATIO, progress_limit
-from p2pcodistill.strategies.global_model.total import Total, digest_of
+from p2pcodistill.strategies.global_model.vectors import (
+    Amounts,
+    StochasticRounding,
+    StoredVector,
+    empty_halves,
+    pieces,
+    rms,
+)
+from p2pcodistill.strategies.global_model.vetting import Vetting
 from p2pcodistill.telemetry.training_events import (
     ContributionLeftOut,
     TeacherRefused,
@@ -36,7 +45,7 @@ from p2pcodistill.telemetry.training_events import (
 )
 
 if TYPE_CHECKING:
-    from p2pcodistill.codistill.exchange import Exchange
+    from p2pcodistill.codistill.exchange import MemberExchange
 
 FAR_AHEAD_INTERVALS = 2
 """Members that are farther ahead than this do not train along with this site, so it has to keep what they have taught."""
@@ -53,7 +62,7 @@ class Origin:
     weights were computed from the data of all members."""
 
     layout: Layout
-    weights_N: Tensor
+    weights_N: Tensor | StoredVector
     samples: Start
     empty: Contribution
     num_spent: int = 0
@@ -69,21 +78,21 @@ class Member:
         config: GlobalModelConfig,
         origin: Origin,
         saved: Saved | None,
-        exchange: Exchange,
+        exchange: MemberExchange,
         clock: Callable[[], float],
     ) -> None:
         self.roster, self.config, self.clock, self.origin = roster, config, clock, origin
         self._exchange, self._saved = exchange, saved
         self.own = origin.empty if saved is None else saved.own
-        """This site's contribution. Its amounts are exact; the others hold what its frames decode to."""
+        """This site's contribution. The others hold what its frames decode to, which is a little less exact."""
         self.unpublished: Unpublished | None = None if saved is None else saved.unpublished
         """What the training checkpoint holds besides `own`, until `catch_up` has contributed it."""
-        self.echo: Contribution | None = None
-        """What the newest of this site's own frames decode to."""
+        self._published: Contribution | None = None  # by an earlier launch
+        self._stored: Offer | None = None
         self._start_rms = rms(origin.weights_N)
-        self.total = Total(origin.weights_N, config.max_share)
-        self.fellows = Fellows(roster, config, self.total, self._start_rms, owes_all=origin.is_pooled)
-        self.absences = Absences(roster.site, {} if saved is None else saved.before, config.max_share)
+        self.known = ContributionSum(origin.weights_N, config.max_share)
+        self.vetting = Vetting(roster, config, self.known, self._start_rms, owes_all=origin.is_pooled)
+        self.separations = Separations(roster.site, {} if saved is None else saved.before, config.max_share)
         self.waiting = Waiting(config.wait_s, exchange.report)
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
         self.stop_requested = self.has_trained = False
@@ -92,6 +101,7 @@ class Member:
         self.has_greeted = False
         """Whether this launch has published anything."""
         self._has_started = self._has_read_own = self._has_branched = False
+        self._has_checkpoint = saved is not None
         self._own_refusal: RefusedError | None = None
         self._unjudged: dict[str, tuple[Offer, Contribution | RefusedError]] = {}
         self._num_unanswered: Counter[str] = Counter()  # this site's exchanges since each member's last
@@ -102,7 +112,7 @@ class Member:
     @property
     def others(self) -> dict[str, Note]:
         """The notes of the other members whose contributions count."""
-        return {name: note for name, note in self.fellows.notes.items() if name != self.roster.site}
+        return {name: note for name, note in self.vetting.notes.items() if name != self.roster.site}
 
     @property
     def trusted(self) -> list[str]:
@@ -112,26 +122,41 @@ class Member:
 
     def worth_awaiting(self, members: Iterable[str]) -> list[str]:
         """These `members`, without those whose models have been refused for a while."""
-        return self.fellows.worth_awaiting(members, self.clock())
+        return self.vetting.worth_awaiting(members, self.clock())
 
     # --- what arrives ------------------------------------------------------------------------------------------------
+
+    def read_inbox(self) -> bool:
+        """Hear what the node says, which takes no time. Returns whether there is anything to `listen` to.
+
+        Raises BeginAgainError if this site's training cannot go on from where it is.
+        """
+        inbox = self._exchange.inbox()
+        self.stop_requested |= inbox.stop_requested
+        if inbox.has_recovered:
+            raise BeginAgainError("this site has fetched its contribution from the other members")
+        self._stored = inbox.offers.get(self.roster.site)
+        self._has_read_own |= self._stored is None
+        self.arrivals.note(inbox)
+        return not self.has_greeted or self.arrivals.has_work(self.clock())
 
     def listen(self) -> set[str]:
         """Take in what has arrived. Returns the members that have changed the global model. Never waits.
 
-        Raises ConfigError if this site's earlier contribution belongs to another model, and BeginAgainError if its training
-        cannot go on from where it is.
+        Raises ConfigError if this site's earlier contribution belongs to another model, and like `read_inbox`.
         """
-        inbox, site = self._exchange.inbox(), self.roster.site
-        self.stop_requested |= inbox.stop_requested
-        if inbox.has_recovered:
-            raise BeginAgainError("this site has fetched its contribution from the other members")
-        self._has_read_own |= site not in inbox.offers
-        for offer, arrived in self.arrivals.take(inbox, self.clock()):
+        changed = self._take_arrivals() if self.read_inbox() else set()
+        while self.arrivals.is_next_turn_due:
+            changed |= self._take_arrivals()
+        return changed
+
+    def _take_arrivals(self) -> set[str]:
+        site = self.roster.site
+        for offer, arrived in self.arrivals.take(self.clock()):
             if offer.teacher == site:
                 self._take_own(offer, arrived)
             else:
-                self.fellows.hear(offer.teacher, arrived)
+                self.vetting.hear(offer.teacher, arrived)
                 self._unjudged[offer.teacher] = offer, arrived
         changed = set()
         if not self.has_greeted:
@@ -140,7 +165,7 @@ class Member:
             changed.add(site)
         elif (
             self._unjudged
-            and (without := self.fellows.without(self.own.note)) != self.own.note.history.without
+            and (without := self.vetting.without(self.own.note)) != self.own.note.history.without
         ):
             self._begin_again(without)
             self._relaunch()
@@ -153,15 +178,15 @@ class Member:
         self._last_frame_step = max(self._last_frame_step, offer.step)  # no two frames have the same number
         self._own_refusal = None if isinstance(arrived, Contribution) else arrived
         if isinstance(arrived, Contribution):
-            self.echo = arrived
+            self._published = arrived
 
     def _greet(self) -> bool:
         """Publish the contribution with which this launch begins. Returns False if that has to wait for other members."""
         origin, saved, refusal = self.origin, self._saved, self._own_refusal
-        published = None if refusal is not None else self.echo
+        published = None if refusal is not None else self._published
         if isinstance(refusal, OtherStartError):
             note = refusal.note
-            is_void = not note.num_exchanges or self.fellows.without(note) != note.history.without
+            is_void = not note.num_exchanges or self.vetting.without(note) != note.history.without
             if is_void:  # but it tells without whom the site has begun again
                 published, refusal = replace(origin.empty, note=note), None
         if refusal is not None and not self._may_replace(refusal):
@@ -175,7 +200,7 @@ class Member:
         own, self.unpublished = resuming.resume(origin.empty, saved, published, num_spent=origin.num_spent)
         has_importance = own.note.has_importance and self.config.uses_importance
         self.own = replace(own, note=replace(own.note, has_importance=has_importance))
-        without = self.fellows.without(own.note, *([] if saved is None else [saved.own.note]))
+        without = self.vetting.without(own.note, *([] if saved is None else [saved.own.note]))
         if without == own.note.history.without:
             self.repeat()
         elif own.note.history.heard is None and origin.num_spent:
@@ -188,7 +213,9 @@ class Member:
             self._begin_again(without)
             if saved is not None:
                 self._relaunch()
-        self.total.put(self.roster.site, self.own)
+        self._saved = self._published = None
+        self.arrivals.leave_out(self.roster.site)
+        self.known.put(self.roster.site, self.own)
         return True
 
     def _may_replace(self, refusal: RefusedError) -> bool:
@@ -219,7 +246,7 @@ class Member:
         note = replace(empty.note, serial=before.serial).with_history(without=without)
         self.own = resuming.begin(empty, replace(empty, note=note), num_spent=self.origin.num_spent)
         self.unpublished = None
-        if before.num_exchanges or self._saved is not None:
+        if before.num_exchanges or self._has_checkpoint:
             names = sorted(Counter(without) - Counter(before.history.without))
             self._exchange.report(TrainingBegunAgain(names, self.origin.num_spent))
         self.repeat()
@@ -232,19 +259,19 @@ class Member:
 
     def _take(self, offer: Offer, arrived: Contribution | RefusedError) -> set[str]:
         name, step, now_s = offer.teacher, self.own.note.step, self.clock()
-        if self.fellows.is_outdated(name, self.own.note):
+        if self.vetting.is_outdated(name, self.own.note):
             return set()
-        arrived = self.fellows.judge(name, arrived, self.own.note, now_s)
+        arrived = self.vetting.judge(name, arrived, self.own.note, now_s)
         if isinstance(arrived, RefusedError):
             self._exchange.report(TeacherRefused(step, name, *offer.version, arrived.reason, str(arrived)))
             return set()
-        changed = {name} if self.total.put(name, arrived) else set()
+        changed = {name} if self.known.put(name, arrived) else set()
         self._num_unanswered[name] = 0
         self.waiting.hear(name, now_s, is_behind=name in self._behind())
         self._exchange.report(TeacherSwapped(step, name, *offer.version))
-        if (own := self.absences.meet(self.own, name, arrived.note, self.total.weights)) is not None:
+        if (own := self.separations.meet(self.own, name, arrived.note, self.known.weights)) is not None:
             self.own = own
-            if self.total.put(self.roster.site, own):
+            if self.known.put(self.roster.site, own):
                 self._returned_s.setdefault(name, now_s)
                 changed.add(self.roster.site)
                 self.repeat("")
@@ -275,7 +302,7 @@ class Member:
                 return True
             begun = {name for name, note in self.others.items() if note.history.stage == self.config.stage}
             unheard = self.worth_awaiting(
-                {*self.trusted} - begun | {*self.fellows.lost()} - {self.roster.site}
+                {*self.trusted} - begun | {*self.vetting.lost()} - {self.roster.site}
             )
             is_coming = any(map(self.arrivals.is_decoding, {*unheard, *self.roster.retired}))
             if is_coming or self.waiting.goes_on(unheard, "start", step=step, now_s=now_s):
@@ -297,7 +324,7 @@ class Member:
 
         def is_absent(name: str) -> bool:
             note = others.get(name)
-            if note is None or name in self.fellows.refused or self.fellows.is_diverging(name):
+            if note is None or name in self.vetting.refused or self.vetting.is_diverging(name):
                 return True
             if note.is_final:
                 return note.done_share < MIN_DONE_SHARE
@@ -309,11 +336,11 @@ class Member:
 
     def _gone(self, absent: Sequence[str]) -> list[str]:
         """Those of the `absent` that have left sound training behind."""
-        fellows, counted = self.fellows, self.total.counted
+        vetting, counted = self.vetting, self.known.counted
         return [
             name
             for name in absent
-            if name in counted and not (name in fellows.refused or fellows.is_diverging(name))
+            if name in counted and not (name in vetting.refused or vetting.is_diverging(name))
         ]
 
     def far_ahead(self, before: Sequence[str]) -> list[str]:
@@ -344,7 +371,7 @@ class Member:
 
     def note_training(self) -> None:
         """The site has made steps from the global model as it is now, and so owes something to all who are in it."""
-        versions = {self.roster.alias(name): note.version for name, note in self.fellows.notes.items()}
+        versions = {self.roster.alias(name): note.version for name, note in self.vetting.notes.items()}
         heard = (self.own.note.history.heard or {}) | versions
         self.own = replace(self.own, note=self.own.note.with_history(heard=heard))
 
@@ -353,11 +380,14 @@ class Member:
         progress_N: Tensor,
         num_steps: int,
         buffers: Mapping[str, Tensor],
-        second_moments_N: Tensor | None,
+        exponents_N: Tensor | None,
         *,
         is_final: bool,
     ) -> None:
-        """Add this site's share of what it has learnt in `num_steps` updates to its contribution, and publish that."""
+        """Add this site's share of what it has learnt in `num_steps` updates to its contribution, and publish that.
+
+        `exponents_N` are the `root_exponents` of its second moments, if it tells its importance anew.
+        """
         if num_steps:
             level = [
                 name for name, lead in self._leads().items() if lead <= 0 or not self._num_unanswered[name]
@@ -368,20 +398,18 @@ class Member:
             self.own = replace(
                 self.own, note=replace(note, weight=now.weight, class_rarities=now.class_rarities)
             )
-            self._add(
-                progress_N, buffers, second_moments_N, level, is_only=is_final and not note.num_exchanges
-            )
+            self._add(progress_N, buffers, exponents_N, level, is_only=is_final and not note.num_exchanges)
             self._num_unanswered.update(self.roster.others)
             self._returned_s.clear()
         self.own = replace(self.own, note=replace(self.own.note, is_final=is_final))
-        self.total.put(self.roster.site, self.own)
+        self.known.put(self.roster.site, self.own)
         self._publish(is_exact=not num_steps)
 
     def _add(
         self,
         progress_N: Tensor,
         buffers: Mapping[str, Tensor],
-        second_moments_N: Tensor | None,
+        exponents_N: Tensor | None,
         level: Sequence[str],
         *,
         is_only: bool,
@@ -391,10 +419,9 @@ class Member:
         note, limit = own.note, progress_limit(own.note, self.others.values(), start_rms=self._start_rms)
         if note.step < note.interval_steps:  # the first steps before a stop say nothing about an interval
             limit = math.inf
-        present = [self.total.counted[name] for name in self.others if name not in absent]
-        share_N, vetted = share_of(own, present, self.config.max_share), size
-        if gone := [self.total.counted[name] for name in self._gone(absent)]:
-            share_N = sparing(share_N, own, gone, self.config.max_share)
+        present = [self.known.counted[name] for name in self.others if name not in absent]
+        gone = [self.known.counted[name] for name in self._gone(absent)]
+        factor, vetted = 1.0, size
         unvetted_limit = MAX_UNVETTED_RATIO * self._start_rms
         if (
             limit == math.inf
@@ -402,10 +429,9 @@ class Member:
             and not (is_only or note.discarded_progress)
             and 0 < unvetted_limit < size
         ):
-            share_N, vetted = share_N * (unvetted_limit / size), 0.0
-        amounts_N = own.amounts_N + share_N * progress_N
-        why = None
-        if not (are_finite(buffers) and math.isfinite(size) and float(amounts_N.abs().max()) < _MAX_AMOUNT):
+            factor, vetted = unvetted_limit / size, 0.0
+        largest, why = find_largest(own.amounts.flat_N) + factor * find_largest(progress_N), None
+        if not (are_finite(buffers) and math.isfinite(size) and largest < _MAX_AMOUNT):
             why = "its weights are no longer finite, or huge"
         elif size > limit:
             why = f"its weights moved {size / limit:.1f} times as far as training can"
@@ -416,10 +442,16 @@ class Member:
                 own, note=replace(note, discarded_progress=size if math.isfinite(size) else 0.0)
             )
             return
-        importance_N = None if second_moments_N is None or not vetted else importance_of(second_moments_N)
-        note = self.absences.count(own, absent, level)
+        importance_N = None if exponents_N is None or not vetted else importance_of(exponents_N)
+        note = self.separations.count(own, absent, level)
+        shares = Shares(own, present, gone, self.config.max_share)
+        amounts_N = empty_halves(len(progress_N))
+        rounded = StochasticRounding(len(progress_N), note.num_exchanges)
+        for piece in pieces(len(progress_N)):
+            amounts_P = own.amounts[piece].float().addcmul_(shares[piece], progress_N[piece], value=factor)
+            amounts_N[piece] = rounded(amounts_P)
         if not self._has_branched:
-            self._has_branched, name = True, digest_of(amounts_N, {})[:8]
+            self._has_branched, name = True, digest_of([amounts_N])[:8]
             branches = (*note.history.branches, Branch(name, note.num_exchanges))[-MAX_BRANCHES:]
             note = note.with_history(line=note.history.line or name, branches=branches)
         note = replace(
@@ -430,7 +462,7 @@ class Member:
             has_importance=note.has_importance or importance_N is not None,
         )
         self.own = Contribution(
-            note, amounts_N, own.importance_N if importance_N is None else importance_N, buffers
+            note, Amounts(amounts_N), own.importance_N if importance_N is None else importance_N, buffers
         )
 
     def repeat(self, digest: str | None = None, recipe: str = "") -> None:
@@ -441,6 +473,17 @@ class Member:
                 self.own, note=replace(self.own.note, digest=digest).with_history(recipe=recipe)
             )
         self._publish(is_exact=True)
+
+    def sent_amounts(self) -> Amounts | None:
+        """What this site's last frame decodes to, once its node has stored that."""
+        if self._stored is None or self._stored.step != self._last_frame_step:
+            return None
+        reference = self._exchange.last_sent()
+        if reference is None or reference.step != self._last_frame_step:
+            return None
+        amounts = self.origin.layout.from_reference(reference).amounts
+        amounts.copy_parts()
+        return amounts
 
     def _publish(self, *, is_exact: bool) -> None:
         self.own = replace(self.own, note=replace(self.own.note, serial=self.own.note.serial + 1))

@@ -12,6 +12,7 @@ from torch import Tensor
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note
 from p2pcodistill.strategies.global_model.history import MAX_LINEAGE, History, PastStage
+from p2pcodistill.strategies.global_model.vectors import Amounts
 
 _COUNTERS = ("step", "num_exchanges", "largest_progress")
 
@@ -27,7 +28,7 @@ class Unpublished:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """What a training checkpoint holds of a site's contribution. `before` is that of `Absences`."""
+    """What a training checkpoint holds of a site's contribution. `before` is that of `Separations`."""
 
     own: Contribution
     unpublished: Unpublished | None = None
@@ -37,7 +38,7 @@ class Saved:
         """Plain data and tensors, without what is `unpublished`."""
         note = self.own.note
         return {
-            "amounts": self.own.amounts_N.half(),
+            "amounts": self.own.amounts.flat_N,
             **{key: getattr(note, key) for key in (*_COUNTERS, "weight")},
             "history": note.history.encode().decode(),
             "before": dict(self.before),
@@ -51,7 +52,7 @@ class Saved:
             **{key: state[key] for key in (*_COUNTERS, "weight") if key in state},
             history=History.decode(state["history"].encode()) if "history" in state else History(),
         )
-        own = replace(empty, note=note, amounts_N=state["amounts"].cpu().float())
+        own = replace(empty, note=note, amounts=Amounts(state["amounts"].cpu()))
         return cls(own, unpublished, {name: each.cpu() for name, each in state.get("before", {}).items()})
 
 
@@ -84,7 +85,7 @@ def resume(
             note = replace(
                 own.note, serial=published.note.serial, has_importance=published.note.has_importance
             )
-            own = replace(published, note=note, amounts_N=own.amounts_N)
+            own = replace(published, note=note, amounts=own.amounts)
     elif saved is not None and published is not None and _place(saved.own.note) == _place(published.note):
         unpublished = saved.unpublished
     if own is None:
@@ -96,7 +97,6 @@ def resume(
             f"this site has trained in stage {note.history.stage} of the run, but its file has global_model.stage = "
             f"{stage}: use the newest file"
         )
-    own = replace(own, amounts_N=own.amounts_N.float())
     if note.history.stage < stage:
         lineage = (*note.history.lineage, PastStage(note.history.stage, note.digest))[-MAX_LINEAGE:]
         note = replace(note, step=0).with_history(stage=stage, lineage=lineage)

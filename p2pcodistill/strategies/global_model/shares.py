@@ -9,23 +9,32 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note
+from p2pcodistill.strategies.global_model.vectors import pieces
 
 _MIN_EXCESS = 2
 """Importance stands out from this power of two on; rounding alone makes a difference of one."""
-_PIECE = 1 << 16
-"""Under a cap, all members are compared for this many weights at a time."""
+_BIAS = 64
+"""What `root_exponents` makes of 1."""
 _EXPONENTS = (-32, 8)
 """Importance is kept within these powers of two, so that no member's claim can be absurd."""
 
 
-def importance_of(second_moments_N: Tensor) -> Tensor | None:
+def root_exponents(moments: Tensor, divisor: float) -> Tensor:
+    """round(log2(sqrt(`moments` / `divisor`))) + `_BIAS` as int8, in the time of a copy: that is the highest byte of four
+    times the quotient. Zero gives 0, and what is not finite 127 or -1."""
+    return (moments.float() * (4 / divisor)).view(torch.int32).bitwise_right_shift_(24).to(torch.int8)
+
+
+def importance_of(exponents_N: Tensor) -> Tensor | None:
     """The root of each weight's mean squared gradient, as the exponent of a power of two; None if there is nothing to tell.
+    It takes the place of these `root_exponents`.
 
     It is not normalised: a site that has nothing left to learn, as with a single class, should count little everywhere.
     """
-    if not 0 < float(second_moments_N.mean()) < math.inf:
+    values_N = exponents_N.numpy()
+    if values_N.min(initial=0) < 0 or not 0 < values_N.max(initial=0) < torch.iinfo(torch.int8).max:
         return None
-    return (second_moments_N.log2() / 2).round().clamp(*_EXPONENTS).to(torch.int8)
+    return exponents_N.sub_(_BIAS).clamp_(*_EXPONENTS)
 
 
 def cap_of(masses_M: Tensor, max_share: float) -> Tensor:
@@ -47,50 +56,71 @@ def capped(masses: Mapping[str, float], max_share: float | None) -> dict[str, fl
     return {name: min(mass, cap) for name, mass in masses.items()}
 
 
-def share_of(own: Contribution, others: Collection[Contribution], max_share: float | None = None) -> Tensor:
+class Shares:
     """The share of its own progress that a member adds to each weight. Where all members know the same, these add up to 1.
 
-    `own` has the importance that was last told to the others. Whoever has told none is taken to have the same.
+    `own` has the importance that was last told to the others. Whoever has told none is taken to have the same. Beside those
+    that are `present`, members that are `gone` still count for the weights that stand out in their importance, such as those
+    of their own classes. All other weights are learnt at full pace.
     """
-    if max_share is None:
-        share_N = 1 / sum((_ratio(own, other, slice(None)) for other in others), torch.ones((), device="cpu"))
-    else:
-        pieces = [slice(at, at + _PIECE) for at in range(0, max(1, len(own.importance_N)), _PIECE)]
-        share_N = torch.cat([_capped_share(own, others, piece, max_share) for piece in pieces])
-    return (_step_ratio([own.note, *(other.note for other in others)], max_share) * share_N).clamp(max=1.0)
 
+    def __init__(
+        self,
+        own: Contribution,
+        present: Collection[Contribution],
+        gone: Collection[Contribution] = (),
+        max_share: float | None = None,
+    ) -> None:
+        self._own, self._present, self._max_share = own, present, max_share
+        self._step_ratio = _step_ratio([own.note, *(other.note for other in present)], max_share)
+        self._gone = [(other, self._median_excess(other)) for other in gone if self._compares_with(other)]
 
-def sparing(
-    share_N: Tensor, own: Contribution, gone: Collection[Contribution], max_share: float | None
-) -> Tensor:
-    """`share_N`, with the members that are `gone` still counting for the weights that stand out in their importance, such as
-    those of their own classes. All other weights are learnt at full pace."""
-    ratio_N = torch.zeros((), device="cpu")
-    for other in gone:
-        if own.note.has_importance and other.note.has_importance and len(own.importance_N):
-            excess_N = other.importance_N.clamp(*_EXPONENTS) - own.importance_N
-            excess_N = (excess_N - excess_N.median()).float()
-            ratio_N = ratio_N + other.note.weight / own.note.weight * excess_N.exp2() * (
-                excess_N >= _MIN_EXCESS
+    def __getitem__(self, piece: slice) -> Tensor:
+        """A new tensor with those of a piece."""
+        ones_P = torch.ones(piece.stop - piece.start, dtype=torch.float32, device="cpu")
+        if self._max_share is None:
+            for other in self._present:
+                ones_P.add_(self._importance_ratio(other, piece), alpha=self._size_ratio(other))
+            share_P = ones_P.reciprocal_()
+        else:
+            masses = (
+                ones_P * self._size_ratio(other) * self._importance_ratio(other, piece)
+                for other in self._present
             )
-    return share_N * (1 / (1 + share_N * ratio_N)).clamp(min=0.0 if max_share is None else 1 - max_share)
+            masses_MP = torch.stack([ones_P, *masses])
+            masses_MP = masses_MP.minimum(cap_of(masses_MP, self._max_share))
+            share_P = masses_MP[0] / masses_MP.sum(dim=0)
+        if self._step_ratio != 1:
+            share_P.mul_(self._step_ratio).clamp_(max=1.0)
+        return self._beside_gone(share_P, piece) if self._gone else share_P
 
+    def _beside_gone(self, share_P: Tensor, piece: slice) -> Tensor:
+        ratio_P = torch.zeros_like(share_P)
+        for other, median in self._gone:
+            excess_P = self._excess(other, piece).float().sub_(median)
+            ratio_P += self._size_ratio(other) * excess_P.exp2() * (excess_P >= _MIN_EXCESS)
+        least = 0.0 if self._max_share is None else 1 - self._max_share
+        return share_P * (1 / (1 + share_P * ratio_P)).clamp(min=least)
 
-def _ratio(own: Contribution, other: Contribution, piece: slice) -> Tensor:
-    """How many times as much as `own` the `other` counts."""
-    ratio = torch.tensor(other.note.weight / own.note.weight, device="cpu")
-    if not (own.note.has_importance and other.note.has_importance):
-        return ratio
-    return ratio * (other.importance_N[piece].clamp(*_EXPONENTS) - own.importance_N[piece]).float().exp2()
+    def _compares_with(self, other: Contribution) -> bool:
+        return self._own.note.has_importance and other.note.has_importance
 
+    def _size_ratio(self, other: Contribution) -> float:
+        return other.note.weight / self._own.note.weight
 
-def _capped_share(
-    own: Contribution, others: Collection[Contribution], piece: slice, max_share: float
-) -> Tensor:
-    ones_P = torch.ones(len(own.importance_N[piece]), device="cpu")
-    masses_MP = torch.stack([ones_P, *(ones_P * _ratio(own, other, piece) for other in others)])
-    masses_MP = masses_MP.minimum(cap_of(masses_MP, max_share))
-    return masses_MP[0] / masses_MP.sum(dim=0)
+    def _importance_ratio(self, other: Contribution, piece: slice) -> Tensor | float:
+        return self._excess(other, piece).float().exp2_() if self._compares_with(other) else 1.0
+
+    def _excess(self, other: Contribution, piece: slice) -> Tensor:
+        """By how many powers of two the importance of `other` is higher."""
+        return other.importance_N[piece].clamp(*_EXPONENTS).sub_(self._own.importance_N[piece])
+
+    def _median_excess(self, other: Contribution) -> int:
+        size, lowest = len(other.importance_N), torch.iinfo(torch.int8).min
+        counts = torch.zeros(-2 * lowest, dtype=torch.int64, device="cpu")
+        for piece in pieces(size):
+            counts += self._excess(other, piece).int().sub_(lowest).bincount(minlength=len(counts))
+        return lowest + int((2 * counts.cumsum(0) < size).sum())
 
 
 def _step_ratio(notes: Sequence[Note], max_share: float | None) -> float:

@@ -1,57 +1,40 @@
-"""The global model as a strategy. Rank 0 decides as a `Member`, and all ranks change their weights as it says."""
+"""The global model as a strategy. Rank 0 decides as the `Lead`, and all ranks change their weights as it says."""
 
 from __future__ import annotations
 
-import math
-import numbers
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import astuple, dataclass, replace
-from typing import Any
+import functools
+import itertools
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import astuple, replace
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor
 
 from p2pcodistill.checkpoint.initial_weights import Start
-from p2pcodistill.config.global_model import MAX_WEIGHT, GlobalModelConfig
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, unmeasured
 from p2pcodistill.strategies.checks.inference import Inference
-from p2pcodistill.strategies.global_model.contribution import MAX_CLASSES, Contribution, Layout, Note
+from p2pcodistill.strategies.global_model import vectors
+from p2pcodistill.strategies.global_model.background import Background, background_for
+from p2pcodistill.strategies.global_model.contribution import Layout, Note
+from p2pcodistill.strategies.global_model.correction import Correction
 from p2pcodistill.strategies.global_model.ending import Ending, Result
+from p2pcodistill.strategies.global_model.frozen_teacher import FrozenTeacher
 from p2pcodistill.strategies.global_model.harm import find_harmful, suspects_of
-from p2pcodistill.strategies.global_model.history import MAX_COUNT, History, Roster
+from p2pcodistill.strategies.global_model.history import History, Roster
+from p2pcodistill.strategies.global_model.lead import Lead, Orders
+from p2pcodistill.strategies.global_model.local_training import LocalTraining as LocalTraining
+from p2pcodistill.strategies.global_model.local_training import counts_of, steps_of, weight_of
 from p2pcodistill.strategies.global_model.member import Member, Origin
-from p2pcodistill.strategies.global_model.memory import Memory
 from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
-from p2pcodistill.strategies.global_model.shares import class_rarities, label_shift
+from p2pcodistill.strategies.global_model.shares import class_rarities
 from p2pcodistill.strategies.global_model.weights import Weights, forget_moments
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.training_events import GlobalModelJoined, WorkerWarned
 
-
-@dataclass(frozen=True, slots=True)
-class LocalTraining:
-    """What a training loop knows of its site; see `join`, which takes each of these."""
-
-    optimizer: torch.optim.Optimizer | None = None
-    weight: float | None = None
-    class_counts: Sequence[float] | Tensor | None = None
-    num_steps: int | None = None
-
-
-@dataclass(slots=True)
-class _Orders:
-    """What rank 0 tells all ranks at a sync. Each of the last four is followed by a vector."""
-
-    stop_requested: bool = False
-    is_held: bool = False
-    step: int = 0
-    teaching_share: float = 0.0
-    resets_optimizer: bool = False
-    replaces: bool = False
-    adds: bool = False
-    remembers: bool = False
-    shifts_labels: bool = False
+if TYPE_CHECKING:
+    from p2pcodistill.codistill.exchange import MemberExchange
 
 
 class GlobalModel(Exchanging):
@@ -64,20 +47,17 @@ class GlobalModel(Exchanging):
         """Raises ConfigError for a weight or class counts that no site can have."""
         self._config, self._roster, self._local = config, roster, local
         self.describe_site()
-        self._orders = _Orders(is_held=True)
-        self._member: Member | None = None
+        self._orders = Orders(is_held=True)
+        self._lead: Lead | None = None
+        self._background: Background | None = None
         self._saved: Mapping[str, Any] | None = None
-        self._memory: Memory | None = None
+        self._teacher: FrozenTeacher | None = None
         self._ending: Ending | None = None
         self._shift_K: Tensor | None = None
-        self._far_ahead: list[str] = []
-        self._teaching: dict[str, float] = {}
-        """The members that teach instead of training along, each with its share in that."""
-        self._pooled: list[tuple[str, int, float]] = []
         self._is_start_pooled = False
         self._gone: list[str] = []
         """Members that had finished far ahead when the training checkpoint was written."""
-        self._has_polled = self._has_begun = self._has_published_last = self._is_stale = False
+        self._has_polled = self._has_begun = self._has_published_last = self._is_due = False
         self._has_saved_start = False
         self._data_digest = self._trained_digest = ""
         self._num_new_steps = 0
@@ -88,15 +68,17 @@ class GlobalModel(Exchanging):
 
     def describe_site(self, **known: Any) -> None:
         self._local = local = replace(self._local, **known)
-        self._weight = _weight_of(self._config, local.weight)
-        self._num_steps = _steps_of(local.num_steps)
-        self._class_counts = _counts_of(local.class_counts) if self.wants_class_counts else None
+        self._weight = weight_of(self._config, local.weight)
+        self._num_steps = steps_of(local.num_steps)
+        self._class_counts = counts_of(local.class_counts) if self.wants_class_counts else None
 
     def describe_data(self, digest: str) -> None:
         self._data_digest = digest
 
     def setup(self, context: Context) -> None:
         self._context, self._part = context, context.teachers.student
+        assert context.exchange is not None, "a student on its own has no such strategy"
+        self._link = cast("MemberExchange", context.exchange)
         self._is_lead = context.ranks.place[0] == 0
         self._inference = Inference(context, distils=self.distils)
         self._layout = Layout(self._part.read())
@@ -109,12 +91,24 @@ class GlobalModel(Exchanging):
         self._read_start()
 
     def _read_start(self) -> None:
-        samples, (start_N, buffers) = Start(self._part.read()), self._weights.read()
-        if self._has_saved_start:
-            return
-        self._samples, self._start_N, self._buffers = samples, start_N, buffers
-        self._aligned_N = self._start_N
-        """On rank 0: the weights without the progress that the site has made since its last exchange."""
+        samples = Start(self._part.read())
+        start_N = vectors.empty(self._layout.num_weights) if self._is_lead else None
+        buffers = self._weights.read(start_N)
+        self._weights.wait()
+        if not self._has_saved_start:
+            self._samples, self._buffers = samples, buffers
+            if start_N is not None:
+                self._keep_start(start_N)
+
+    def _keep_start(self, start_N: Tensor) -> None:
+        """That of a large model goes to the disk: it is only read once in each exchange."""
+        self._start_N: Tensor | vectors.StoredVector = start_N
+        if vectors.is_large(len(start_N)) and (folder := self._link.folder) is not None:
+            try:
+                self._start_N = vectors.StoredVector(start_N, folder)
+            except OSError as error:
+                why = f"they cannot be written to {folder}: {error.strerror}"
+                self._context.report(WorkerWarned(f"the initial weights stay in memory, because {why}"))
 
     # --- during training ---------------------------------------------------------------------------------------------
 
@@ -150,9 +144,9 @@ class GlobalModel(Exchanging):
         self.last_loss = None
         if self.distils:
             batch = self._inference.check(batch)
-        if self._memory is None or not self._orders.teaching_share:
+        if self._teacher is None or not self._orders.teaching_share:
             return None
-        psi = self._memory.loss(batch)
+        psi = self._teacher.loss(batch)
         self.last_loss = psi.detach()
         return self._config.distillation_weight * self._orders.teaching_share * psi
 
@@ -164,35 +158,46 @@ class GlobalModel(Exchanging):
             not self._has_begun
         ):  # this update was made without the others' contributions, and is replaced by them
             self.poll()
-        elif step % context.config.exchange_interval_steps == 0 and step != self._num_steps:
-            self._exchange(is_final=False)
-            self._sync(replaces=True)
-        elif context.ranks.place[1] == 1 or step % context.config.agreement_interval_steps == 0:
-            self._sync()
+        else:
+            self._go_on(step % context.config.exchange_interval_steps == 0 and step != self._num_steps, step)
         self._exchange_if_stopped()
+
+    def _go_on(self, ends_interval: bool, step: int) -> None:
+        """An exchange that finds the background busy is put off until that is free, but by no more than an interval."""
+        if ends_interval and self._background is None:
+            self._exchange(keeps_progress=False)
+            self._sync()
+            return
+        context, is_overdue = self._context, ends_interval and self._is_due
+        self._is_due |= ends_interval
+        is_awaited = self._is_due or self._orders.is_busy
+        if is_awaited or context.ranks.place[1] == 1 or step % context.config.agreement_interval_steps == 0:
+            self._sync(waits=is_overdue)
+        if self._is_due and not self._orders.is_busy:
+            self._exchange(is_beside=True)
 
     def poll(self) -> None:
         if not self._has_polled:
             self._has_polled = True
+            self._background = background_for(self._layout.num_weights, self._config, self._link)
             unpublished = self._read_unpublished()
             if self._is_lead:
-                self._member = self._make_member(unpublished)
+                self._lead = self._make_lead(unpublished)
         self._sync()
         self._exchange_if_stopped()
 
     def _exchange_if_stopped(self) -> None:
         """So that a restart loses nothing. The request may also come while the site waits for others."""
         if self.stop_requested and self._num_new_steps and self._has_begun:
-            self._exchange(is_final=False)
+            self._exchange()
 
     def before_last_publish(self, step: int) -> None:
         if self._has_begun and not self._has_published_last and not self.stop_requested:
             self._exchange(is_final=True)
             self._has_published_last = True
 
-    def _make_member(self, unpublished: Unpublished | None) -> Member:
+    def _make_lead(self, unpublished: Unpublished | None) -> Lead:
         context, layout, counts = self._context, self._layout, self._class_counts
-        assert context.exchange is not None, "a student on its own has no such strategy"
         note = Note(
             num_steps=self._num_steps,
             interval_steps=context.config.exchange_interval_steps,
@@ -200,130 +205,119 @@ class GlobalModel(Exchanging):
             class_rarities=b"" if counts is None else class_rarities(counts),
             history=History(self._config.stage, heard={}),
         )
-        empty = Contribution(note, layout.zeros(), layout.zeros(torch.int8), self._buffers)
+        empty = layout.nothing(note, self._buffers)
         saved = None if self._saved is None else Saved.of(self._saved, empty, unpublished)
         context.report(GlobalModelJoined([*self._roster.others], self._weight, counts is not None))
         origin = Origin(layout, self._start_N, self._samples, empty, self._num_spent(), self._is_start_pooled)
-        return Member(self._roster, self._config, origin, saved, context.exchange, context.clock)
+        member = Member(self._roster, self._config, origin, saved, self._link, context.clock)
+        vector_N = self._weights.new_vector(layout.num_weights)
+        correction = Correction(member.known, layout, vector_N, self._weights.wait)
+        return Lead(member, correction, self._background, context, counts, self._gone)
 
     def _num_spent(self) -> int:
         """How many of its planned steps the site cannot make any more, even if it has to begin again."""
         return 0
 
-    def _exchange(self, *, is_final: bool) -> None:
+    def _exchange(
+        self, *, is_final: bool = False, is_beside: bool = False, keeps_progress: bool = True
+    ) -> None:
         """Contribute what has been learnt since the last time. Only a sharded model needs all ranks for this."""
-        num_steps, self._num_new_steps = self._num_new_steps, 0
-        member, optimizer, is_sharded = self._member, self._local.optimizer, self._part.is_sharded
-        if member is None and not is_sharded:
+        num_steps, self._num_new_steps, self._is_due = self._num_new_steps, 0, False
+        self._orders.is_busy |= is_beside
+        lead, weights, optimizer = self._lead, self._weights, self._local.optimizer
+        if lead is None and not self._part.is_sharded:
             return
         self._part.check_frozen()
-        wants_importance = member is not None and member.wants_importance and not is_final
-        if is_sharded:
-            wants_importance = bool(self._repeat([wants_importance])[0])
-        moments_N = None
+        vector_N = exponents_N = None
+        wants = [False, False]
+        if lead is not None:
+            lead.collect()
+            vector_N = lead.correction.vector_N
+            wants = [lead.member.wants_importance and not is_final, lead.correction.has_excess]
+        wants_importance, has_excess = self._repeat(wants) if self._part.is_sharded else wants
         if wants_importance and optimizer is not None:
-            moments_N = self._weights.read_second_moments(optimizer)
-        weights_N, buffers = self._weights.read()
-        if member is not None:
-            member.contribute(weights_N - self._aligned_N, num_steps, buffers, moments_N, is_final=is_final)
-            self._aligned_N = weights_N
+            exponents_N = None if vector_N is None else weights.new_vector(len(vector_N), torch.int8)
+            weights.read_exponents(optimizer, exponents_N)
+        if has_excess:  # at the end, when the other ranks cannot be asked to take it from their weights first
+            weights.read_less(vector_N)
+        buffers = weights.read(None if has_excess else vector_N)
+        if lead is not None:
+            job = functools.partial(
+                lead.contribute,
+                *(num_steps, buffers, exponents_N),
+                is_final=is_final,
+                keeps_progress=keeps_progress and not has_excess,
+            )
+            self._start(job) if is_beside else job()
+        if has_excess and keeps_progress:
+            weights.read(vector_N)
+            if lead is not None and not lead.member.has_diverged:
+                lead.correction.measure()
 
-    def _sync(self, *, replaces: bool = False) -> None:
-        """Bring what has arrived into the weights of all ranks. With `replaces`, they become the global model."""
-        vectors: list[Tensor] = []
-        if self._member is not None:
-            self._orders, vectors = self._decide(self._member, replaces=replaces)
-        if self._context.ranks.place[1] > 1:
+    def _start(self, job: Callable[[], None]) -> None:
+        assert self._background is not None
+        self._background.start(job)
+
+    def _sync(self, *, waits: bool = False) -> None:
+        """Bring what has arrived into the weights of all ranks. Unless it `waits`, nothing has while the member is busy."""
+        lead, ranks, job = self._lead, self._context.ranks, None
+        if lead is not None:
+            self._orders, job = self._decide(lead, waits=waits)
+        if ranks.place[1] > 1:
             stop, held, step, share, *kinds = self._repeat(astuple(self._orders))
-            self._orders = _Orders(bool(stop), bool(held), int(step), share, *map(bool, kinds))
-        orders, take = self._orders, iter(vectors)
-
-        def receive(size: int = self._layout.num_weights) -> Tensor:
-            vector = next(take) if self._is_lead else torch.empty(size, dtype=torch.float32, device="cpu")
-            self._context.ranks.repeat(vector)
-            return vector
-
+            self._orders = Orders(bool(stop), bool(held), int(step), share, *map(bool, kinds))
+        orders = self._orders
         if orders.resets_optimizer and self._local.optimizer is not None:
             forget_moments(self._local.optimizer)
         if orders.replaces:
-            self._weights.write(receive())
-            self._has_begun, self._num_new_steps = True, 0
-        if orders.adds:
-            self._weights.add(receive())
-        if orders.remembers:
-            self._memory = self._memory or Memory(self._context, self._layout)
-            self._memory.remember(receive())
+            self._weights.write(self._global_model())
+            if not self._has_begun:
+                self._has_begun, self._num_new_steps, self._saved = True, 0, None
+        if orders.subtracts:
+            self._weights.subtract(self._weights.from_lead(lead and lead.correction.vector_N, ranks))
+        if lead is not None and (orders.replaces or orders.subtracts):
+            lead.correction.clear()
+        if orders.loads_teacher:
+            self._teacher = self._teacher or FrozenTeacher(self._context, self._layout)
+            self._teacher.load(self._global_model())
         if orders.shifts_labels and self._class_counts is not None:
-            self._shift_K = receive(len(self._class_counts)).to(self._context.teachers.device)
+            shift_K = torch.empty(len(self._class_counts), dtype=torch.float32, device="cpu")
+            if lead is not None and lead.shift_K is not None:
+                shift_K = lead.shift_K
+            ranks.repeat(shift_K)
+            self._shift_K = shift_K.to(self._context.teachers.device)
+        if job is not None:
+            self._start(job)
 
-    def _decide(self, member: Member, *, replaces: bool) -> tuple[_Orders, list[Tensor]]:
-        changed = member.listen()
-        is_held = member.must_wait(self._num_new_steps if self._has_begun else 0)
-        if member.catch_up():
-            changed.add(self._roster.site)
-            is_held = member.must_wait(0)
-        orders = _Orders(member.stop_requested, is_held, member.own.note.step, self._orders.teaching_share)
-        orders.resets_optimizer, member.has_diverged = member.has_diverged, False
-        if not member.has_greeted:
-            return orders, []
-        global_N, vectors = member.total.weights_N, []
-        if not self._has_begun and member.own.note.step > (self._saved or {}).get("step", 0):
-            self._weights.write_running_statistics(
-                member.own.buffers
-            )  # its last frame is later than any checkpoint
-        self._is_stale |= bool(changed)
-        is_due = self._is_stale and not is_held and not self._has_published_last
-        if (
-            replaces or not self._has_begun or (is_due and not self._num_new_steps)
-        ):  # no progress has to be kept
-            orders.replaces, self._is_stale = True, False
-            vectors.append(global_N)
-            self._aligned_N = self._weights.rounded(global_N)
-        elif is_due and self._weights.is_exact:
-            orders.adds, self._is_stale = True, False
-            vectors.append(global_N - self._aligned_N)
-            self._aligned_N = global_N.clone()
-        if changed or orders.replaces:
-            self._far_ahead = member.far_ahead([*self._far_ahead, *self._gone])
-            before, self._teaching = self._teaching, self._teachers_of(member)
-            orders.teaching_share = sum(self._teaching.values())
-            if changed.intersection(self._teaching) or self._teaching.keys() - before.keys():
-                orders.remembers = True
-                vectors.append(global_N)
-        notes = member.fellows.notes
-        pooled = [(name, note.history.stage, note.weight) for name, note in notes.items()]
-        if pooled != self._pooled:
-            self._pooled, weights = pooled, member.total.weights
-            self._pool_buffers(member)
-            if self._class_counts is not None:
-                orders.shifts_labels = True
-                told = [replace(note, weight=weights[name]) for name, note in notes.items()]
-                vectors.append(label_shift(self._class_counts, told))
-        return orders, vectors
+    def _decide(self, lead: Lead, *, waits: bool) -> tuple[Orders, Callable[[], None] | None]:
+        """The orders, and what the background is to do once they have been carried out."""
+        before, member = self._orders, lead.member
+        if not waits and lead.is_busy():
+            assert self._background is not None
+            self._link.inbox()  # the node takes this for a sign of life
+            if self._is_due:
+                self._background.is_wanted.set()
+            standing = before.stop_requested, before.is_held, before.step, before.teaching_share
+            return Orders(*standing, is_busy=True), None
+        lead.collect()
+        job = lead.listen(is_beside=self._background is not None and self._has_begun)
+        if not self._has_begun:
+            lead.correction.replace()
+        orders = lead.decide(
+            self._num_new_steps if self._has_begun else 0,
+            may_correct=not self._has_published_last,
+            must_correct=self._is_due,
+        )
+        if not self._has_begun and member.has_greeted and orders.step > (self._saved or {}).get("step", 0):
+            # Its last frame is later than any checkpoint.
+            self._weights.write_running_statistics(member.own.buffers)
+        orders.is_busy = job is not None and not (self._is_due or orders.stop_requested)
+        return orders, job if orders.is_busy else None
 
-    def _pool_buffers(self, member: Member) -> None:
-        """Let a model that scales its inputs by statistics of its data take those of all members, as that of `table` does.
-        DistributedDataParallel passes its buffers on to the other ranks."""
-        if (pool := getattr(self._part.module, "pool_buffers", None)) is not None:
-            weights = member.total.weights
-            for warning in pool(
-                {name: (weights[name], each.buffers) for name, each in member.total.counted.items()}
-            ):
-                self._context.report(WorkerWarned(warning))
-
-    def _teachers_of(self, member: Member) -> dict[str, float]:
-        """The members that do not train along, each with its share of all weight. Of one that has left early, only the part
-        of its training that it has done counts: a model that has hardly begun to learn would hold the others back."""
-        if not self._config.distillation_weight or self._context.gate.outputs.kind == "none":
-            return {}
-        notes, weights = member.others, member.total.weights
-        done = {
-            name: (notes[name].history.stage - 1 + notes[name].done_share) / self._config.stage
-            for name in member.absent
-            if name in notes
-        }
-        done |= dict.fromkeys(self._far_ahead, 1.0)
-        return {name: share * weights[name] / sum(weights.values()) for name, share in done.items() if share}
+    def _global_model(self, without: str | None = None) -> Iterator[tuple[str, Tensor]]:
+        """On every rank: its weights as rank 0 knows them, `without` the contribution of one member."""
+        vector_N = None if self._lead is None else self._lead.correction.fill(without)
+        return self._weights.from_lead(vector_N, self._context.ranks)
 
     def _repeat(self, numbers: Sequence[float]) -> list[float]:
         """The numbers of rank 0."""
@@ -340,8 +334,10 @@ class GlobalModel(Exchanging):
             self.poll()
             return None
         self.before_last_publish(step)
-        member, result = self._member, None
-        if member is not None:
+        member = result = None
+        if self._lead is not None:
+            self._lead.collect()
+            member = self._lead.member
             self._ending = self._ending or Ending(member)
             result = self._ending.poll()
         is_done, stop = self._repeat([result is not None, member is not None and member.stop_requested])
@@ -359,84 +355,98 @@ class GlobalModel(Exchanging):
 
     def _has_unseen_data(self) -> bool:
         """Whether the site has other data than it has trained on, as far as their size and their digest show."""
-        member = self._member
+        member = self._lead and self._lead.member
         if member is None or member.has_trained or not member.own.note.step:
             return False
         is_resized = self._config.weight is None and member.own.note.weight != self._weight
         return is_resized or len({self._trained_digest, self._data_digest} - {""}) > 1
 
-    def _adopt(self, result: Result | None, without_N: Tensor | None = None) -> None:
-        """Give all ranks the `result` of rank 0, less what is `without_N`."""
-        weights_N, buffers = self._layout.zeros(), self._buffers
-        if result is not None:
-            weights_N = result.weights_N if without_N is None else result.weights_N - without_N
-            buffers = buffers | result.buffers
-        for tensor in (weights_N, *buffers.values()):
+    def _adopt(self, result: Result | None, without: str | None = None) -> None:
+        """Give all ranks the global model that rank 0 has as its `result`, `without` the contribution of one member."""
+        buffers = self._buffers if result is None else self._buffers | result.buffers
+        for tensor in buffers.values():
             if tensor.numel():
                 self._context.ranks.repeat(tensor.reshape(-1).view(torch.uint8))
-        self._weights.write(weights_N, buffers)
+        self._weights.write(itertools.chain(self._global_model(without), buffers.items()))
+        if self._lead is not None:
+            self._lead.correction.clear()
 
     def _find_harmful(self, evaluate: Evaluate, result: Result | None) -> dict[str, list[float]]:
-        suspects = {} if self._member is None else suspects_of(self._roster.site, self._member.total)
+        suspects = [] if self._lead is None else suspects_of(self._roster.site, self._lead.member.known)
         num_suspects = int(self._repeat([len(suspects)])[0])
         if not num_suspects:
             return {}
         losses = []
-        for without_N in [None, *(suspects.values() if self._is_lead else [None] * num_suspects)]:
-            self._adopt(result, without_N)
+        for without in [None, *(suspects if self._is_lead else [None] * num_suspects)]:
+            self._adopt(result, without)
             losses.append(evaluate())
         return find_harmful(losses[0], dict(zip(suspects, losses[1:], strict=False)))
+
+    def close(self) -> None:
+        if self._background is not None:
+            self._background.close()
 
     # --- restarts ----------------------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any] | None:
         if not self._is_lead:
             return None
+        lead, start_N = self._lead, self._start_N
+        if lead is not None:
+            lead.collect()
         state: dict[str, Any] = {
-            "start": self._start_N,
+            "start": start_N if isinstance(start_N, Tensor) else start_N.mapped(),
             "samples": self._samples.state_dict(),
             "own": self._saved,
             "gone": self._gone,
             "is_start_pooled": self._is_start_pooled,
             "data_digest": self._trained_digest,
         }
-        if (member := self._member) is not None and member.has_greeted:
+        if lead is not None and (member := lead.member).has_greeted:
             if self._has_begun and self._num_new_steps:
                 member.note_training()
             if member.has_trained or self._num_new_steps:
                 state["data_digest"] = self._data_digest
-            others = member.others
-            state["gone"] = sorted(
-                {*self._gone, *(name for name in self._far_ahead if name in others and others[name].is_final)}
-            )
-            saved = Saved(member.own, before=member.absences.before)
-            state["own"] = saved.state_dict() | {"unpublished": self._describe_unpublished(member)}
+            state["gone"] = lead.gone
+            saved = Saved(member.own, before=member.separations.before)
+            state["own"] = saved.state_dict() | {"unpublished": self._describe_unpublished(lead)}
         return state
 
-    def _describe_unpublished(self, member: Member) -> dict[str, Any] | None:
+    def _describe_unpublished(self, lead: Lead) -> dict[str, Any] | None:
         """The progress since the last exchange, which a crash would lose although the training checkpoint holds it."""
-        if member.unpublished is not None:
-            return {"num_steps": member.unpublished.num_steps, "progress": member.unpublished.progress_N}
+        if (unpublished := lead.member.unpublished) is not None:
+            return {"num_steps": unpublished.num_steps, "progress": unpublished.progress_N}
         if not (self._has_begun and self._num_new_steps):
             return None
+        if lead.correction.replaces:  # training has diverged
+            progress_N = vectors.zeros(self._layout.num_weights, torch.float32)
+            return {"num_steps": self._num_new_steps, "progress": progress_N}
+        vector_N = lead.correction.without_progress()
         if self._part.is_sharded:  # this rank cannot read the weights alone
-            return {"num_steps": self._num_new_steps, "aligned": self._aligned_N}
-        return {"num_steps": self._num_new_steps, "progress": self._weights.read()[0] - self._aligned_N}
+            return {"num_steps": self._num_new_steps, "aligned": vector_N}
+        self._weights.read_less(vector_N)
+        return {"num_steps": self._num_new_steps, "progress": vector_N}
 
     def _read_unpublished(self) -> Unpublished | None:
         """The inverse of that. On every rank, while the model has the weights of the training checkpoint."""
         saved = (self._saved or {}).get("unpublished")
         if saved is None and not self._part.is_sharded:
             return None
-        weights_N, buffers = self._weights.read()
+        buffers = self._weights.read(None)
+        progress_N = saved["aligned"].to("cpu", copy=True) if saved and "aligned" in saved else None
+        if progress_N is not None or self._part.is_sharded:
+            self._weights.read_less(progress_N)
+        self._weights.wait()
         if saved is None:
             return None
-        progress_N = saved["progress"].cpu() if "progress" in saved else weights_N - saved["aligned"].cpu()
-        return Unpublished(progress_N, saved["num_steps"], buffers)
+        return Unpublished(
+            saved["progress"].cpu() if progress_N is None else progress_N, saved["num_steps"], buffers
+        )
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        if self._is_lead and self._member is None:
-            self._start_N, self._saved = state["start"].cpu(), state["own"]
+        if self._is_lead and self._lead is None:
+            self._keep_start(state["start"].cpu())
+            self._saved = state["own"]
             self._gone, self._has_saved_start = state.get("gone", []), True
             self._is_start_pooled = state.get("is_start_pooled", False)
             self._trained_digest = state.get("data_digest", "")
@@ -445,47 +455,3 @@ class GlobalModel(Exchanging):
     def restart(self, step: int, *, teacher: str | None) -> None:
         """The global model replaces the weights of a training checkpoint."""
         self._has_begun, self._orders.is_held = False, True
-
-
-def _weight_of(config: GlobalModelConfig, counted: float | None) -> float:
-    """The weight that the site's file gives, or else its size to two digits: the others need not know it more exactly."""
-    if config.weight is not None:
-        return float(config.weight)
-    if counted is None:
-        raise ConfigError(
-            "the global model needs to know how much this site counts: pass its number of training examples as "
-            "weight= to p2pcodistill.join, codistil or the Lightning callback, or set global_model.weight in the site's file"
-        )
-    if not 0 < counted <= MAX_WEIGHT:
-        raise ConfigError(f"weight= is this site's number of training examples, and cannot be {counted}")
-    return float(f"{float(counted):.2g}")
-
-
-def _steps_of(num_steps: object) -> int:
-    """The site's `num_steps` as its note tells them."""
-    if num_steps is None:
-        return 0
-    if (
-        not isinstance(num_steps, numbers.Real)
-        or not 0 <= float(num_steps) < MAX_COUNT
-        or float(num_steps) % 1
-    ):
-        raise ConfigError(
-            f"num_steps= is the whole number of updates that this site makes, and cannot be {num_steps}"
-        )
-    return int(float(num_steps))
-
-
-def _counts_of(class_counts: Sequence[float] | Tensor | None) -> list[float] | None:
-    if class_counts is None:
-        return None
-    try:
-        counts = [float(count) for count in class_counts] if not isinstance(class_counts, Mapping) else []
-    except (TypeError, ValueError):
-        counts = []
-    if not 2 <= len(counts) <= MAX_CLASSES or not all(0 <= count < math.inf for count in counts):
-        raise ConfigError(
-            f"class_counts= takes a list with the number of training examples of each of 2 to {MAX_CLASSES} classes, in "
-            "the order of the logits, such as labels.bincount(minlength=num_classes)"
-        )
-    return counts

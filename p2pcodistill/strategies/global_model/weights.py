@@ -1,83 +1,156 @@
-"""Moves a model's trained weights between its devices and one flat vector on the host."""
+"""Moves a model's trained weights between its devices and one flat vector on the host.
+
+This is all that the training thread does with the weights of a large model. It never waits for a GPU here: copies go through
+pinned memory, and whoever uses that memory next has to `wait`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+import itertools
+from collections.abc import Iterable, Iterator, Mapping
 
 import torch
 from torch import Tensor
 
-from p2pcodistill.checkpoint.shards import whole
+from p2pcodistill.checkpoint.shards import cut_like, own_part, whole
 from p2pcodistill.checkpoint.snapshot import own_names
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.strategies.base import Ranks
+from p2pcodistill.strategies.global_model import vectors
 from p2pcodistill.strategies.global_model.contribution import Layout
+from p2pcodistill.strategies.global_model.shares import root_exponents
 from p2pcodistill.teachers.part import ModelPart
 
 _SECOND_MOMENT = "exp_avg_sq"
 """Where Adam, AdamW and their relatives keep the moving average of squared gradients."""
 _MOMENTS = ("exp_avg", _SECOND_MOMENT, "max_exp_avg_sq", "step")
 _RUNNING = ("running_mean", "running_var", "num_batches_tracked")
+_BATCH = 1 << 22
+"""About so many numbers go to the other ranks at a time, or through one kernel of a GPU."""
 
 
 class Weights:
-    """The trained weights of `part`. If that is sharded, all ranks have to call the methods that read, in the same order."""
+    """The trained weights of `part`. If that is sharded, all ranks have to call the methods that read, in the same order;
+    those that keep nothing pass None. A device then holds one whole tensor at a time."""
 
     def __init__(self, part: ModelPart, layout: Layout) -> None:
-        """Raises ConfigError for parameters that are not real numbers."""
         self._part, self._layout = part, layout
-        tensors = part.read().tensors
-        self._dtypes = {name: tensors[name].dtype for name in layout.shapes}
-        for name, dtype in self._dtypes.items():
-            if not dtype.is_floating_point:
-                raise ConfigError(f"the parameter {name!r} is {dtype}, but a global model needs real numbers")
-        self.is_exact = all(dtype.itemsize >= 4 for dtype in self._dtypes.values())
-        """Whether small changes can be added to the weights. In half precision, they would be rounded away."""
-        self._written: dict[str, Tensor] = {}
+        self._own: dict[str, Tensor] = {}
+        self._split: tuple[Tensor, dict[str, Tensor]] | None = None
+        self._streams: dict[torch.device, torch.cuda.Stream] = {}
+        self._copied: dict[torch.device, torch.cuda.Event] = {}
 
-    def read(self) -> tuple[Tensor, dict[str, Tensor]]:
-        """Copies of the weights, in float32, and of the buffers that travel."""
+    def new_vector(self, size: int, dtype: torch.dtype = torch.float32) -> Tensor:
+        """Unfilled memory on the host, which is pinned if the weights are on a GPU."""
+        if self._gpus():
+            return torch.empty(size, dtype=dtype, device="cpu", pin_memory=True)
+        return vectors.empty(size, dtype)
+
+    def wait(self) -> None:
+        """Return when all copies are done. From any thread."""
+        for event in self._copied.values():
+            event.synchronize()
+
+    # --- out ---------------------------------------------------------------------------------------------------------
+
+    @torch.no_grad()
+    def read(self, vector_N: Tensor | None) -> dict[str, Tensor]:
+        """Copy the weights into `vector_N`. Returns copies of the buffers that travel."""
+        into = {} if vector_N is None else self._layout.split(vector_N)
         state = self._part.read()
-        return self._gather(state.tensors), {
-            name: whole(state.tensors[name]).to("cpu", copy=True, memory_format=torch.contiguous_format)
-            for name in sorted(state.buffers)
-        }
+        with self._copying():
+            buffers = {
+                name: (buffer := whole(state.tensors[name])).to(
+                    "cpu", copy=True, non_blocking=buffer.is_cuda, memory_format=torch.contiguous_format
+                )
+                for name in sorted(state.buffers)
+            }
+            for name in self._layout.shapes:
+                values = whole(state.tensors[name])
+                if name in into:
+                    into[name].copy_(values, non_blocking=values.is_cuda and into[name].is_pinned())
+        return buffers
 
-    def read_second_moments(self, optimizer: torch.optim.Optimizer) -> Tensor:
-        """The optimizer's mean squared gradients; 0 where it keeps none."""
+    @torch.no_grad()
+    def read_less(self, vector_N: Tensor | None) -> None:
+        """Replace `vector_N` by the weights less it. This waits for their devices."""
+        self.wait()
+        tensors, into = self._part.read().tensors, {} if vector_N is None else self._layout.split(vector_N)
+        for name in self._layout.shapes:
+            values = whole(tensors[name])
+            if name in into:
+                torch.sub(values.to("cpu", torch.float32), into[name], out=into[name])
+
+    @torch.no_grad()
+    def read_exponents(self, optimizer: torch.optim.Optimizer, exponents_N: Tensor | None) -> None:
+        """Fill `exponents_N` with the `root_exponents` of the optimizer's mean squared gradients, or 0 where it keeps none.
+        They are taken on the device, so one byte of each crosses the bus."""
+        moments, into = self._second_moments(optimizer), {}
+        if exponents_N is not None:
+            into = self._layout.split(exponents_N)
+            for name in into.keys() - moments.keys():
+                into[name].zero_()
+        with self._copying():
+            for name, (found, correction) in moments.items():
+                values = whole(found).reshape(-1)
+                if name not in into:
+                    continue
+                size = vectors.PIECE if values.is_cpu else _BATCH
+                for values_P, into_P in zip(values.split(size), into[name].view(-1).split(size), strict=True):
+                    into_P.copy_(root_exponents(values_P, correction), non_blocking=values.is_cuda)
+
+    def _second_moments(self, optimizer: torch.optim.Optimizer) -> dict[str, tuple[Tensor, float]]:
+        """In the order of the layout, each with what it has to be divided by."""
         own_name = own_names(self._part.module)
         names = {parameter: own_name(name) for name, parameter in self._part.module.named_parameters()}
-        moments, corrections = {}, {}
+        moments = {}
         for group in optimizer.param_groups:
             for parameter in group["params"]:
                 state = optimizer.state.get(parameter, {})
                 found = state.get(_SECOND_MOMENT)
                 if parameter in names and isinstance(found, Tensor) and found.shape == parameter.shape:
-                    moments[names[parameter]] = found
                     # The average begins at 0, and sites may have made different numbers of steps.
                     decay, step = group.get("betas", (0, 0))[1], state.get("step", group.get("step", 1))
-                    corrections[names[parameter]] = 1 - float(decay) ** max(1.0, float(step))
-        moments_N = self._gather(moments)
-        for name, part in self._layout.split(moments_N).items():
-            part /= corrections.get(name, 1.0)
-        return moments_N
+                    moments[names[parameter]] = found, 1 - float(decay) ** max(1.0, float(step))
+        return {name: moments[name] for name in self._layout.shapes if name in moments}
 
-    def rounded(self, vector_N: Tensor) -> Tensor:
-        """The weights that `read` returns after `vector_N` has been written."""
-        result_N = vector_N.clone()
-        if not self.is_exact:
-            for name, part in self._layout.split(result_N).items():
-                part.copy_(part.to(self._dtypes[name]))
-        return result_N
+    # --- in ----------------------------------------------------------------------------------------------------------
+
+    def from_lead(self, vector_N: Tensor | None, ranks: Ranks) -> Iterator[tuple[str, Tensor]]:
+        """On every rank: the tensors in the `vector_N` of rank 0. No other rank holds more than a few at a time."""
+        if ranks.place[1] == 1 and vector_N is not None:
+            if (
+                self._split is None or self._split[0] is not vector_N
+            ):  # splitting takes longer than adding to adapters
+                self._split = vector_N, self._layout.split(vector_N)
+            yield from self._split[1].items()
+            return
+        places = self._layout.places
+        for _, group in itertools.groupby(places, lambda name: places[name].start // _BATCH):
+            names = [*group]
+            start, stop = places[names[0]].start, places[names[-1]].stop
+            batch = self.new_vector(stop - start) if vector_N is None else vector_N[start:stop]
+            if stop > start:
+                ranks.repeat(batch)
+            for name in names:
+                values = batch[places[name].start - start : places[name].stop - start]
+                yield name, values.view(self._layout.shapes[name])
 
     @torch.no_grad()
-    def write(self, vector_N: Tensor, buffers: Mapping[str, Tensor] | None = None) -> None:
-        """Replace the weights, and the `buffers` that are given."""
-        own = self._part.state(keep_vars=True)
-        for name, values in self._part.cut({**self._layout.split(vector_N), **(buffers or {})}):
-            if name in own:  # marks are no tensors of the model
-                own[name].copy_(values)
-        if not self._part.is_sharded:
-            self._written = own
+    def write(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
+        """Replace those weights and buffers that are among the whole `tensors`."""
+        self._own = {}
+        for target, values in self._paired(tensors):
+            target.copy_(values, non_blocking=target.is_cuda and values.is_pinned())
+
+    @torch.no_grad()
+    def subtract(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
+        """Take the whole `tensors` from the weights."""
+        for target, values in self._paired(tensors):
+            if not target.is_cpu:
+                staged = values.pin_memory() if target.is_cuda else values
+                values = staged.to(target.device, non_blocking=target.is_cuda)
+            target.sub_(values)
 
     @torch.no_grad()
     def write_running_statistics(self, buffers: Mapping[str, Tensor]) -> None:
@@ -86,23 +159,50 @@ class Weights:
             if name in buffers and name.rpartition(".")[2] in _RUNNING and type(own) is Tensor:
                 own.copy_(buffers[name])
 
-    @torch.no_grad()
-    def add(self, vector_N: Tensor) -> None:
-        """Add to the weights, without waiting for their device."""
-        # Searching the modules takes longer than adding to adapters.
-        own = self._written or self._part.state()
-        for name, values in self._part.cut(self._layout.split(vector_N)):
-            target = own[name]
-            staged = values.pin_memory() if target.is_cuda else values
-            target.add_(staged.to(target.device, non_blocking=True))
+    def _paired(self, tensors: Iterable[tuple[str, Tensor]]) -> Iterator[tuple[Tensor, Tensor]]:
+        """This rank's part of each of the model's tensors, and the same part of its namesake among `tensors`."""
+        is_sharded = self._part.is_sharded
+        own = self._part.read().tensors if is_sharded else self._tensors()
+        with self._copying():
+            for name, values in tensors:
+                if name in own:  # marks are no tensors of the model
+                    yield (
+                        (own_part(own[name]), cut_like(values, own[name]))
+                        if is_sharded
+                        else (own[name], values)
+                    )
 
-    @torch.no_grad()
-    def _gather(self, tensors: Mapping[str, Tensor]) -> Tensor:
-        vector_N = self._layout.zeros()
-        for name, part in self._layout.split(vector_N).items():
-            if name in tensors:
-                part.copy_(whole(tensors[name]))
-        return vector_N
+    # --- devices -----------------------------------------------------------------------------------------------------
+
+    def _tensors(self) -> dict[str, Tensor]:
+        """The model's own. They are kept, because searching the modules takes longer than adding to adapters."""
+        if not self._own:
+            self._own = self._part.state(keep_vars=True)
+        return self._own
+
+    def _gpus(self) -> set[torch.device]:
+        return {tensor.device for tensor in self._tensors().values() if tensor.is_cuda}
+
+    @contextlib.contextmanager
+    def _copying(self) -> Iterator[None]:
+        """Copies on a stream of their own, after the updates that are queued and before later ones. Those of a sharded
+        model stay on the stream that gathers it."""
+        gpus = self._gpus()
+        if self._part.is_sharded and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            gpus.add(torch.device("cuda", torch.cuda.current_device()))  # offloaded parts are gathered there
+        training = {gpu: torch.cuda.current_stream(gpu) for gpu in gpus}
+        with contextlib.ExitStack() as stack:
+            for gpu in () if self._part.is_sharded else gpus:
+                if gpu not in self._streams:
+                    self._streams[gpu] = torch.cuda.Stream(gpu)  # type: ignore[no-untyped-call]
+                self._streams[gpu].wait_stream(training[gpu])
+                stack.enter_context(torch.cuda.stream(self._streams[gpu]))
+            yield
+        for gpu, stream in training.items():
+            used = self._streams.get(gpu, stream)
+            # Blocking: the thread that waits leaves its core to training.
+            self._copied[gpu] = used.record_event(torch.cuda.Event(blocking=True))  # type: ignore[no-untyped-call]
+            stream.wait_event(self._copied[gpu])
 
 
 @torch.no_grad()

@@ -10,9 +10,16 @@ from hypothesis import strategies as st
 
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note
+from p2pcodistill.strategies.global_model.contribution_sum import ContributionSum
 from p2pcodistill.strategies.global_model.history import History
-from p2pcodistill.strategies.global_model.shares import class_rarities, importance_of, label_shift, share_of
-from p2pcodistill.strategies.global_model.total import Total
+from p2pcodistill.strategies.global_model.shares import (
+    Shares,
+    class_rarities,
+    importance_of,
+    label_shift,
+    root_exponents,
+)
+from p2pcodistill.strategies.global_model.vectors import Amounts
 
 
 def as_tensor(data: bytes) -> torch.Tensor:
@@ -21,7 +28,13 @@ def as_tensor(data: bytes) -> torch.Tensor:
 
 def contribution(weight: float, importance: list[int] | None = None, **note: int) -> Contribution:
     told = Note(weight=weight, has_importance=importance is not None, **note)
-    return Contribution(told, torch.zeros(3), torch.tensor(importance or [0] * 3, dtype=torch.int8), {})
+    return Contribution(
+        told, Amounts(torch.zeros(3).half()), torch.tensor(importance or [0] * 3, dtype=torch.int8), {}
+    )
+
+
+def share_of(own: Contribution, others: list[Contribution]) -> torch.Tensor:
+    return Shares(own, others)[slice(0, 3)]
 
 
 def test_a_note_survives_its_encoding_and_fields_of_later_versions() -> None:
@@ -67,18 +80,27 @@ def test_shares_go_by_size_and_importance_and_add_up_to_one() -> None:
 
 
 def test_without_importance_shares_go_by_size() -> None:
-    assert float(share_of(contribution(300), [contribution(100, [5, 5, 5])])) == pytest.approx(0.75)
+    assert float(share_of(contribution(300), [contribution(100, [5, 5, 5])])[0]) == pytest.approx(0.75)
 
 
 def test_a_site_that_trains_by_epochs_does_not_count_its_size_twice() -> None:
     large, small = contribution(900, num_steps=900), contribution(100, num_steps=100)
-    in_all = 900 * float(share_of(large, [small])), 100 * float(share_of(small, [large]))
+    in_all = 900 * float(share_of(large, [small])[0]), 100 * float(share_of(small, [large])[0])
     assert in_all[0] / in_all[1] == pytest.approx(9)
 
 
 def test_importance_is_a_power_of_two_within_limits() -> None:
-    assert importance_of(torch.tensor([1.0, 16.0, 0.0, 1e-4, 1e30])).tolist() == [0, 2, -32, -7, 8]
-    assert importance_of(torch.zeros(3)) is None
+    moments = torch.tensor([1.0, 16.0, 0.0, 1e-4, 1e30])
+    assert importance_of(root_exponents(moments, 1.0)).tolist() == [0, 2, -32, -7, 8]
+    moments = torch.randn(1000, generator=torch.Generator().manual_seed(0)).mul(2).exp()
+    assert (
+        importance_of(root_exponents(moments, 0.3)).tolist() == (moments / 0.3).sqrt().log2().round().tolist()
+    )
+
+
+@pytest.mark.parametrize("moments", [[], [0.0, 0.0], [1.0, torch.inf], [1.0, torch.nan], [1.0, -torch.nan]])
+def test_moments_that_say_nothing_give_no_importance(moments: list[float]) -> None:
+    assert importance_of(root_exponents(torch.tensor(moments), 1.0)) is None
 
 
 def test_the_correction_aims_at_the_frequencies_of_all_and_not_at_equal_ones() -> None:
@@ -91,11 +113,11 @@ def test_the_correction_aims_at_the_frequencies_of_all_and_not_at_equal_ones() -
 def test_the_sum_does_not_depend_on_the_order_of_arrival() -> None:
     torch.manual_seed(0)
     amounts = {name: (10.0**-index * torch.randn(1000)).half() for index, name in enumerate("abcd")}
-    totals = [Total(torch.full([1000], 0.1)) for _ in range(2)]
+    totals = [ContributionSum(torch.full([1000], 0.1)) for _ in range(2)]
     for total, order in zip(totals, ("abcd", "dcab"), strict=True):
         for name in order:
-            total.put(name, Contribution(Note(), amounts[name], torch.zeros(1000), {}))
-    assert torch.equal(totals[0].exact(), totals[1].exact())
+            total.put(name, Contribution(Note(), Amounts(amounts[name]), torch.zeros(1000), {}))
+    assert totals[0].digest({}) == totals[1].digest({})
 
 
 def test_a_note_in_the_first_version_of_its_format_is_read() -> None:

@@ -9,9 +9,10 @@ import torch
 from strategies.global_model import hospitals
 from strategies.global_model.consortia import NUM_STEPS, SIZES, WAIT_S, Consortium, Student
 
-from p2pcodistill.strategies.global_model.absence import Absences
+from p2pcodistill.strategies.global_model.absence import Separations
 from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note
 from p2pcodistill.strategies.global_model.history import Apart, Heard, History, Roster, agreed_without
+from p2pcodistill.strategies.global_model.vectors import Amounts
 from p2pcodistill.telemetry.node_events import ContributionSought
 from p2pcodistill.telemetry.training_events import ContributionLeftOut, TrainingBegunAgain
 
@@ -208,7 +209,9 @@ def test_a_jump_is_refused_whatever_its_member_counts_and_its_last_sound_version
     def jump(own: Contribution) -> Contribution:
         if own.note.step < 40:
             return own
-        return replace(own, note=replace(own.note, num_exchanges=10**6), amounts_N=own.amounts_N + 500)
+        return replace(
+            own, note=replace(own.note, num_exchanges=10**6), amounts=Amounts(own.amounts.flat_N + 500)
+        )
 
     lie(monkeypatch, SIZES["d"], jump)
     outcome = Consortium().run("abcd").outcomes["a"]
@@ -221,10 +224,10 @@ def test_under_a_cap_a_huge_member_that_sends_noise_costs_little(monkeypatch: py
         note = replace(
             own.note, weight=1e6 * own.note.weight, has_importance=True, num_steps=10**9, step=10**9
         )
-        amounts_N = 1000 * torch.randn(
-            own.amounts_N.shape, generator=torch.Generator().manual_seed(note.serial)
+        amounts_N = 1000 * torch.randn(len(own.amounts), generator=torch.Generator().manual_seed(note.serial))
+        return Contribution(
+            note, Amounts(amounts_N.half()), torch.full_like(own.importance_N, 127), own.buffers
         )
-        return Contribution(note, amounts_N, torch.full_like(own.importance_N, 127), own.buffers)
 
     honest = dict.fromkeys("abcd", hospitals.Site(range(8)))
     without = hospitals.accuracy(hospitals.train(sites=honest).students["a"].model)
@@ -246,13 +249,13 @@ def test_a_member_that_retires_stays_under_the_cap() -> None:
 
 def test_under_a_cap_no_claim_to_have_trained_apart_takes_more_than_that_share() -> None:
     note = Note(num_exchanges=5, history=History(apart={"d": Apart(5, 5)}))
-    own = Contribution(note, torch.ones(3), torch.zeros(3), {})
-    absences = Absences("a", {"d": torch.zeros(())}, 0.25)
+    own = Contribution(note, Amounts(torch.ones(3).half()), torch.zeros(3), {})
+    separations = Separations("a", {"d": torch.zeros(())}, 0.25)
     for claimed in (10**9, 10**12):
-        own = absences.meet(
+        own = separations.meet(
             own, "d", Note(history=History(apart={"a": Apart(claimed)})), dict.fromkeys("abd", 1.0)
         )
-        assert own.amounts_N.tolist() == [0.75] * 3
+        assert own.amounts.flat_N.tolist() == [0.75] * 3
 
 
 def test_one_members_word_does_not_make_a_site_give_up_its_training() -> None:

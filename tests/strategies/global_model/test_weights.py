@@ -18,18 +18,25 @@ def half_frozen(published: Published) -> ModelPart:
 @pytest.mark.parametrize(("published", "num_weights"), [("all", 13), ("trained", 9)])
 def test_what_arrives_is_added_to_a_model_that_has_been_moved(published: Published, num_weights: int) -> None:
     part = half_frozen(published)
-    weights, ones_N = Weights(part, Layout(part.read())), torch.ones(num_weights)
-    weights.write(ones_N)
-    weights.add(ones_N)
+    layout = Layout(part.read())
+    weights, ones, found_N = (
+        Weights(part, layout),
+        layout.split(torch.ones(num_weights)),
+        torch.empty(num_weights),
+    )
+    weights.write(ones.items())
+    weights.subtract(ones.items())
     part.module.double()
-    weights.add(ones_N)
-    assert weights.read()[0].tolist() == [3.0] * num_weights
+    weights.subtract(ones.items())
+    weights.read(found_N)
+    assert found_N.tolist() == [-1.0] * num_weights
 
 
-def test_writing_searches_the_modules_once_and_adding_not_at_all() -> None:
+def test_writing_searches_the_modules_once_and_subtracting_not_at_all() -> None:
     part = half_frozen("trained")
-    weights = Weights(part, Layout(part.read()))
+    layout = Layout(part.read())
+    weights, ones = Weights(part, layout), layout.split(torch.ones(9))
     with mock.patch.object(part.module, "named_modules", wraps=part.module.named_modules) as search:
-        weights.write(torch.ones(9))
-        weights.add(torch.ones(9))
+        weights.write(ones.items())
+        weights.subtract(ones.items())
     assert search.call_count == 1

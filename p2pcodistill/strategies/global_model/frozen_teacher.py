@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import torch
 from torch import Tensor
 
@@ -12,7 +14,7 @@ from p2pcodistill.strategies.global_model.weights import Weights
 from p2pcodistill.teachers.bank import State
 
 
-class Memory:
+class FrozenTeacher:
     """A frozen copy of the global model as those members left it. One forward pass teaches for all of them."""
 
     def __init__(self, context: Context, layout: Layout) -> None:
@@ -21,9 +23,10 @@ class Memory:
         self._weights = Weights(self._part, layout)
         self._state: State = None
 
-    def remember(self, weights_N: Tensor) -> None:
+    def load(self, weights: Iterable[tuple[str, Tensor]]) -> None:
         """Teach with these weights from now on."""
-        self._weights.write(weights_N)
+        self._weights.write(weights)
+        self._weights.wait()
 
     def loss(self, batch: Batch) -> Tensor:
         """How far the student's predictions on `batch` are from those of the copy."""

@@ -10,10 +10,11 @@ from dataclasses import replace
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.errors import OtherColumnsError, RefusedError, SchemaMismatchError
 from p2pcodistill.strategies.global_model.arrivals import OtherStartError
-from p2pcodistill.strategies.global_model.contribution import Contribution, Note, rms
+from p2pcodistill.strategies.global_model.contribution import Contribution, Note
+from p2pcodistill.strategies.global_model.contribution_sum import ContributionSum
 from p2pcodistill.strategies.global_model.history import Roster, agreed_without, name_of, num_lacking
 from p2pcodistill.strategies.global_model.soundness import size_limit
-from p2pcodistill.strategies.global_model.total import Total
+from p2pcodistill.strategies.global_model.vectors import pieces, rms
 
 REPAIR_WAIT_S = 30.0
 """How long a member is still awaited once its model has been refused: the frames may be outdated, and newer ones fit."""
@@ -27,16 +28,22 @@ class UnfitError(SchemaMismatchError):
     reason = "unfit"
 
 
-class Fellows:
-    """Judges what the members of `roster` send, and keeps the `total` of what counts. A version that is refused leaves the
+class Vetting:
+    """Judges what the members of `roster` send, and looks up in `known` what counts. A version that is refused leaves the
     one before it in place."""
 
     def __init__(
-        self, roster: Roster, config: GlobalModelConfig, total: Total, start_rms: float, *, owes_all: bool
+        self,
+        roster: Roster,
+        config: GlobalModelConfig,
+        known: ContributionSum,
+        start_rms: float,
+        *,
+        owes_all: bool,
     ) -> None:
         """A model that `owes_all` members something does so from its start, whether they have trained or not."""
         self._owes_all = owes_all
-        self._roster, self._config, self._total, self._start_rms = roster, config, total, start_rms
+        self._roster, self._config, self._known, self._start_rms = roster, config, known, start_rms
         self.told: dict[str, Note] = {}
         """The newest note of each member, whether it counts or not."""
         self.refused: dict[str, str] = {}
@@ -47,7 +54,7 @@ class Fellows:
     @property
     def notes(self) -> dict[str, Note]:
         """Those of the contributions that count, this site's included."""
-        return {name: each.note for name, each in self._total.counted.items()}
+        return {name: each.note for name, each in self._known.counted.items()}
 
     def hear(self, name: str, arrived: Contribution | RefusedError) -> None:
         """Remember what `name` tells, before it is judged."""
@@ -97,7 +104,7 @@ class Fellows:
             return arrived
         self.refused.pop(name, None)
         self._refused_s.pop(name, None)
-        if (held := self._total.counted.get(name)) is None or held.note.version != arrived.note.version:
+        if (held := self._known.counted.get(name)) is None or held.note.version != arrived.note.version:
             self._num_discarded[name] = 0
         elif arrived.note.step > held.note.step:
             self._num_discarded[name] += 1
@@ -110,7 +117,7 @@ class Fellows:
         return self._num_discarded[name] > 1
 
     def _why_unfit(self, name: str, arrived: Contribution, own: Note) -> str | None:
-        history, held = arrived.note.history, self._total.counted.get(name)
+        history, held = arrived.note.history, self._known.counted.get(name)
         if names := Counter(history.without) - Counter(own.history.without):
             return f"it has begun again without {', '.join(names)}: give all sites the same `revoked`"
         if history.stage > own.history.stage:
@@ -121,9 +128,10 @@ class Fellows:
             and num_lacking(heard, history, arrived.note.num_exchanges) > MAX_LACKING_EXCHANGES
         ):
             return "it has replaced the contribution on which this site has trained"
-        if held is None or rms(arrived.amounts_N) <= (limit := self._limit(name, arrived.note)):
+        if held is None or arrived.amounts.rms <= (limit := self._limit(name, arrived.note)):
             return None
-        jump = rms(arrived.amounts_N.float() - held.amounts_N)
+        moves = (arrived.amounts[piece].float() - held.amounts[piece] for piece in pieces(len(held.amounts)))
+        jump = math.sqrt(sum(len(move_P) * rms(move_P) ** 2 for move_P in moves) / len(held.amounts))
         return (
             "it has jumped farther than training goes: check that site, or revoke it"
             if jump > limit
@@ -140,8 +148,8 @@ class Fellows:
         """The members whose contributions are too large to be training. A first version has nothing to jump from."""
         return [
             name
-            for name, each in self._total.counted.items()
-            if name != self._roster.site and rms(each.amounts_N) > self._limit(name, each.note)
+            for name, each in self._known.counted.items()
+            if name != self._roster.site and each.amounts.rms > self._limit(name, each.note)
         ]
 
     def lost(self) -> dict[str, list[str]]:

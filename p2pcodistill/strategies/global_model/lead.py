@@ -1,0 +1,181 @@
+"""Rank 0's side of the strategy: it has the member do its work, and tells all ranks what follows for their weights."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from torch import Tensor
+
+from p2pcodistill.strategies.base import Context
+from p2pcodistill.strategies.global_model.background import Background
+from p2pcodistill.strategies.global_model.correction import Correction
+from p2pcodistill.strategies.global_model.member import Member
+from p2pcodistill.strategies.global_model.shares import label_shift
+from p2pcodistill.telemetry.training_events import WorkerWarned
+
+MAX_LISTENING_S = 2.0
+"""How long the background goes on taking in frames, before what it has so far reaches the weights."""
+_DECODING_POLL_S = 0.02
+
+
+@dataclass(slots=True)
+class Orders:
+    """What rank 0 tells all ranks at a sync. Each of the last four is followed by a vector."""
+
+    stop_requested: bool = False
+    is_held: bool = False
+    step: int = 0
+    teaching_share: float = 0.0
+    is_busy: bool = False
+    """Whether the member is at work in the background."""
+    resets_optimizer: bool = False
+    replaces: bool = False
+    subtracts: bool = False
+    loads_teacher: bool = False
+    shifts_labels: bool = False
+
+
+class Lead:
+    """With a `background`, whatever passes over the weights during training is done there. Between `collect` and the next
+    job, the member and the correction are the training thread's.
+
+    The members in `gone` had finished far ahead when the training checkpoint was written.
+    """
+
+    def __init__(
+        self,
+        member: Member,
+        correction: Correction,
+        background: Background | None,
+        context: Context,
+        class_counts: Sequence[float] | None,
+        gone: Sequence[str],
+    ) -> None:
+        self.member, self.correction, self._background = member, correction, background
+        self._context, self._class_counts, self._gone = context, class_counts, gone
+        self.shift_K: Tensor | None = None
+        """What follows the order `shifts_labels`."""
+        self._changed: set[str] = set()
+        self._far_ahead: list[str] = []
+        self._teaching: dict[str, float] = {}
+        """The members that teach instead of training along, each with its share in that."""
+        self._pooled: list[tuple[str, int, float]] = []
+
+    @property
+    def gone(self) -> list[str]:
+        """The members that have finished far ahead."""
+        others = self.member.others
+        finished = (name for name in self._far_ahead if name in others and others[name].is_final)
+        return sorted({*self._gone, *finished})
+
+    # --- the member's work -------------------------------------------------------------------------------------------
+
+    def is_busy(self) -> bool:
+        """Whether `collect` would wait."""
+        return self._background is not None and self._background.is_busy()
+
+    def collect(self) -> None:
+        """Wait for the member's work, and raise what that has raised."""
+        if self._background is not None:
+            self._background.collect()
+
+    def listen(self, *, is_beside: bool) -> Callable[[], None] | None:
+        """Take in what has arrived. If that `is_beside` training, return the job that does it, if one is needed."""
+        if not is_beside:
+            self._changed |= self.member.listen()
+        elif self.member.read_inbox():
+            return self._listen_for_a_while
+        return None
+
+    def _listen_for_a_while(self) -> None:
+        assert self._background is not None
+        member, is_wanted, end_s = self.member, self._background.is_wanted, time.monotonic() + MAX_LISTENING_S
+        self._changed |= member.listen()
+        while not is_wanted.is_set() and time.monotonic() < end_s and member.arrivals.wait(_DECODING_POLL_S):
+            self._changed |= member.listen()
+
+    def contribute(
+        self,
+        num_steps: int,
+        buffers: Mapping[str, Tensor],
+        exponents_N: Tensor | None,
+        *,
+        is_final: bool,
+        keeps_progress: bool,
+    ) -> None:
+        """Contribute the weights that have been read into the correction. Unless it `keeps_progress` that they make from
+        now on, the global model is to replace them."""
+        member, correction = self.member, self.correction
+        is_discarded = correction.replaces
+        progress_N = correction.measure()
+        if is_discarded:  # these steps went on from weights that had diverged
+            progress_N.zero_()
+            exponents_N = None
+        if is_discarded or not keeps_progress:
+            correction.replace()
+        member.contribute(progress_N, num_steps, buffers, exponents_N, is_final=is_final)
+        if member.has_diverged:
+            correction.replace()
+        self._changed.add(member.roster.site)
+
+    # --- orders ------------------------------------------------------------------------------------------------------
+
+    def decide(self, num_new_steps: int, *, may_correct: bool, must_correct: bool) -> Orders:
+        """After `collect`. A site that is held is corrected once it goes on, unless it `must_correct` now."""
+        member, correction = self.member, self.correction
+        is_held = member.must_wait(num_new_steps)
+        if member.catch_up():
+            self._changed.add(member.roster.site)
+            is_held = member.must_wait(0)
+        orders = Orders(member.stop_requested, is_held, member.own.note.step)
+        orders.resets_optimizer, member.has_diverged = member.has_diverged, False
+        if not member.has_greeted:
+            return orders
+        changed, self._changed = self._changed, set()
+        if changed or correction.replaces:
+            self._far_ahead = member.far_ahead([*self._far_ahead, *self._gone])
+            before, self._teaching = self._teaching, self._teachers()
+            orders.loads_teacher = bool(
+                changed.intersection(self._teaching) or self._teaching.keys() - before.keys()
+            )
+        orders.teaching_share = sum(self._teaching.values())
+        orders.replaces = correction.replaces
+        # A teacher's weights pass through the same vector.
+        is_due = must_correct or orders.loads_teacher or (may_correct and not is_held)
+        orders.subtracts = correction.has_excess and is_due
+        notes = member.vetting.notes
+        pooled = [(name, note.history.stage, note.weight) for name, note in notes.items()]
+        if pooled != self._pooled:
+            self._pooled, weights = pooled, member.known.weights
+            self._pool_buffers()
+            if self._class_counts is not None:
+                orders.shifts_labels = True
+                told = [replace(note, weight=weights[name]) for name, note in notes.items()]
+                self.shift_K = label_shift(self._class_counts, told)
+        return orders
+
+    def _pool_buffers(self) -> None:
+        """Let a model that scales its inputs by statistics of its data take those of all members, as that of `table` does.
+        DistributedDataParallel passes its buffers on to the other ranks."""
+        if (pool := getattr(self._context.teachers.student.module, "pool_buffers", None)) is not None:
+            weights = self.member.known.weights
+            for warning in pool(
+                {name: (weights[name], each.buffers) for name, each in self.member.known.counted.items()}
+            ):
+                self._context.report(WorkerWarned(warning))
+
+    def _teachers(self) -> dict[str, float]:
+        """The members that do not train along, each with its share of all weight. Of one that has left early, only the part
+        of its training that it has done counts: a model that has hardly begun to learn would hold the others back."""
+        if not self.member.config.distillation_weight or self._context.gate.outputs.kind == "none":
+            return {}
+        notes, weights = self.member.others, self.member.known.weights
+        done = {
+            name: (notes[name].history.stage - 1 + notes[name].done_share) / self.member.config.stage
+            for name in self.member.absent
+            if name in notes
+        }
+        done |= dict.fromkeys(self._far_ahead, 1.0)
+        return {name: share * weights[name] / sum(weights.values()) for name, share in done.items() if share}

@@ -1,0 +1,71 @@
+"""What a training loop tells the global model of its site, and the checks of that."""
+
+from __future__ import annotations
+
+import math
+import numbers
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.config.global_model import MAX_WEIGHT, GlobalModelConfig
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.strategies.global_model.contribution import MAX_CLASSES
+from p2pcodistill.strategies.global_model.history import MAX_COUNT
+
+
+@dataclass(frozen=True, slots=True)
+class LocalTraining:
+    """What a training loop knows of its site; see `join`, which takes each of these."""
+
+    optimizer: torch.optim.Optimizer | None = None
+    weight: float | None = None
+    class_counts: Sequence[float] | Tensor | None = None
+    num_steps: int | None = None
+
+
+def weight_of(config: GlobalModelConfig, counted: float | None) -> float:
+    """The weight that the site's file gives, or else its size to two digits: the others need not know it more exactly."""
+    if config.weight is not None:
+        return float(config.weight)
+    if counted is None:
+        raise ConfigError(
+            "the global model needs to know how much this site counts: pass its number of training examples as "
+            "weight= to p2pcodistill.join, codistil or the Lightning callback, or set global_model.weight in the site's file"
+        )
+    if not 0 < counted <= MAX_WEIGHT:
+        raise ConfigError(f"weight= is this site's number of training examples, and cannot be {counted}")
+    return float(f"{float(counted):.2g}")
+
+
+def steps_of(num_steps: object) -> int:
+    """The site's `num_steps` as its note tells them."""
+    if num_steps is None:
+        return 0
+    if (
+        not isinstance(num_steps, numbers.Real)
+        or not 0 <= float(num_steps) < MAX_COUNT
+        or float(num_steps) % 1
+    ):
+        raise ConfigError(
+            f"num_steps= is the whole number of updates that this site makes, and cannot be {num_steps}"
+        )
+    return int(float(num_steps))
+
+
+def counts_of(class_counts: Sequence[float] | Tensor | None) -> list[float] | None:
+    """The site's `class_counts` as a list."""
+    if class_counts is None:
+        return None
+    try:
+        counts = [float(count) for count in class_counts] if not isinstance(class_counts, Mapping) else []
+    except (TypeError, ValueError):
+        counts = []
+    if not 2 <= len(counts) <= MAX_CLASSES or not all(0 <= count < math.inf for count in counts):
+        raise ConfigError(
+            f"class_counts= takes a list with the number of training examples of each of 2 to {MAX_CLASSES} classes, in "
+            "the order of the logits, such as labels.bincount(minlength=num_classes)"
+        )
+    return counts

@@ -1,0 +1,163 @@
+"""Flat vectors with one number for each trained weight, and where they are kept.
+
+Such a vector may have billions of numbers. So all arithmetic goes through it in pieces that stay in the processor's cache,
+and makes no temporary of its size. N counts all numbers, and P those of a piece.
+"""
+
+from __future__ import annotations
+
+import bisect
+import collections
+import functools
+import itertools
+import math
+import mmap
+import tempfile
+import weakref
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from p2pcodistill.checkpoint.codec.scan import empty_tensor
+
+PIECE = 1 << 17
+LARGE = 10_000_000
+"""From this many weights on, a copy of them is worth avoiding, and a pass over them is too slow for the training thread."""
+_DROPPED_BITS = (1 << 13) - 1
+"""Those of a float32 that float16 lacks."""
+_PLACE_STRIDE, _TIME_STRIDE = 5063, 3393
+"""The golden ratio and the root of two, in units of those bits: their multiples are evenly spread."""
+
+_idle: collections.deque[NDArray[Any]] = collections.deque(maxlen=1)
+
+
+def pieces(size: int) -> Iterator[slice]:
+    """The pieces of a vector of this `size`."""
+    return (slice(start, min(size, start + PIECE)) for start in range(0, size, PIECE))
+
+
+def is_large(size: int) -> bool:
+    """Whether a model with so many trained weights is."""
+    return size >= LARGE
+
+
+def empty(size: int, dtype: torch.dtype = torch.float32) -> Tensor:
+    """An unfilled vector on the host."""
+    return empty_tensor((size,), dtype)
+
+
+def zeros(size: int, dtype: torch.dtype) -> Tensor:
+    """Zeros that take no memory until they are written."""
+    return torch.from_numpy(np.zeros(max(1, size) * dtype.itemsize, np.uint8)).view(dtype)[:size]
+
+
+def empty_halves(size: int) -> Tensor:
+    """An unfilled vector of float16. A large one has the memory of the last one to which nothing refers any more."""
+    if not is_large(size):
+        return empty(size, torch.float16)
+    try:
+        memory = _idle.pop()
+    except IndexError:
+        memory = np.empty(0, np.float16)
+    if len(memory) != size:
+        memory = empty(size, torch.float16).numpy()
+    lent = memory[:]  # lives as long as any view of the tensor
+    weakref.finalize(lent, _idle.append, memory)
+    return torch.from_numpy(lent)
+
+
+def rms(values_N: Tensor | Amounts | StoredVector) -> float:
+    """The root mean square; 0 of nothing."""
+    parts = (values_N[piece].float() for piece in pieces(len(values_N)))
+    return math.sqrt(sum(float(part_P.dot(part_P)) for part_P in parts) / max(1, len(values_N)))
+
+
+class StochasticRounding:
+    """Rounds to float16 so that the result is right on average over the `turn`s. Rounding to the nearest would drop every
+    step that is less than a two-thousandth of the number to which it is added."""
+
+    def __init__(self, size: int, turn: int) -> None:
+        places_P = torch.arange(min(size, PIECE), dtype=torch.int32, device="cpu")
+        offset = turn * _TIME_STRIDE & _DROPPED_BITS
+        self._dither_P = places_P.mul_(_PLACE_STRIDE).add_(offset).bitwise_and_(_DROPPED_BITS)
+
+    def __call__(self, values_P: Tensor) -> Tensor:
+        """`values_P`, a piece in float32, rounded in place."""
+        values_P.view(torch.int32).add_(self._dither_P[: len(values_P)]).bitwise_and_(~_DROPPED_BITS)
+        return values_P
+
+
+class Amounts:
+    """A vector of float16 that never changes. It consists of flat `parts`, which may be the tensors of a decoder."""
+
+    def __init__(self, *parts: Tensor) -> None:
+        self._set(parts)
+
+    def _set(self, parts: tuple[Tensor, ...]) -> None:
+        self._parts, self._starts = parts, [0, *itertools.accumulate(map(len, parts))]
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def __getitem__(self, piece: slice) -> Tensor:
+        """One of the `pieces`."""
+        starts = self._starts
+        within = range(bisect.bisect_right(starts, piece.start) - 1, bisect.bisect_left(starts, piece.stop))
+        cuts = [self._parts[i][max(0, piece.start - starts[i]) : piece.stop - starts[i]] for i in within]
+        return cuts[0] if len(cuts) == 1 else torch.cat(cuts)
+
+    def copy_parts(self) -> None:
+        """Move to memory of its own, before the parts change."""
+        joined_N = empty_halves(len(self))
+        self._set((torch.cat(self._parts, out=joined_N) if self._parts else joined_N,))
+
+    @property
+    def flat_N(self) -> Tensor:
+        """All of it. Do not change it."""
+        if len(self._parts) != 1:
+            self.copy_parts()
+        return self._parts[0]
+
+    @functools.cached_property
+    def rms(self) -> float:
+        """The root mean square."""
+        return rms(self)
+
+    def equals(self, other: Amounts) -> bool:
+        """Whether all numbers are the same."""
+        return self is other or all(torch.equal(self[piece], other[piece]) for piece in pieces(len(self)))
+
+
+class StoredVector:
+    """A vector of float32 in a file of `folder`. The file has no name, so it goes with this process, however that ends.
+    For one thread at a time."""
+
+    def __init__(self, values_N: Tensor, folder: Path) -> None:
+        """Raises OSError."""
+        self._size = len(values_N)
+        self._file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115
+        weakref.finalize(self, self._file.close)
+        self._file.write(values_N.contiguous().numpy().data)
+        self._file.flush()
+        self._piece_P = np.empty(PIECE, np.float32)
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __getitem__(self, piece: slice) -> Tensor:
+        """One of the `pieces`, until the next is read. Raises OSError."""
+        values_P = self._piece_P[: piece.stop - piece.start]
+        self._file.seek(piece.start * values_P.itemsize)
+        self._file.readinto(values_P.data)
+        return torch.from_numpy(values_P)
+
+    def mapped(self) -> Tensor:
+        """All of it, read when it is used."""
+        return torch.frombuffer(
+            mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_COPY), dtype=torch.float32
+        )
