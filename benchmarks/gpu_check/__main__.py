@@ -32,6 +32,7 @@ CHECKS: dict[str, tuple[Callable[[Scale], Iterator[Finding]], float]] = {
     "loss_parts": (speed.loss_parts, 50),
     "teacher_stream": (speed.teacher_stream, 40),
     "exchange_stall": (speed.exchange_stall, 80),
+    "member_exchange": (speed.member_exchange, 80),
     "codec": (speed.codec, 70),
     "profile": (speed.profile, 70),
 }

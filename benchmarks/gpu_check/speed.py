@@ -6,6 +6,7 @@ import contextlib
 import functools
 import gc
 import itertools
+import math
 import statistics
 import tempfile
 import time
@@ -19,6 +20,7 @@ import torch
 from torch.autograd import DeviceType  # type: ignore[attr-defined]
 from torch.profiler import ProfilerActivity
 
+from benchmarks import large_exchange
 from benchmarks.codec_gpu import time_codec
 from benchmarks.gpu_check.student import Finding, Loopback, Scale, Size, Student, find_waits
 from benchmarks.large_model import change_weights
@@ -144,6 +146,20 @@ def _interval_s(scale: Scale, student: Student) -> float:
         student.step()
     scale.synchronize()
     return time.perf_counter() - start_s
+
+
+def member_exchange(scale: Scale) -> Iterator[Finding]:
+    """`benchmarks.large_exchange` with two members and 100 million weights: how long the device stands still."""
+    size = scale.large.config.num_layers, math.isqrt(scale.num_elements)
+    with tempfile.TemporaryDirectory() as folder:
+        large_exchange.write_frames(Path(folder), *size)
+        cost = large_exchange.measure(Path(folder), *size, 2, scale.device)
+    num_copies = cost.training_s / cost.copy_s
+    yield Finding(
+        "copies to the host for which an exchange holds training", num_copies, "at most 5", num_copies <= 5
+    )
+    yield Finding("seconds for which it does", cost.training_s, "", None)
+    yield Finding("processor seconds of the other threads", cost.all_s - cost.training_s, "", None)
 
 
 def codec(scale: Scale) -> Iterator[Finding]:

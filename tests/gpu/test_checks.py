@@ -4,10 +4,13 @@ from dataclasses import replace
 
 import pytest
 import torch
+from gpu import hardware
 
+from benchmarks import large_exchange
 from benchmarks.gpu_check import global_model, values
 from benchmarks.gpu_check.__main__ import CHECKS
 from benchmarks.gpu_check.student import TINY
+from p2pcodistill.strategies.global_model import vectors
 
 
 @pytest.mark.parametrize(
@@ -27,3 +30,28 @@ def test_a_check_passes(name, gpu, monkeypatch):
     check, _ = CHECKS[name]
     findings = list(check(replace(TINY, device=torch.device("cuda", 0))))
     assert findings and not [finding for finding in findings if finding.passed is False]
+
+
+def test_a_large_member_copies_on_a_stream_of_its_own_and_never_waits_for_that(gpu, monkeypatch, tmp_path):
+    monkeypatch.setattr(vectors, "LARGE", 0)
+    copy, waits, streams = gpu.copy, [], set()
+
+    def noted(source, target, *, non_blocking):
+        streams.add(gpu.current_stream())
+        copy(source, target, non_blocking=non_blocking)
+
+    def seconds_of(work, _device):
+        gpu.waits.clear()
+        with monkeypatch.context() as patch:
+            if work.__name__ == "step":
+                patch.setattr(gpu, "copy", noted)
+            work()
+        waits.extend(gpu.waits)
+        return 1.0
+
+    monkeypatch.setattr(large_exchange, "_seconds_of", seconds_of)
+    large_exchange.write_frames(tmp_path, 2, 40)
+    large_exchange.measure(tmp_path, 2, 40, 2, torch.device("cuda", 0))
+    assert not waits
+    assert len(streams) == 1 and gpu.current_stream() not in streams
+    assert 0 < gpu.peak_bytes[hardware.PINNED] / (2 * 40 * 40) <= 4 + 3
