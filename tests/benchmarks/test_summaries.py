@@ -26,8 +26,6 @@ NEVER_RECORDED = {
     "private_sst2_lead_like_epsilon_8",
     "private_sst2_lead_skewed_epsilon_8",
     "unused_steps all weights",
-    "skewed_inverted table",
-    "skewed_inverted_corrected table",
     "delta_entropy_efficiency language-model constant",
     "keyframe_efficiency language-model constant",
     "keyframe_efficiency letters constant",
