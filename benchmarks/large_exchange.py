@@ -52,7 +52,7 @@ WIDTH = 2000
 INTERVAL_STEPS = 12
 NUM_EXCHANGES = IMPORTANCE_INTERVALS
 """Those that are timed. The last one follows them."""
-MANY_MEMBERS = 3
+MANY_MEMBERS = 4
 _NUM_STEPS = (NUM_EXCHANGES + 1) * INTERVAL_STEPS
 _FRAMES = FramesConfig(format_version=4)
 _MOVE_RMS = 2e-4

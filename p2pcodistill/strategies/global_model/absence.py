@@ -10,12 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from pathlib import Path
 
 from torch import Tensor
 
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note
 from p2pcodistill.strategies.global_model.history import Apart
-from p2pcodistill.strategies.global_model.vectors import Amounts, empty_halves, pieces
+from p2pcodistill.strategies.global_model.vectors import Amounts, empty_halves, pieces, set_aside
 
 
 class Separations:
@@ -26,6 +27,15 @@ class Separations:
         self.before = dict(before)
         """For each member that is away: this site's amounts as it last had them."""
         self._shared: dict[str, Tensor] = {}  # the same for those that are not known to be away yet
+        self._in_memory: set[str] = set()  # those for whom the last exchange has put amounts there
+
+    def make_room(self, arriving: str, folder: Path | None) -> None:
+        """Newer frames of a member with a large model are `arriving`, and need memory. That member is not away, and the
+        amounts that are kept for the others move to `folder`."""
+        self._shared.pop(arriving, None)
+        names, self._in_memory = self._in_memory - {arriving}, set()
+        if folder is not None and (moving := [name for name in names if name in self._shared]):
+            self._shared |= dict.fromkeys(moving, set_aside(self._shared[moving[0]], folder))
 
     def count(self, own: Contribution, absent: Collection[str], level: Collection[str]) -> Note:
         """The note of `own`, which is about to grow by an interval without the `absent`. The members that are `level`
@@ -33,6 +43,7 @@ class Separations:
         apart = dict(own.note.history.apart)
         amounts_N = own.amounts.flat_N if own.note.num_exchanges else own.amounts.flat_N.new_zeros(())
         self._shared |= dict.fromkeys(level, amounts_N)
+        self._in_memory = {*level} if amounts_N.ndim else set()
         for name in absent:
             shared_N = self._shared.pop(name, amounts_N)
             if not apart.get(name, Apart()).num_open:

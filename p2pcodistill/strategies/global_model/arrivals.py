@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING
 
@@ -54,6 +54,8 @@ class Arrivals:
         self._uncopied: weakref.WeakValueDictionary[str, Amounts] = weakref.WeakValueDictionary()
         self._copied: str | None = None  # the member whose turn it is
         self._queued: list[str] = []
+        self.before_copy: Callable[[str], None] = lambda _member: None
+        """Called when it is a member's turn."""
         self.shut_out: set[str] = set()
         """Members whose key is not trusted, or who have published nothing under their new one. What the node still offers
         of them counts."""
@@ -136,6 +138,7 @@ class Arrivals:
                 self._queued.append(name)
                 return
             self._copied = name
+            self.before_copy(name)
             amounts.copy_parts()
             del self._uncopied[name]
         self._decoding[name] = offer, self._exchange.prepare(offer)

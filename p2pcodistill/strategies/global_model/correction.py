@@ -12,6 +12,7 @@ Weights in half precision cannot hold the global model. For them, it counts as t
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping
 
 from torch import Tensor
@@ -80,11 +81,15 @@ class Correction:
         now = self._known.terms
         changed = [name for name in now if now[name] != before.get(name)]
         for piece in pieces(len(self.vector_N)):
-            excess_P = self.vector_N[piece] if self.has_excess else self.vector_N[piece].zero_()
-            if not self._layout.is_exact:
-                excess_P += self._rounded(piece, before).sub_(self._rounded(piece, now))
-                continue
-            for name in changed:
-                gain_P = now[name].of(piece)
-                excess_P -= gain_P.sub_(before[name].of(piece)) if name in before else gain_P
+            if self._layout.is_exact:
+                losses = (_loss(before.get(name), now[name], piece) for name in changed)
+                loss_P = functools.reduce(Tensor.add_, losses)
+            else:
+                loss_P = self._rounded(piece, before).sub_(self._rounded(piece, now))
+            (Tensor.add_ if self.has_excess else Tensor.copy_)(self.vector_N[piece], loss_P)
         self.has_excess = True
+
+
+def _loss(before: Term | None, now: Term, piece: slice) -> Tensor:
+    """How much less a member adds than before."""
+    return now.of(piece).neg_() if before is None else before.of(piece).sub_(now.of(piece))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from torch import Tensor
 
@@ -90,17 +90,13 @@ class Ending:
         return 2 * num_agreeing > 1 + len(trusted)
 
     def _take_sent(self, now_s: float) -> bool:
-        """Replace this site's contribution by what its frames decode to, which is what the others add."""
+        """Whether this site's contribution is what its frames decode to."""
         member = self._member
-        if self._has_sent:
-            return True
-        if (sent := member.sent_amounts()) is not None:
-            member.own = replace(member.own, amounts=sent)
-        elif member.roster.others and now_s - self._begun_s < STORED_WAIT_S:  # a lone site gets none
-            return False
-        else:
+        if not (self._has_sent or member.take_sent()):
+            if member.roster.others and now_s - self._begun_s < STORED_WAIT_S:  # a lone site is told nothing
+                return False
             member.repeat()
-        member.known.put(member.roster.site, member.own)
+            member.known.put(member.roster.site, member.own)
         self._has_sent = True
         return True
 

@@ -17,6 +17,9 @@ from p2pcodistill.telemetry.training_events import WorkerWarned
 
 MAX_LISTENING_S = 2.0
 """How long the background goes on taking in frames, before what it has so far reaches the weights."""
+GATHERING_INTERVALS = 0.25
+"""Each correction of a large model holds training. So while some members have yet to answer, there is at most one in this
+time."""
 _DECODING_POLL_S = 0.02
 
 
@@ -58,6 +61,7 @@ class Lead:
         self.shift_K: Tensor | None = None
         """What follows the order `shifts_labels`."""
         self._changed: set[str] = set()
+        self._corrected_step = 0
         self._far_ahead: list[str] = []
         self._teaching: dict[str, float] = {}
         """The members that teach instead of training along, each with its share in that."""
@@ -142,9 +146,14 @@ class Lead:
             )
         orders.teaching_share = sum(self._teaching.values())
         orders.replaces = correction.replaces
+        step = orders.step + num_new_steps
         # A teacher's weights pass through the same vector.
-        is_due = must_correct or orders.loads_teacher or (may_correct and not is_held)
+        is_due = (
+            must_correct or orders.loads_teacher or (may_correct and not is_held and not self._gathers(step))
+        )
         orders.subtracts = correction.has_excess and is_due
+        if orders.subtracts and not must_correct:
+            self._corrected_step = step
         notes = member.vetting.notes
         pooled = [(name, note.history.stage, note.weight) for name, note in notes.items()]
         if pooled != self._pooled:
@@ -155,6 +164,13 @@ class Lead:
                 told = [replace(note, weight=weights[name]) for name, note in notes.items()]
                 self.shift_K = label_shift(self._class_counts, told)
         return orders
+
+    def _gathers(self, step: int) -> bool:
+        """Whether the correction should wait for more contributions."""
+        if self._background is None or not self.correction.has_excess:
+            return False
+        is_early = step - self._corrected_step < GATHERING_INTERVALS * self.member.own.note.interval_steps
+        return is_early and not self.member.has_all_answers
 
     def _pool_buffers(self) -> None:
         """Let a model that scales its inputs by statistics of its data take those of all members, as that of `table` does.

@@ -95,6 +95,7 @@ class Member:
         self.separations = Separations(roster.site, {} if saved is None else saved.before, config.max_share)
         self.waiting = Waiting(config.wait_s, exchange.report)
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
+        self.arrivals.before_copy = lambda name: self.separations.make_room(name, exchange.folder)
         self.stop_requested = self.has_trained = False
         self.has_diverged = False
         """Whether an interval has been discarded since somebody last cleared this."""
@@ -334,6 +335,12 @@ class Member:
 
         return [name for name in self.roster.others if is_absent(name)]
 
+    @property
+    def has_all_answers(self) -> bool:
+        """Whether all members that still train have contributed since this site's last exchange."""
+        training = {name for name, note in self.others.items() if not note.is_final} - {*self.absent}
+        return not any(self._num_unanswered[name] for name in training)
+
     def _gone(self, absent: Sequence[str]) -> list[str]:
         """Those of the `absent` that have left sound training behind."""
         vetting, counted = self.vetting, self.known.counted
@@ -430,8 +437,9 @@ class Member:
             and 0 < unvetted_limit < size
         ):
             factor, vetted = unvetted_limit / size, 0.0
-        largest, why = find_largest(own.amounts.flat_N) + factor * find_largest(progress_N), None
-        if not (are_finite(buffers) and math.isfinite(size) and largest < _MAX_AMOUNT):
+        room, why = (_MAX_AMOUNT - find_largest(own.amounts.flat_N)) / (factor or 1.0), None
+        fits = size * math.sqrt(len(progress_N)) < room or find_largest(progress_N) < room
+        if not (are_finite(buffers) and math.isfinite(size) and fits):
             why = "its weights are no longer finite, or huge"
         elif size > limit:
             why = f"its weights moved {size / limit:.1f} times as far as training can"
@@ -474,16 +482,18 @@ class Member:
             )
         self._publish(is_exact=True)
 
-    def sent_amounts(self) -> Amounts | None:
-        """What this site's last frame decodes to, once its node has stored that."""
+    def take_sent(self) -> bool:
+        """Once the node has stored this site's last frame: replace its contribution by what that decodes to, which is what
+        the others add. Returns whether it has."""
         if self._stored is None or self._stored.step != self._last_frame_step:
-            return None
+            return False
         reference = self._exchange.last_sent()
         if reference is None or reference.step != self._last_frame_step:
-            return None
-        amounts = self.origin.layout.from_reference(reference).amounts
-        amounts.copy_parts()
-        return amounts
+            return False
+        self.own = replace(self.own, amounts=self.origin.layout.from_reference(reference).amounts)
+        self.known.put(self.roster.site, self.own)
+        self.own.amounts.copy_parts()  # into the memory of those that they replace
+        return True
 
     def _publish(self, *, is_exact: bool) -> None:
         self.own = replace(self.own, note=replace(self.own.note, serial=self.own.note.serial + 1))

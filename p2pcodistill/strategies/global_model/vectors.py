@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import bisect
 import collections
+import contextlib
 import functools
 import itertools
 import math
@@ -16,7 +17,7 @@ import tempfile
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import numpy as np
 import torch
@@ -134,17 +135,17 @@ class Amounts:
 
 
 class StoredVector:
-    """A vector of float32 in a file of `folder`. The file has no name, so it goes with this process, however that ends.
+    """A vector in a file of `folder`. The file has no name, so it goes with this process, however that ends.
     For one thread at a time."""
 
     def __init__(self, values_N: Tensor, folder: Path) -> None:
         """Raises OSError."""
-        self._size = len(values_N)
+        self._size, self._dtype = len(values_N), values_N.dtype
         self._file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115
-        weakref.finalize(self, self._file.close)
+        weakref.finalize(self, _close, self._file)
         self._file.write(values_N.contiguous().numpy().data)
         self._file.flush()
-        self._piece_P = np.empty(PIECE, np.float32)
+        self._piece_P = np.empty(PIECE, values_N.numpy().dtype)
 
     def __len__(self) -> int:
         return self._size
@@ -158,6 +159,17 @@ class StoredVector:
 
     def mapped(self) -> Tensor:
         """All of it, read when it is used."""
-        return torch.frombuffer(
-            mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_COPY), dtype=torch.float32
-        )
+        return torch.frombuffer(mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_COPY), dtype=self._dtype)
+
+
+def _close(file: IO[bytes]) -> None:
+    with contextlib.suppress(OSError):  # on a full disk, it tries once more to write
+        file.close()
+
+
+def set_aside(values_N: Tensor, folder: Path) -> Tensor:
+    """The same numbers, which will hardly be read. They move to `folder`, if that has room."""
+    try:
+        return StoredVector(values_N, folder).mapped()
+    except OSError:
+        return values_N
