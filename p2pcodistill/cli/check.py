@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.cli.host_memory import ModelSize, needed_bytes, require_memory
 from p2pcodistill.config.site import NodeConfig, PeerConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import parse_or_list
 from p2pcodistill.config.tasks.common_keys import pretrained_of
@@ -241,8 +242,8 @@ def _require_free_port(listen: str) -> None:
 
 def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> tuple[list[str], str]:
     """What there is to know of the data, and what the workers will train on. (Of the latter nothing while they are running,
-    because finding out would take memory that they need.) Raises UserError if they could not start, or if the disk is
-    too small for what they save."""
+    because finding out would take memory that they need.) Raises UserError if they could not start, or if the disk or
+    the memory is too small."""
     from p2pcodistill.group.device import choose_device, choose_precision
     from p2pcodistill.tasks.base import make_model
 
@@ -263,6 +264,11 @@ def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> t
         return data, f"trains on {where}"
     num_parameters = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
     _require_space(plan, num_parameters)
+    num_others = len(plan.teachers) * (not plan.task.exchanges_predictions)
+    size = ModelSize.of(model)
+    require_memory(
+        needed_bytes(config, size, num_others=num_others, is_on_cpu=device.type == "cpu"), size.num_trained
+    )
     return data, f"trains {num_parameters:,} parameters on {where}"
 
 

@@ -12,6 +12,7 @@ import subprocess
 import sys
 from types import SimpleNamespace
 
+import psutil
 import pytest
 import tomli_w
 from patience import GENEROUS_S
@@ -277,6 +278,9 @@ def test_a_check_finds_what_would_keep_the_site_from_starting(folder, capsys, mo
         assert status == 0 and "its node is running now" in told
     status, told = check("group.device=cuda", "group.num_ranks=9", "training.batch_size=1")
     assert status == 2 and "GPUs for 9 rank(s)" in told
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=1000))
+    status, told = check()
+    assert status == 2 and "GB of host memory" in told
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1000))
     status, told = check()
     assert status == 2 and "GB left, but checkpoints of" in told

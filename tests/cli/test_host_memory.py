@@ -1,0 +1,48 @@
+"""`--check` refuses a run that does not fit the host's memory."""
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import psutil
+import pytest
+
+from p2pcodistill.cli import host_memory
+from p2pcodistill.cli.host_memory import ModelSize, needed_bytes, require_memory
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import parse_model
+from p2pcodistill.errors import ConfigError
+
+
+def needed(*, num_others: int = 1, is_on_cpu: bool = False, **tables: Any) -> int:
+    config = parse_model(NodeConfig, {"name": "berlin", **tables}, source="berlin.toml")
+    return needed_bytes(config, ModelSize(1, 4, 100), num_others=num_others, is_on_cpu=is_on_cpu)
+
+
+def test_the_need_is_what_the_manual_says() -> None:
+    assert [needed(global_model={}, num_others=number) for number in (1, 2)] == [18, 21]
+    assert needed(global_model={}, group={"num_ranks": 4}) == 18
+    assert needed(global_model={}, group={"num_ranks": 2}, is_on_cpu=True) == 18 + 2 * (100 + 16)
+    assert needed(num_others=0, is_on_cpu=True, training={"optimizer": "sgd"}) == 100 + 8
+
+
+@pytest.mark.parametrize(
+    ("own", "files"),
+    [
+        ("0::/job/step\n", {"job/step/memory.max": "max\n", "job/memory.max": "2000000000\n"}),
+        ("3:cpu:/x\n2:memory:/job\n", {"memory/job/memory.limit_in_bytes": "2000000000\n"}),
+    ],
+)
+def test_the_limit_of_a_container_counts(
+    own: str, files: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=8 * 10**9))
+    monkeypatch.setattr(host_memory, "_CGROUPS", tmp_path)
+    monkeypatch.setattr(host_memory, "_OWN_CGROUPS", tmp_path / "own")
+    require_memory(3 * 10**9, 1)
+    for name, text in (files | {"own": own}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    require_memory(10**9, 1)
+    with pytest.raises(ConfigError, match="at least 3 GB of host memory, and there are 2 GB here"):
+        require_memory(3 * 10**9, 1)
