@@ -35,7 +35,7 @@ from p2pcodistill.simulation.scenario.links import LinkConfig
 
 MODEL = "openai-community/gpt2"
 SITES = ("ninds", "cancergov")
-NUM_STEPS, INTERVAL_STEPS, WARMUP_STEPS, LEARNING_RATE = 120, 30, 10, 5e-5
+NUM_STEPS, INTERVAL_STEPS, WARMUP_STEPS, LEARNING_RATE = 100, 25, 10, 5e-5
 NUM_TOKENS, NUM_TEST_ROWS = 32, 20
 LINK = LinkConfig(between="all", bandwidth_mbit=100.0, latency_ms=10.0)
 CUT_AFTER_BYTES, CUT_S = 40e6, 5.0
