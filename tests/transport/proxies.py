@@ -42,9 +42,13 @@ class SmallProxy:
 
     async def stop(self, *_: object) -> None:
         """Break all tunnels."""
-        self._server.close()
-        for _ in range(5):  # connections that were just accepted reach `_accept`
+        # A server that is closed leaves a connection open that it has only just accepted, and the warning about that would
+        # fail whichever test runs when it is collected. So stop accepting first, and let those reach `_accept`.
+        for listener in self._server.sockets:
+            asyncio.get_running_loop().remove_reader(listener.fileno())
+        for _ in range(5):
             await asyncio.sleep(0)
+        self._server.close()
         for task in self._serving:
             task.cancel()
         await asyncio.gather(*self._serving, return_exceptions=True)

@@ -8,7 +8,6 @@ import datetime
 import ipaddress
 import itertools
 import random
-import socket
 import ssl
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +16,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from ports import free_ports
 from transport.proxies import PASSWORD, USER, SmallProxy
 from transport.zeromq_sites import ANYWHERE, HIGH, LOW, TIMING, expect, next_of, open_site
 
@@ -50,8 +50,7 @@ async def try_tunnel(tunnels: Tunnels, address: str = "tcp://hub.invalid:5600") 
 
 
 def closed_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return int(free.getsockname()[1])
+    return free_ports(1)[0]
 
 
 @both_kinds

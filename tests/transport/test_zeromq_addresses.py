@@ -23,6 +23,7 @@ import pytest
 import zmq
 import zmq.asyncio
 from patience import GENEROUS_S
+from ports import free_ports
 from transport.zeromq_sites import (
     ANYWHERE,
     HIGH,
@@ -127,11 +128,9 @@ async def test_a_name_that_does_not_resolve_is_tried_again(
     assert len(asked) >= 2
 
 
-async def test_an_address_at_which_nobody_answers_is_told_of_once(
-    transports: list[ZeroMQTransport], unused_tcp_port: int
-) -> None:
+async def test_an_address_at_which_nobody_answers_is_told_of_once(transports: list[ZeroMQTransport]) -> None:
     timing = dataclasses.replace(TIMING, unanswered_s=0.3)
-    nobody = PeerEndpoint(HIGH.public, f"tcp://127.0.0.1:{unused_tcp_port}")
+    nobody = PeerEndpoint(HIGH.public, f"tcp://127.0.0.1:{free_ports(1)[0]}")
     a = await open_site(transports, LOW, timing=timing, b=nobody)
     rejected = await expect(a, Rejected)
     assert (rejected.peer, rejected.reason) == ("b", "unanswered")
