@@ -72,7 +72,7 @@ def load_model(options: argparse.Namespace) -> SavedModel:
         named = find_recommended(named)
         print(escaped(f"p2pcodistill: the recommended model is {named}"), file=sys.stderr)
     config, path = find_model(named, options.set)
-    _tell_of_local_base(config, path, options.set)
+    tell_of_local_base(config, path, options.set)
 
     import torch
 
@@ -91,7 +91,7 @@ def load_model(options: argparse.Namespace) -> SavedModel:
     return model
 
 
-def _tell_of_local_base(config: TaskConfig, path: Path, assignments: Sequence[str]) -> None:
+def tell_of_local_base(config: TaskConfig, path: Path, assignments: Sequence[str]) -> None:
     """Adapters that were trained on a folder's model remember where that is. Away from their run, they may be another's."""
     from p2pcodistill.config.tasks.common_keys import pretrained_of
 

@@ -7,11 +7,12 @@ import contextlib
 import hashlib
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pcodistill.cli.model_and_data import data_of
+from p2pcodistill.cli.model_and_data import data_of, tell_of_local_base
 from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.errors import ConfigError, escaped
 
@@ -35,8 +36,9 @@ def add_own_model(commands: Commands) -> None:
     parser = commands.add_parser(
         "own-model",
         help="make a site's own model from the global one",
-        description="Train a copy of the global model on this site's data, with the global model as its teacher. Save it\n"
-        "as own-model, and say which of the two to use here. This needs no peer, and sends nothing.",
+        description="Train a copy of the global model on this site's data, with the global model as its teacher. An exact\n"
+        "regression is fitted by partial pooling instead. Save it as own-model, and say which model to use here.\n"
+        "This needs no peer, and sends nothing.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -85,12 +87,12 @@ def _own_model(options: argparse.Namespace) -> int:
     if others := [key for key in options.set if not key.startswith(("task.", "training."))]:
         raise ConfigError(f"--set {others[0]}: only keys of [task] and [training] count here")
     task, model = find_model(options.model, [key for key in options.set if key.startswith("task.")])
-    if (model / "regression.json").is_file():
+    is_exact = (model / "regression.json").is_file()
+    if is_exact and (options.steps or any(key.startswith("training.") for key in options.set)):
         raise ConfigError(
-            f"{model} is an exact regression, whose own model comes from the run's sums: take own-model in the run "
-            "folder, or run the site's node again with global_model.own_model_share above 0"
+            f"{model} is an exact regression, which makes no steps: leave out --steps and [training]"
         )
-    spec = _spec_of(options, task, model)
+    spec = _spec_of(options, task, model, is_exact=is_exact)
     if not spec.task.is_built_in:  # the folder may be a stranger's, and its class would be imported
         raise ConfigError(
             f"{options.model} names a custom task, and this command only runs built-in tasks: if it is this site's run, "
@@ -98,10 +100,16 @@ def _own_model(options: argparse.Namespace) -> int:
         )
     spec.training_folder.mkdir(parents=True, exist_ok=True)
     with lock_folder(spec.model_path.parent, "node or command"):
-        return _make(options, spec, model)
+        report = partial(_show, spec, is_run=options.out is None)
+        if not is_exact:
+            return _codistil(options, spec, model, report)
+        from p2pcodistill.trainer.exact.later import pool_saved
+
+        pool_saved(spec, model, report, is_run=options.out is None)
+        return 0
 
 
-def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path) -> GroupSpec:
+def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path, *, is_exact: bool) -> GroupSpec:
     """That of the run around `model`, or for other data, one with the defaults of its task."""
     from p2pcodistill.config.site import GroupSpec, NodeConfig
     from p2pcodistill.config.strict import override, parse_model
@@ -128,8 +136,10 @@ def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path) -> Grou
     ):
         raise ConfigError(f"--out {options.out} is a run's or the model's folder: name a new one")
     keys = task.model_dump(mode="json", exclude_none=True, exclude={"held_out", "shards", "num_shards"})
-    site = {"name": "site", "global_model": {}, "group": {"device": options.device}}
-    site["task"] = keys | {"data": [*map(str, data_of(options))]}
+    site: dict[str, Any] = {"name": "site", "global_model": {}, "group": {"device": options.device}}
+    site["task"] = keys | _own_files(task, model) | {"data": [*map(str, data_of(options))]}
+    site |= {"sums": {}} if is_exact else {}
+    tell_of_local_base(task, model, options.set)
     config = parse_model(NodeConfig, override(site, options.set), source="--set")
     return GroupSpec(
         **places,
@@ -148,16 +158,48 @@ def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path) -> Grou
     )
 
 
-def _make(options: argparse.Namespace, spec: GroupSpec, model: Path) -> int:
-    from p2pcodistill.codistill.own_training import own_steps
-    from p2pcodistill.codistill.recommendation import digest_in
-    from p2pcodistill.config.global_model import GlobalModelConfig
+def _own_files(task: TaskConfig, model: Path) -> dict[str, str]:
+    """The keys by which `task` reads no more than `predict` would: the folder `model`, and for adapters, their base at the
+    commit that they record."""
+    from p2pcodistill.tasks.model_folder import read_json
+
+    if not getattr(task, "pretrained", None):
+        return {}
+    if not (adapters := model / "adapter_config.json").is_file():
+        return {"pretrained": str(model.absolute())}
+    keys = {"revision": revision} if (revision := read_json(adapters).get("revision")) else {}
+    if task.name == "chat" and (template := model / "chat_template.jinja").is_file():
+        keys["chat_template"] = str(template)
+    return keys
+
+
+def _show(spec: GroupSpec, event: Event, *, is_run: bool) -> None:
     from p2pcodistill.federation.advice import Advice
-    from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN
     from p2pcodistill.runfolder import EVENTS_FILE
     from p2pcodistill.telemetry.log import EventLog
     from p2pcodistill.telemetry.records import from_record, to_record
     from p2pcodistill.telemetry.training_events import ModelsCompared, OwnModelAdvanced
+
+    folder = spec.model_path.parent
+    if isinstance(event, OwnModelAdvanced) and sys.stderr.isatty():
+        end = "\n" if event.step == event.num_steps else ""
+        print(f"\rstep {event.step}/{event.num_steps}", end=end, file=sys.stderr, flush=True)
+    elif isinstance(event, ModelsCompared):
+        logged = from_record(to_record(event))
+        assert isinstance(logged, ModelsCompared)
+        print(escaped(f"{folder}: {Advice(logged, is_private=spec.privacy is not None).in_words}"))
+        if is_run:  # for `status` and `report`
+            with contextlib.closing(EventLog(folder / EVENTS_FILE)) as log:
+                log.write(event)
+
+
+def _codistil(
+    options: argparse.Namespace, spec: GroupSpec, model: Path, report: Callable[[Event], None]
+) -> int:
+    from p2pcodistill.codistill.own_training import own_steps
+    from p2pcodistill.codistill.recommendation import digest_in
+    from p2pcodistill.config.global_model import GlobalModelConfig
+    from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN
     from p2pcodistill.trainer.home.baseline import finished_baseline
     from p2pcodistill.trainer.home.later import codistil_saved
     from p2pcodistill.trainer.home.verdict import announce, choose, measure
@@ -165,19 +207,6 @@ def _make(options: argparse.Namespace, spec: GroupSpec, model: Path) -> int:
     folder, is_run = spec.model_path.parent, options.out is None
     share = (spec.global_model and spec.global_model.own_model_share) or GlobalModelConfig().own_model_share
     num_steps = options.steps or own_steps(share, spec.training.num_steps)
-
-    def report(event: Event) -> None:
-        if isinstance(event, OwnModelAdvanced) and sys.stderr.isatty():
-            end = "\n" if event.step == event.num_steps else ""
-            print(f"\rstep {event.step}/{event.num_steps}", end=end, file=sys.stderr, flush=True)
-        elif isinstance(event, ModelsCompared):
-            logged = from_record(to_record(event))
-            assert isinstance(logged, ModelsCompared)
-            print(escaped(f"{folder}: {Advice(logged, is_private=spec.privacy is not None).in_words}"))
-            if is_run:  # for `status` and `report`
-                with contextlib.closing(EventLog(folder / EVENTS_FILE)) as log:
-                    log.write(event)
-
     made_from = hashlib.sha256(json.dumps([spec.model_dump(mode="json"), *_stamps(spec, model)]).encode())
     learner, own = codistil_saved(
         spec, model, num_steps=num_steps, report=report, made_from=made_from.hexdigest()

@@ -6,9 +6,8 @@ import json
 import os
 import shutil
 from collections.abc import Callable, Mapping
-from dataclasses import asdict
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.files.atomic import write_durably
@@ -17,19 +16,20 @@ from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.training_events import ModelsCompared
 
-if TYPE_CHECKING:
-    from p2pcodistill.metrics.choice import Choice
-
 _VERSION = 1
 
 
 def recommend(
-    choice: Choice, file: Path, places: Mapping[str, Path], digest: str, report: Callable[[Event], None]
+    choice: ModelsCompared,
+    file: Path,
+    places: Mapping[str, Path],
+    digest: str,
+    report: Callable[[Event], None],
 ) -> None:
     """Write `choice` into `file`, and `report` it. `places` has where each model is, and `digest` names the
     global model; "" without one. Raises OSError."""
     place = places.get(choice.recommended)
-    event = ModelsCompared(**asdict(choice), place=os.path.relpath(place, file.parent) if place else "")
+    event = replace(choice, place=os.path.relpath(place, file.parent) if place else "")
     told = {key: value for key, value in to_record(event).items() if key not in ("event", "time_unix_s")}
     text = json.dumps({"version": _VERSION, "global_model_digest": digest, **told}, indent=2)
     write_durably(file, text.encode() + b"\n")
@@ -46,12 +46,13 @@ def forget(*paths: Path) -> None:
 
 
 def forget_unless_for(digest: str, file: Path, *paths: Path) -> None:
-    """`forget` the recommendation in `file` and `paths`, unless it is about the global model with this `digest`."""
+    """`forget` the recommendation in `file` and the own model at `paths`, unless they belong to the global model with this
+    `digest`. Without a recommendation, as earlier releases left them, they belong to the one that is saved beside them."""
     try:
-        is_current = json.loads(file.read_bytes())["global_model_digest"] == digest
+        made_for = json.loads(file.read_bytes())["global_model_digest"]
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
-        is_current = False
-    if not is_current:
+        made_for = digest_in(file.with_name("model"), file.parent)
+    if made_for != digest:
         forget(file, *paths)
 
 

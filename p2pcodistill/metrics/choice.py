@@ -9,7 +9,6 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -17,24 +16,10 @@ from p2pcodistill.metrics.auc import estimate_auc
 from p2pcodistill.metrics.calibration import calibration_curve, calibration_error
 from p2pcodistill.metrics.paired import Difference, paired_loss_difference
 from p2pcodistill.metrics.paired import RowLosses as RowLosses
+from p2pcodistill.telemetry.training_events import ModelsCompared
 
 GLOBAL, OWN, LONE = "global", "own", "lone"
 _MAX_RANKED_CLASSES = 200
-
-
-@dataclass(frozen=True, slots=True)
-class Choice:
-    """The fields of the event `telemetry.training_events.ModelsCompared`, which describes them."""
-
-    loss_name: str
-    losses: dict[str, float]
-    recommended: str
-    joint: str
-    num_rows: int | None = None
-    num_folds: int = 0
-    differences: dict[str, list[float]] = field(default_factory=dict)
-    metrics: dict[str, dict[str, float]] = field(default_factory=dict)
-    calibration: dict[str, list[list[float]]] = field(default_factory=dict)
 
 
 def compare_models(
@@ -44,7 +29,7 @@ def compare_models(
     num_folds: int = 0,
     metrics: Mapping[str, Mapping[str, float]] | None = None,
     num_rows: int | None = None,
-) -> Choice:
+) -> ModelsCompared:
     """Choose among `models`, which has `GLOBAL` and any of `OWN` and `LONE`.
 
     Args:
@@ -55,8 +40,8 @@ def compare_models(
         num_rows: how many rows there are, if the losses do not show that.
 
     Returns:
-        The choice with its evidence. The global model is taken in place of the own one if its loss is lower by a standard
-        error (Breiman et al. 1984), and the lone one in place of both if it is better beyond chance.
+        The choice with its evidence, but without its `place`. The global model is taken in place of the own one if its loss
+        is lower by a standard error (Breiman et al. 1984), and the lone one in place of both if it is better beyond chance.
     """
     losses = {name: of.mean if isinstance(of, RowLosses) else float(of) for name, of in models.items()}
     usable = [name for name in (OWN, GLOBAL, LONE) if math.isfinite(losses.get(name, math.nan))]
@@ -74,7 +59,7 @@ def compare_models(
         joint not in usable or _is_clearly_positive(differences[joint, LONE])
     )
     rows = {name: of for name in usable if isinstance(of := models[name], RowLosses)}
-    return Choice(
+    return ModelsCompared(
         loss_name,
         losses,
         recommended=LONE if is_lone_better else joint,

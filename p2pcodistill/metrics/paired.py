@@ -17,6 +17,8 @@ MIN_UNITS = 8
 MIN_EVENTS = 3
 """Nor do rows of which fewer than this are outside the most frequent class: the lower risk would win on each of them."""
 _MIN_PROBABILITY = 1e-12
+_MIN_ERROR_NATS = 2.0
+"""Of a total over cross-validated rows. So a difference of less than about 4 in the log-likelihood never counts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +33,8 @@ class RowLosses:
     """Equal for rows that are not independent, such as those of one patient."""
     counts_N: Array | None = None
     """If a row's loss is a sum, such as over the words of a sentence: of how many terms."""
+    nat: float = 1.0
+    """The loss that stands for 1 in the log-likelihood: of a squared error, twice its mean."""
 
     @classmethod
     def of_classes(cls, probabilities_NK: Array, labels_N: Array, groups_N: Array | None = None) -> RowLosses:
@@ -58,8 +62,11 @@ def paired_loss_difference(one: RowLosses, other: RowLosses, *, num_folds: int =
     """The mean loss of `one` minus that of `other`, both finite and on the same rows.
 
     A few rows often make up most of such a difference. So the interval is the studentised bootstrap's, which allows for
-    skew, and at least the normal one. In cross-validation with `num_folds`, each row has also trained the models of the
-    other folds. That about doubles the variance, which is corrected as by Nadeau and Bengio (2003).
+    skew, and at least the normal one.
+
+    In cross-validation with `num_folds`, each row has also trained the models of the other folds. That about doubles the
+    variance, which is corrected as by Nadeau and Bengio (2003). If the models differ in few parameters, their predictions
+    may also agree by chance: the variance between the rows then vanishes, while the difference does not. So it has a floor.
     """
     differences_U: Array = np.asarray(one.losses_N, np.float64) - other.losses_N
     counts_U: Array = (
@@ -76,6 +83,7 @@ def paired_loss_difference(one: RowLosses, other: RowLosses, *, num_folds: int =
     error = spread / float(counts_U.sum()) * math.sqrt(num_units / (num_units - 1))
     if num_folds > 1:
         error *= math.sqrt(1 + num_folds / (num_folds - 1))
+        error = math.hypot(error, _MIN_ERROR_NATS * min(one.nat, other.nat) / float(counts_U.sum()))
     if num_units < MIN_UNITS or _num_events(one) < MIN_EVENTS:
         return Difference(value, error)
     lowest, highest = _quantiles_of_t(residuals_U / spread, counts_U) if spread else (0.0, 0.0)

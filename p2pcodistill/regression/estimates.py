@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 from scipy.special import stdtr, stdtrit
 
-from p2pcodistill.regression.design import Term, shown
+from p2pcodistill.regression.design import Design, Term, shown
 from p2pcodistill.regression.study import Study
 from p2pcodistill.regression.summing import Array
 
@@ -41,50 +41,58 @@ class Coefficient:
     note: str = ""
 
 
-def coefficients_of(study: Study, parameters_P: Array | None = None) -> list[Coefficient]:
-    """Those of the pooled fit, column by column; or, without intervals, those of other `parameters_P`.
-
-    Without a penalty, intervals and p-values are Wald's. With one, intervals are those of the posterior, and there is no
-    test.
-    """
-    design, fit, question = study.design, study.fit, study.question
-    terms, is_pooled = design.terms, parameters_P is None
-    shape = question.num_outputs, len(terms)
-    values_KD = design.coefficients(
-        (fit.parameters_P if parameters_P is None else parameters_P).reshape(shape)
-    )
-    matrix_PP = np.kron(np.eye(shape[0]), design.to_own_units())
-    errors_KD = np.sqrt(((matrix_PP @ fit.covariance_PP) * matrix_PP).sum(axis=1).clip(0)).reshape(shape)
-    runaway_KD = np.abs(fit.runaway_P.reshape(shape) @ design.to_own_units(keeps_scale=True).T)
-    runs_away_KD = runaway_KD > _RUNAWAY_SHARE * np.abs(fit.runaway_P).max()
-    quantile = float(stdtrit(fit.degrees_of_freedom, 0.975))
+def plain_coefficients(design: Design, classes: Sequence[str], parameters_P: Array) -> list[Coefficient]:
+    """Those of any `parameters_P`, column by column, without intervals."""
+    terms = design.terms
+    values_KD = design.coefficients(parameters_P.reshape(-1, len(terms)))
     found: list[Coefficient] = []
-    for output, outcome in enumerate(question.classes[1:] if shape[0] > 1 else [None]):
-        for place in sorted(range(len(terms)), key=lambda place: terms[place].column):
-            term, value, error = (
-                terms[place],
-                float(values_KD[output, place]),
-                float(errors_KD[output, place]),
-            )
+    for values_D, outcome in zip(values_KD, classes[1:] if len(values_KD) > 1 else [None], strict=True):
+        for term, value in sorted(zip(terms, values_D.tolist(), strict=True), key=lambda of: of[0].column):
             levels = design.categories.get(term.column)
             reference = shown(levels[0][0]) if levels else None
             if levels and term.category == levels[1][0]:
                 first = Term(term.column, levels[0][0], 0.0, 1.0)
                 found.append(Coefficient(first, outcome, reference, value=0.0, note=REFERENCE))
             note = "" if term.unit else "left out: too few rows differ in it"
-            if is_pooled and place in fit.aliases:
-                note = f"left out: it {_follows(study, place)}"
-            elif is_pooled and not term.column and question.has_site_intercepts:
-                note = "each site has its own"
-            elif is_pooled and runs_away_KD[output, place]:
-                note = SEPARATED
-            if note or not is_pooled:
-                found.append(Coefficient(term, outcome, reference, None if note else value, note=note))
-                continue
-            p_value = None if fit.penalty else float(2 * stdtr(fit.degrees_of_freedom, -abs(value) / error))
-            low, high = value - quantile * error, value + quantile * error
-            found.append(Coefficient(term, outcome, reference, value, error, low, high, p_value))
+            found.append(Coefficient(term, outcome, reference, None if note else value, note=note))
     return found
+
+
+def coefficients_of(study: Study) -> list[Coefficient]:
+    """Those of the pooled fit.
+
+    Without a penalty, intervals and p-values are Wald's. With one, intervals are those of the posterior, and there is no
+    test.
+    """
+    design, fit, question = study.design, study.fit, study.question
+    places = {term: place for place, term in enumerate(design.terms)}
+    shape = question.num_outputs, len(places)
+    matrix_PP = np.kron(np.eye(shape[0]), design.to_own_units())
+    errors_KD = np.sqrt(((matrix_PP @ fit.covariance_PP) * matrix_PP).sum(axis=1).clip(0)).reshape(shape)
+    runaway_KD = np.abs(fit.runaway_P.reshape(shape) @ design.to_own_units(keeps_scale=True).T)
+    runs_away_KD = runaway_KD > _RUNAWAY_SHARE * np.abs(fit.runaway_P).max()
+    quantile = float(stdtrit(fit.degrees_of_freedom, 0.975))
+
+    def with_interval(each: Coefficient) -> Coefficient:
+        if each.note == REFERENCE:
+            return each
+        output = 0 if each.outcome is None else question.classes.index(each.outcome) - 1
+        place = places[each.term]
+        if place in fit.aliases:
+            return replace(each, value=None, note=f"left out: it {_follows(study, place)}")
+        if not each.term.column and question.has_site_intercepts:
+            return replace(each, value=None, note="each site has its own")
+        if runs_away_KD[output, place]:
+            return replace(each, value=None, note=SEPARATED)
+        if (value := each.value) is None:
+            return each
+        error = float(errors_KD[output, place])
+        p_value = None if fit.penalty else float(2 * stdtr(fit.degrees_of_freedom, -abs(value) / error))
+        return replace(
+            each, error=error, low=value - quantile * error, high=value + quantile * error, p_value=p_value
+        )
+
+    return [*map(with_interval, plain_coefficients(design, question.classes, fit.parameters_P))]
 
 
 def ratio_of(value: float | None) -> float | None:

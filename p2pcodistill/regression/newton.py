@@ -230,17 +230,24 @@ def _restricted(whole: Quadratic, is_free_P: Array) -> Quadratic:
 
 def _choose_penalty(loss: Quadratic, problem: Problem, sample: Sample, is_free_P: Array) -> float:
     """The one under which the rows are most probable, if the `loss` is quadratic: Laplace's evidence (MacKay 1992)."""
-    ridge = Quadratic.around(np.zeros_like(loss.point_P), problem.ridge_PP)
+    ridge = Quadratic.around(np.zeros_like(loss.point_P), problem.ridge_PP).at(loss.point_P)
+    free, ridge_F, ridge_FF = (
+        _restricted(loss, is_free_P),
+        ridge.gradient_P[is_free_P],
+        ridge.hessian_PP[np.ix_(is_free_P, is_free_P)],
+    )
     num_penalised = (is_free_P & ~sample.is_intercept_P).sum()
 
     def surprise(penalty: float) -> float:
-        objective = _restricted(loss + ridge * penalty, is_free_P)
-        least = objective.value + float(objective.gradient_P @ objective.step()) / 2
+        gradient_F, hessian_FF = free.gradient_P + penalty * ridge_F, free.hessian_PP + penalty * ridge_FF
+        least = (
+            free.value
+            + penalty * ridge.value
+            - float(gradient_F @ np.linalg.solve(hessian_FF, gradient_F)) / 2
+        )
         if sample.family == "gaussian":  # with the best variance of the errors
             least = (problem.num_rows - 1) / 2 * math.log(max(least, 1e-12))
-        return float(
-            least + (np.linalg.slogdet(objective.hessian_PP)[1] - num_penalised * math.log(penalty)) / 2
-        )
+        return float(least + (np.linalg.slogdet(hessian_FF)[1] - num_penalised * math.log(penalty)) / 2)
 
     return min(PENALTIES, key=surprise)
 

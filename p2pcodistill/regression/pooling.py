@@ -36,17 +36,25 @@ class Pooling:
 
     centre_P: Array
     covariance_PP: Array
-    spread: tuple[float, float]
+    spread: tuple[float, float] | None
+    """None if no sum has told it."""
     intercepts_PP: Array
     slopes_PP: Array
     """Both are covariances of a site's deviation, at a spread of 1."""
     dispersion: float
 
+    @classmethod
+    def around(cls, parameters_P: Array, ridge_PP: Array, sample: Sample, dispersion: float) -> Pooling:
+        """For a site that only has the pooled `parameters_P`. Its own rows then decide how far it differs."""
+        return cls(parameters_P, 0 * ridge_PP, None, *_deviations(sample, ridge_PP, dispersion), dispersion)
+
     def fit(self, sample: Sample) -> Array:
         """The own parameters_P of a site with these rows."""
-        spreads, chances = [self.spread], [1 - _UNLIKE_CHANCE]
-        if len(sample) <= _MAX_DOUBTFUL_ROWS:
-            spreads += [(max(a, self.spread[0]), max(b, self.spread[1])) for a, b in _WIDER]
+        spreads, chances = [self.spread or _WIDE], [1 - _UNLIKE_CHANCE]
+        if self.spread is None and len(sample) <= _MAX_DOUBTFUL_ROWS:
+            spreads, chances = [*_SPREADS], [1.0] * len(_SPREADS)
+        elif len(sample) <= _MAX_DOUBTFUL_ROWS:
+            spreads += [(max(a, spreads[0][0]), max(b, spreads[0][1])) for a, b in _WIDER]
             chances += [_UNLIKE_CHANCE / len(_WIDER)] * len(_WIDER)
         points, surprises = [self.centre_P], []
         for intercept, slope in spreads:
@@ -67,10 +75,7 @@ def pool(sample: Sample, problem: Problem, fit: Fit) -> Summing[tuple[Pooling, A
     is_intercept_P, point_P = sample.is_intercept_P, fit.parameters_P
     dispersion = fit.dispersion if sample.family == "gaussian" else max(1.0, fit.dispersion)
     unit = dispersion if sample.family == "gaussian" else 1.0
-    # Of several classes, each deviates, also the first, against which the others are measured.
-    classes_PP = np.outer(is_intercept_P, is_intercept_P) * (sample.num_outputs > 1)
-    intercepts_PP = unit * (np.diag(is_intercept_P.astype(float)) + classes_PP)
-    slopes_PP = unit * (np.linalg.inv(problem.ridge_PP + np.diag(is_intercept_P)) - np.diag(is_intercept_P))
+    intercepts_PP, slopes_PP = _deviations(sample, problem.ridge_PP, dispersion)
 
     def precision_of(spread: tuple[float, float]) -> Array:
         return np.linalg.inv(spread[0] ** 2 * intercepts_PP + spread[1] ** 2 * slopes_PP)
@@ -101,6 +106,15 @@ def pool(sample: Sample, problem: Problem, fit: Fit) -> Summing[tuple[Pooling, A
     covariance_PP = np.linalg.inv(others.hessian_PP)
     pooling = Pooling(point_P + others.step(), covariance_PP, spread, intercepts_PP, slopes_PP, dispersion)
     return pooling, common_P / num_members
+
+
+def _deviations(sample: Sample, ridge_PP: Array, dispersion: float) -> tuple[Array, Array]:
+    """The `intercepts_PP` and `slopes_PP` of a `Pooling`."""
+    is_intercept_P, unit = sample.is_intercept_P, dispersion if sample.family == "gaussian" else 1.0
+    # Of several classes, each deviates, also the first, against which the others are measured.
+    classes_PP = np.outer(is_intercept_P, is_intercept_P) * (sample.num_outputs > 1)
+    intercepts_PP = unit * (np.diag(is_intercept_P.astype(float)) + classes_PP)
+    return intercepts_PP, unit * (np.linalg.inv(ridge_PP + np.diag(is_intercept_P)) - np.diag(is_intercept_P))
 
 
 def _marginal(loss: Quadratic, precision_PP: Array) -> Quadratic:

@@ -1,4 +1,4 @@
-"""From a cohort to its models: the thresholds for disclosure, the pooled fit, partial pooling, and the site alone."""
+"""From a cohort to its models: the thresholds for disclosure, the pooled fit, and partial pooling."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from p2pcodistill.regression.design import Design, design_of
 from p2pcodistill.regression.likelihood import Sample
 from p2pcodistill.regression.newton import Fit, Problem, fit_regression
 from p2pcodistill.regression.pooling import Pooling, pool
-from p2pcodistill.regression.summing import Array, Summing, alone
+from p2pcodistill.regression.summing import Array, Summing
 
 ROWS_PER_PARAMETER = 3
 """With fewer, a model comes close to repeating its rows. DataSHIELD has the same default."""
 MAX_PARAMETERS = 1000
-_LONE_PRECISION = 0.01
+LONE_PRECISION = 0.01
+"""Keeps an intercept finite if a class has no rows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,20 +63,6 @@ class Study:
     pooling: Pooling
     notes: list[str]
 
-    def fit_alone(self, sample: Sample) -> Array:
-        """The parameters_P from `sample` alone, with the penalty that suits it best. Raises DataError like
-        `fit_regression`."""
-        start_KD = np.zeros((sample.num_outputs, sample.terms_ND.shape[1]))
-        counts = (
-            np.bincount(sample.labels_N.astype(int), minlength=1 + len(start_KD))
-            if self.question.classes
-            else ()
-        )
-        start_KD[:, 0] = _null_intercepts(sample.family, np.add(counts, 0.5), float(sample.labels_N.mean()))
-        lone = replace(self.problem, start_P=start_KD.ravel(), num_rows=len(sample), num_sites=1)
-        lone = replace(lone, penalty=None, has_site_intercepts=False, intercept_precision=_LONE_PRECISION)
-        return alone(fit_regression(sample, lone)).parameters_P
-
 
 def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
     """Answer `question` for the `cohort`, to which this site has added the rows `own`.
@@ -88,7 +75,7 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
     _require_size(design, cohort, question, int(is_used_P.sum()))
     start_KD = np.zeros((question.num_outputs, len(design.terms)))
     mean = 0.0 if question.family != "poisson" else cohort.numbers[question.label].mean_and_deviation()[0][0]
-    start_KD[:, 0] = _null_intercepts(question.family, cohort.count_G[1:].clip(0.5), mean)
+    start_KD[:, 0] = null_intercepts(question.family, cohort.count_G[1:].clip(0.5), mean)
     problem = Problem(
         start_KD.ravel(),
         design.ridge(question.num_outputs),
@@ -97,7 +84,7 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
         cohort.num_sites,
         question.penalty,
         question.has_site_intercepts,
-        intercept_precision=0.0 if cohort.count_G.all() else _LONE_PRECISION,
+        intercept_precision=0.0 if cohort.count_G.all() else LONE_PRECISION,
     )
     sample = question.sample(design, own)
     fit = yield from fit_regression(sample, problem)
@@ -105,7 +92,8 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
     return Study(question, design, problem, replace(fit, parameters_P=parameters_P), pooling, notes)
 
 
-def _null_intercepts(family: str, class_counts: Array, mean: float) -> Array | float:
+def null_intercepts(family: str, class_counts: Array, mean: float) -> Array | float:
+    """Those of a model without any other term."""
     if family in ("binomial", "multinomial"):
         intercepts_K: Array = np.log(class_counts[1:] / class_counts[0])
         return intercepts_K

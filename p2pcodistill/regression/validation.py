@@ -10,17 +10,25 @@ from collections.abc import Callable, Iterator, Mapping
 
 import numpy as np
 
-from p2pcodistill.regression.likelihood import Sample
-from p2pcodistill.regression.newton import minimise
-from p2pcodistill.regression.study import Study
+from p2pcodistill.metrics.paired import RowLosses
+from p2pcodistill.regression.likelihood import Sample, means_of
 from p2pcodistill.regression.summing import Array
 
 NUM_FOLDS = 10
+LOSS_NAMES = {"gaussian": "squared error", "poisson": "Poisson deviance", "cox": "partial log loss"}
+"""Of the families that have no classes."""
 
 
-def refit_pooled(study: Study, sample: Sample) -> Array:
-    """The parameters_P that the pooled fit would have had, if this site had added the rows of `sample`."""
-    return minimise(sample.expand, study.fit.others, study.fit.parameters_P).point_P
+def losses_of(sample: Sample, linear_NK: Array, unit: float, groups_N: Array | None = None) -> RowLosses:
+    """The loss of these predictors on each row. `unit` is that of a number in `sample`."""
+    if sample.family not in LOSS_NAMES:
+        return RowLosses.of_classes(
+            means_of(sample.family, linear_NK), sample.labels_N.astype(np.int64), groups_N
+        )
+    if sample.family == "cox":
+        return RowLosses(sample.losses(linear_NK), groups_N=groups_N)
+    deviances_N = 2 * unit**2 * sample.losses(linear_NK)
+    return RowLosses(deviances_N, groups_N=groups_N, nat=2 * float(deviances_N.mean()))
 
 
 def folds_of(sample: Sample, groups_N: Array | None, *, has_classes: bool) -> Array:

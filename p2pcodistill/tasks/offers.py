@@ -47,6 +47,8 @@ class Offers:
     """For a model that is saved as a folder."""
     num_held_out: int | None = None
     """The site's validation examples. Without them, its figures have no interval and stay off its card."""
+    held_out_groups: Sequence[int] = ()
+    """A key for each of these, which is the same for those that are not independent, such as one patient's."""
     num_examples: float | None = None
     """The site's training examples, which are its weight in the global model."""
     class_counts: Sequence[float] | None = None
@@ -77,6 +79,7 @@ class Offers:
             class_axis=getattr(task, "class_axis", -1),
             fine_tuning=offered("fine_tuning", FineTuning),
             num_held_out=None if num_held_out is None else int(num_held_out),
+            held_out_groups=offered("held_out_groups", Sequence) or (),
             num_examples=None if num_examples is None else float(num_examples),
             class_counts=getattr(task, "class_counts", None),
             lengths_N=offered("lengths_N", Tensor),

@@ -32,6 +32,23 @@ def test_equally_good_models_with_skewed_losses_rarely_differ(num_rows: int) -> 
     assert num_gained <= 0.05 * 300
 
 
+@pytest.mark.parametrize("num_parameters", [1, 20])
+def test_cross_validation_seldom_finds_a_gain_over_an_equally_good_model(num_parameters: int) -> None:
+    """The lone model is the mean of the other folds. The fixed one is as far from the truth as that is on average."""
+    random, num_gained = np.random.default_rng(2), np.zeros(2)
+    for _ in range(300):
+        rows_FBD = random.normal(size=(10, 10, num_parameters))
+        means_F1D = (rows_FBD.sum((0, 1)) - rows_FBD.sum(1, keepdims=True)) / 90
+        fixed, lone = (
+            RowLosses(((rows_FBD - model) ** 2).sum(2).ravel(), nat=2.0) for model in (90**-0.5, means_F1D)
+        )
+        num_gained += [
+            paired_loss_difference(fixed, lone, num_folds=folds).interval[1] < 0 for folds in (0, 10)
+        ]
+    assert num_gained[1] <= 0.025 * 300
+    assert num_parameters > 1 or num_gained[0] > 0.05 * 300, "taken for held-out rows, they would mislead"
+
+
 def test_cross_validation_allows_for_what_the_folds_share() -> None:
     """Each model's error mirrors the other's, so that both are equally good."""
     random, num_wrong = np.random.default_rng(2), np.zeros(2)

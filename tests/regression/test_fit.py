@@ -12,11 +12,17 @@ from lockstep import columns_of, studies_of
 from sklearn.linear_model import LogisticRegression, Ridge
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.regression.estimates import REFERENCE, SEPARATED, cautions_of, coefficients_of
+from p2pcodistill.regression.at_home import OtherSites, fit_alone
+from p2pcodistill.regression.estimates import (
+    REFERENCE,
+    SEPARATED,
+    cautions_of,
+    coefficients_of,
+    plain_coefficients,
+)
 from p2pcodistill.regression.likelihood import means_of
 from p2pcodistill.regression.study import Study
 from p2pcodistill.regression.summing import Part
-from p2pcodistill.regression.validation import refit_pooled
 
 TERMS = ["age", "ph", "ward=east", "ward=west"]
 REFERENCES = {"references": {"ward": "north"}}
@@ -112,7 +118,7 @@ def test_a_site_with_one_class_says_nothing_of_the_slopes() -> None:
     assert abs(first(studies).fit.parameters_P[0]) < 1
     lone = studies["2"]
     sample = lone.question.sample(lone.design, columns_of(frame[frame["site"] == 2], 2))
-    for parameters_P in (lone.fit_alone(sample), lone.pooling.fit(sample)):
+    for parameters_P in (fit_alone(lone.design, sample), lone.pooling.fit(sample)):
         assert 0 < means_of("binomial", sample.linear(parameters_P))[:, 1].mean() < 0.15
 
 
@@ -204,11 +210,15 @@ def test_a_site_takes_a_fold_out_of_the_pooled_fit_without_a_sum(family: str) ->
     fewer = frame.drop(index=range(50))
     whole, exact = (first(studies_of(rows, family, **options)) for rows in (frame, fewer))
     kept = columns_of(fewer[fewer["site"] == 0], len(whole.question.classes))
-    refitted = refit_pooled(whole, whole.question.sample(whole.design, kept))
+    refitted = OtherSites.of(whole).fit_pooled(whole.question.sample(whole.design, kept))
 
     expected, found, before = (
         np.array([each.value for each in coefficients if each.term.name in TERMS])
-        for coefficients in (coefficients_of(exact), coefficients_of(whole, refitted), coefficients_of(whole))
+        for coefficients in (
+            coefficients_of(exact),
+            plain_coefficients(whole.design, (), refitted),
+            coefficients_of(whole),
+        )
     )
     assert np.abs(found - expected).max() < 0.03 * np.abs(before - expected).max()
 
@@ -225,7 +235,9 @@ def test_the_own_model_beats_training_alone_and_follows_unlike_sites(family: str
             )
             for rows in (train, test)
         )
-        models = found.pooling.fit(known), found.fit.parameters_P, found.fit_alone(known)
+        received = OtherSites.received(found.fit.parameters_P, found.design, known).pooling.fit(known)
+        models = found.pooling.fit(known), received, found.fit.parameters_P, fit_alone(found.design, known)
         losses.append([new.losses(new.linear(parameters_P)).mean() for parameters_P in models])
-    own, common, lone = np.mean(losses, axis=0)
+    own, without_sums, common, lone = np.mean(losses, axis=0)
     assert own < 0.98 * lone and own < (0.98 if shift else 1.01) * common
+    assert without_sums < lone and without_sums < (0.98 if shift else 1.02) * common

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Iterable
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.telemetry.records import is_training_record, to_record
 from p2pcodistill.telemetry.training_events import BaselineAdvanced, ModelsCompared, OwnModelAdvanced
 from p2pcodistill.trainer.home.after_run import finish_at_home
+from p2pcodistill.trainer.home.verdict import forget_own_model
 from p2pcodistill.trainer.loop import Training
 
 
@@ -98,6 +100,29 @@ def test_nothing_of_another_global_models_student_is_used(tmp_path: Path) -> Non
     (folder / "model/global-model.json").write_text('{"digest": "other"}')
     with pytest.raises(ConfigError, match="about another global model"):
         find_recommended(folder)
+
+
+def test_an_own_model_without_a_recommendation_stays_as_long_as_its_global_model(tmp_path: Path) -> None:
+    run(spec := site(tmp_path))
+    before = weights(tmp_path / "own-model")
+    (tmp_path / "recommendation.json").unlink()  # earlier releases wrote none
+    run(spec, share=0.0)
+    assert weights(tmp_path / "own-model") == before
+    for step in (tmp_path / "training").glob("step-*"):
+        shutil.rmtree(step)
+    run(site(tmp_path, seed=1), share=0.0)
+    assert not (tmp_path / "own-model").exists()
+
+
+def test_a_stored_recommendation_is_followed_and_keeps_its_own_model(tmp_path: Path) -> None:
+    shutil.copy(Path(__file__).with_name("stored-recommendation.json"), tmp_path / "recommendation.json")
+    stored = json.loads((tmp_path / "recommendation.json").read_text())
+    for name in ("model", "own-model"):
+        (tmp_path / name).mkdir()
+    forget_own_model(tmp_path, unless_for=(digest := stored.pop("global_model_digest")))
+    (tmp_path / "model/global-model.json").write_text(json.dumps({"digest": digest}))
+    assert find_recommended(tmp_path) == tmp_path / "own-model" and (tmp_path / "own-model").exists()
+    assert stored.keys() - {"version"} == {field.name for field in fields(ModelsCompared)}
 
 
 def test_damaged_progress_is_made_again(tmp_path: Path) -> None:

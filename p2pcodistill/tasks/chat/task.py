@@ -68,7 +68,7 @@ class ChatTask(SequenceTask):
             keys.append(tokenized.keys)
             num_cut += tokenized.num_cut
         train, held_out = sequences
-        self.groups = keys[0]
+        self.groups, self.held_out_groups = keys
         description = (
             f"{len(train)} chats to train on, with {len(train.labels)} tokens in their answers; {len(held_out)} held out",
             f"{num_cut} of {len(train) + len(held_out)} chats are cut after {template.max_tokens} tokens",

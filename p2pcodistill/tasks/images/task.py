@@ -77,6 +77,7 @@ class ImagesTask:
         self.labels_N = self._images.train.labels_N
         self.num_examples = len(self.labels_N)
         self.num_held_out, self.groups = len(self._images.held_out.labels_N), self._images.train.groups
+        self.held_out_groups = self._images.held_out.groups
         if spec.privacy is not None:
             self._decode_all()
         self.outputs = "multi-label" if spec.task.multi_label else "classes"

@@ -19,7 +19,14 @@ from p2pcodistill.data.writing import write_table
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.regression.cohort import Cohort
 from p2pcodistill.regression.design import Design, shown
-from p2pcodistill.regression.estimates import RATIOS, Coefficient, cautions_of, coefficients_of, ratio_of
+from p2pcodistill.regression.estimates import (
+    RATIOS,
+    Coefficient,
+    cautions_of,
+    coefficients_of,
+    plain_coefficients,
+    ratio_of,
+)
 from p2pcodistill.regression.likelihood import means_of
 from p2pcodistill.regression.study import Study
 from p2pcodistill.regression.summing import Array
@@ -63,33 +70,33 @@ def summary_of(study: Study, cohort: Cohort, config: TableConfig) -> str:
     return f"{_NAMES[family]} of {cohort.num_rows:,} rows{outcome} at {sites}{each}; {how}{chosen}"
 
 
-def save_regression(
-    study: Study, cohort: Cohort, summary: str, folder: Path, parameters_P: Array | None = None
-) -> None:
-    """Write the pooled fit of `study` into `folder`, or without intervals and plot, other `parameters_P`. Raises OSError."""
-    design, is_pooled = study.design, parameters_P is None
-    coefficients = coefficients_of(study, parameters_P)
-    parameters_KD = (study.fit.parameters_P if parameters_P is None else parameters_P).reshape(
-        -1, len(design.terms)
-    )
-    tensors = {
-        "parameters": parameters_KD,
-        "moments": moments_of(cohort, [*design.numbers, *[LABEL] * (LABEL in cohort.numbers)]),
-    }
-    save_file({name: np.ascontiguousarray(each) for name, each in tensors.items()}, folder / WEIGHTS_FILE)
-    cautions = tuple(cautions_of(study)) if is_pooled else ()
-    described = _Described(version=_VERSION, design=design, summary=summary, cautions=cautions)
-    (folder / REGRESSION_FILE).write_text(described.model_dump_json(indent=2) + "\n", encoding="utf-8")
-    rows = [dict(_cells_of(each, design.family)) for each in coefficients]
-    write_table(folder / COEFFICIENTS_FILE, [{name: [row[name] for row in rows] for name in rows[0]}])
-    if is_pooled:
-        from p2pcodistill.regression.forest import draw_forest  # matplotlib takes a second
+def save_regression(study: Study, cohort: Cohort, summary: str, folder: Path) -> None:
+    """Write the pooled fit of `study` into `folder`. Raises OSError."""
+    from p2pcodistill.regression.forest import draw_forest  # matplotlib takes a second
 
-        title = (summary[0].upper() + summary[1:]).replace("; ", ";\n")
-        if len(study.question.classes) > 2:
-            title += f"; each class against {study.question.classes[0]}"
-        interval = "95 % credible interval" if study.fit.penalty else "95 % CI"
-        draw_forest(coefficients, design.family, title, interval, folder / FOREST_FILE)
+    design, coefficients = study.design, coefficients_of(study)
+    moments_3M = moments_of(cohort, [*design.numbers, *[LABEL] * (LABEL in cohort.numbers)])
+    described = _Described(version=_VERSION, design=design, summary=summary, cautions=(*cautions_of(study),))
+    _write(described, study.fit.parameters_P, moments_3M, coefficients, folder)
+    title = (summary[0].upper() + summary[1:]).replace("; ", ";\n")
+    if len(study.question.classes) > 2:
+        title += f"; each class against {study.question.classes[0]}"
+    interval = "95 % credible interval" if study.fit.penalty else "95 % CI"
+    draw_forest(coefficients, design.family, title, interval, folder / FOREST_FILE)
+
+
+def _write(
+    described: _Described,
+    parameters_P: Array,
+    moments_3M: Array,
+    coefficients: Sequence[Coefficient],
+    folder: Path,
+) -> None:
+    tensors = {"parameters": parameters_P.reshape(-1, len(described.design.terms)), "moments": moments_3M}
+    save_file({name: np.ascontiguousarray(each) for name, each in tensors.items()}, folder / WEIGHTS_FILE)
+    (folder / REGRESSION_FILE).write_text(described.model_dump_json(indent=2) + "\n", encoding="utf-8")
+    rows = [dict(_cells_of(each, described.design.family)) for each in coefficients]
+    write_table(folder / COEFFICIENTS_FILE, [{name: [row[name] for row in rows] for name in rows[0]}])
 
 
 def moments_of(cohort: Cohort, names: Sequence[str]) -> Array:
@@ -127,7 +134,9 @@ class Regression:
         stored = read_json(folder / REGRESSION_FILE)
         if stored.get("version") != _VERSION:
             raise ConfigError(f"{folder} was written by a newer release of p2pcodistill: update this one")
-        self.design = design = parse_model(_Described, stored, source=str(folder / REGRESSION_FILE)).design
+        described = parse_model(_Described, stored, source=str(folder / REGRESSION_FILE))
+        self.design = design = described.design
+        self.summary, self._classes = described.summary, config.classes
         try:
             tensors: Mapping[str, Array] = load_file(folder / WEIGHTS_FILE)
         except (SafetensorError, FileNotFoundError, TypeError):
@@ -147,6 +156,12 @@ class Regression:
         self.parameters_KD, self.moments_3M = tensors["parameters"], tensors["moments"]
         self._features = features
         self._levels = {name: {level for level, _ in levels} for name, levels in design.categories.items()}
+
+    def save_with(self, parameters_P: Array, summary: str, folder: Path) -> None:
+        """Write a model with the same terms and other `parameters_P` into `folder`, without intervals. Raises OSError."""
+        described = _Described(version=_VERSION, design=self.design, summary=summary)
+        coefficients = plain_coefficients(self.design, self._classes, parameters_P)
+        _write(described, parameters_P, self.moments_3M, coefficients, folder)
 
     def has_category(self, column: str, category: str, code: int) -> bool:
         """Whether it has a term of its own, or is the reference."""

@@ -28,8 +28,8 @@ LABEL, TIME = "(Label)", "(Time)"
 
 @dataclass(frozen=True, slots=True)
 class ExactRows:
-    """The `rows` that a site adds to the fit, with the keys of their groups if it has a `group_column`. Unless it has
-    rows that are `held_out` in any case, it adds all, and cross-validates."""
+    """The `rows` that a site adds to the fit. Unless it has rows that are `held_out` in any case, it adds all, and
+    cross-validates. With a `group_column`, `groups_N` has the keys of those that it validates on."""
 
     config: TableConfig
     features: Features
@@ -50,7 +50,7 @@ class ExactRows:
             config,
             features,
             labelled_columns(rows, read, site.categories, config, source),
-            site.all_groups if uses_all else site.groups,
+            site.all_groups if uses_all else site.held_out_groups,
             None
             if uses_all
             else labelled_columns(site.held_out, read, site.categories, config, "task.held_out"),

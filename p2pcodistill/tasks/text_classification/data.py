@@ -33,7 +33,7 @@ class ClassificationData:
     def __init__(self, config: TextClassificationConfig, tokenizer: Any, *, max_tokens: int) -> None:
         """Read and split the texts, and cut them after `max_tokens`. Raises DataError."""
         train, held_out, self.shared = split_texts(config)
-        self.train_groups = train.groups
+        self.train_groups, self.held_out_groups = train.groups, held_out.groups
         self.train = TokenizedTexts(train.texts, tokenizer, max_tokens=max_tokens)
         self.held_out = TokenizedTexts(held_out.texts, tokenizer, max_tokens=max_tokens)
         self.train_labels_N, self.held_out_labels_N = (
@@ -79,6 +79,8 @@ def split_texts(config: TextClassificationConfig) -> tuple[LabelledTexts, Labell
     held_out_keys = RowKeys()
     held_out = read_labelled_texts(config.held_out, config, keys=held_out_keys)
     keys.warn_of_overlap(held_out_keys, config)
+    if len(held_out_keys.groups) == len(held_out.texts):
+        held_out = replace(held_out, groups=held_out_keys.groups)
     chosen = held_out.take(_held_out_rows(held_out.first_labels, config.max_held_out_examples))
     return known.take(split.train), chosen, shared
 

@@ -66,7 +66,7 @@ class TextClassificationTask:
         max_tokens = min(spec.task.max_tokens, max_tokens)
         self._data = ClassificationData(spec.task, self._tokenizer, max_tokens=max_tokens)
         self.num_examples, self.groups = len(self._data.train), self._data.train_groups
-        self.num_held_out = len(self._data.held_out)
+        self.num_held_out, self.held_out_groups = len(self._data.held_out), self._data.held_out_groups
         self.lengths_N, self.labels_N = self._data.train.lengths_N, self._data.train_labels_N
         self.outputs = "multi-label" if spec.task.multi_label else "classes"
         if not spec.task.multi_label:

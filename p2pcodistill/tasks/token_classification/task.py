@@ -67,6 +67,7 @@ class TokenClassificationTask(SequenceTask):
         )
         self.origins = train.origins
         self.groups = [train.sentences[index].key for index in self.origins]
+        self.held_out_groups = [self._sentences.sentences[index].key for index in self._sentences.origins]
         self.class_counts: list[int] = np.bincount(
             train.sequences.labels, minlength=len(config.tags)
         ).tolist()

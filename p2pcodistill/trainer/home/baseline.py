@@ -34,21 +34,21 @@ def train_baseline(finished: Training) -> Measured | None:
     """On every rank: train what `finished` has trained, without peers, and save it as it was at its best.
 
     The baseline has the same seeds, steps and batches, and resumes after a stop. A small site overfits alone, so the model
-    is evaluated after each tenth of the steps, and at shorter lengths before the first. That these are the rows on which it
-    is then compared favours the baseline a little. Returns its figures on rank 0; None if it was stopped or has diverged.
+    is evaluated after each tenth of the steps, and at shorter lengths before the first; with `[sums]`, also with nothing but
+    the head from its own rows. That these are the rows on which it is then compared favours the baseline a little. Returns
+    its figures on rank 0; None if it was stopped or has diverged.
     """
     spec = finished.learner.spec
     num_steps, folder = spec.training.num_steps, spec.model_path.parent / BASELINE_FOLDER
     finished.report(BaselineAdvanced(0, num_steps))
-    alone = finished.another(_lone_spec(spec, folder, is_lead=finished.is_lead), _join_nobody)
-    alone.saves_model = False
+    alone = lone_training(finished)
     best = _Best(alone, folder / spec.model_path.name)
     tenth = num_steps / _NUM_LENGTHS
-    lengths = {math.ceil(tenth * times) for times in (0.25, 0.5, *range(1, _NUM_LENGTHS))}
+    lengths = {math.ceil(tenth * times) for times in (0, 0.25, 0.5, *range(1, _NUM_LENGTHS))}
     alone.begin()
     while alone.is_under_way and not is_told_to_stop(finished.codistiller):
         alone.advance()
-        if alone.num_steps in lengths and alone.is_under_way:
+        if alone.num_steps in lengths and alone.is_under_way and not alone.seeks_sums:
             best.try_model()
             finished.report(BaselineAdvanced(alone.num_steps, num_steps))
     alone.end()
@@ -56,6 +56,15 @@ def train_baseline(finished: Training) -> Measured | None:
         return None
     best.try_model()
     return best.measured
+
+
+def lone_training(finished: Training) -> Training:
+    """On every rank: the training of the baseline of `finished`, as far as it has come. It saves no model."""
+    spec = finished.learner.spec
+    folder = spec.model_path.parent / BASELINE_FOLDER
+    alone = finished.another(_lone_spec(spec, folder, is_lead=finished.is_lead), _join_nobody)
+    alone.saves_model = False
+    return alone
 
 
 def finished_baseline(spec: GroupSpec) -> Measured | None:

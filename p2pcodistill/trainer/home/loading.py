@@ -13,7 +13,6 @@ from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.tasks.model_folder import read_json
 from p2pcodistill.tasks.pretrained import load_network
-from p2pcodistill.tasks.table.exact_model import REGRESSION_FILE
 from p2pcodistill.tasks.table.features import Features
 from p2pcodistill.tasks.table.model import TableNetwork
 
@@ -23,11 +22,6 @@ _ADAPTERS, _WEIGHTS = "adapter_model.safetensors", "model.safetensors"
 def load_weights(model: nn.Module, path: Path) -> None:
     """Load the file or folder that `save_model` has written into `model`. Raises ConfigError if it does not fit."""
     network: Any = getattr(model, "network", None)
-    if (path / REGRESSION_FILE).exists():
-        raise ConfigError(
-            f"{path} is an exact regression, whose own model needs the sums of its run: at a member, set "
-            "global_model.own_model_share above 0, and run the site again"
-        )
     try:
         if path.is_file():
             load_model(model, path)

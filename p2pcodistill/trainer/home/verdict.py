@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -10,9 +11,11 @@ from torch import nn
 
 from p2pcodistill.codistill.own_training import Measured
 from p2pcodistill.codistill.recommendation import forget, forget_unless_for, recommend
-from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN, Choice, RowLosses, compare_models
+from p2pcodistill.data.examples import spread_evenly
+from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN, RowLosses, compare_models
 from p2pcodistill.runfolder import BASELINE_FOLDER, OWN_MODEL_FILE, RECOMMENDATION_FILE, RunPaths
 from p2pcodistill.telemetry.event import Event
+from p2pcodistill.telemetry.training_events import ModelsCompared
 from p2pcodistill.trainer.learner import Learner
 from p2pcodistill.trainer.model_file import saved_as
 
@@ -29,7 +32,7 @@ def measure(learner: Learner, model: nn.Module) -> Measured:
     evaluation, offers = learner.evaluate(model), learner.offers
     if offers.row_losses is not None:
         with learner.evaluating(model):
-            return Measured(offers.row_losses(model), evaluation.metrics)
+            return Measured(_in_groups(offers.row_losses(model), offers.held_out_groups), evaluation.metrics)
     if not _has_log_loss(learner):
         return Measured(evaluation.loss, evaluation.metrics)
     predicted = learner.predict(model)
@@ -41,10 +44,18 @@ def measure(learner: Learner, model: nn.Module) -> Measured:
         rows = RowLosses(losses_N)
     elif probabilities_NK.shape[1] > _MAX_KEPT_CLASSES or learner.spec.task.name == "language-model":
         rows = RowLosses(rows.losses_N)
-    return Measured(rows, evaluation.metrics)
+    return Measured(_in_groups(rows, offers.held_out_groups), evaluation.metrics)
 
 
-def choose(learner: Learner, measured: Mapping[str, Measured]) -> Choice:
+def _in_groups(rows: RowLosses, groups: Sequence[int]) -> RowLosses:
+    """`rows` are those of all validation examples, or are spread evenly over them."""
+    if len(groups) < len(rows.losses_N) or not groups:
+        return rows
+    chosen_N = spread_evenly(len(rows.losses_N), len(groups)).numpy()
+    return replace(rows, groups_N=np.array(groups, np.uint64)[chosen_N])
+
+
+def choose(learner: Learner, measured: Mapping[str, Measured]) -> ModelsCompared:
     """Among the models that `measure` has evaluated; see `metrics.choice.compare_models`."""
     has_rows = isinstance(measured[GLOBAL].losses, RowLosses)
     is_squared = learner.offers.outputs == "numbers" and learner.spec.task.is_built_in
@@ -64,7 +75,7 @@ def _has_log_loss(learner: Learner) -> bool:
 
 
 def announce(
-    choice: Choice,
+    choice: ModelsCompared,
     run_folder: Path,
     digest: str,
     report: Callable[[Event], None],

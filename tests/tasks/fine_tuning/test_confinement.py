@@ -229,6 +229,21 @@ def test_a_saved_model_that_somebody_has_sent_is_held_to_the_same(
             == 0
         )
         assert (f"has adapters for the model in {encoder}" in capsys.readouterr().err) == is_told
+    assert (
+        main(
+            [
+                "own-model",
+                str(tmp_path / "mail/sent"),
+                str(notes),
+                "--out",
+                f"{tmp_path}/ours",
+                "--steps",
+                "1",
+            ]
+        )
+        == 0
+    )
+    assert f"has adapters for the model in {encoder}" in capsys.readouterr().err
     chats = {"name": "chat", "pretrained": "a/b", "chat_template": str(notes)}
     on_the_hub = keys | {"data": [], "pretrained": "a/b", "revision": "../../x"}
     for file, changed, why in [

@@ -35,6 +35,7 @@ from p2pcodistill.sums.summing import SumSetup
 from p2pcodistill.telemetry.state.global_model import GlobalModelState, shortfalls_of
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.trainer.exact.fit import ExactFit, run_exactly
+from p2pcodistill.trainer.home.verdict import forget_own_model
 from p2pcodistill.trainer.loop import Training
 
 SIZES = {"berlin": 400, "lima": 60, "tokyo": 140}
@@ -495,7 +496,7 @@ def test_a_stored_regression_still_predicts_the_same(
 ) -> None:
     folder, row = Path(__file__).with_name("stored-regression"), {"age": [70], "ward": ["East"]}
     assert load_table_model(folder).predict_proba(row)[0, 1] == pytest.approx(0.6422007, abs=1e-6)
-    assert main(["own-model", str(folder)]) == 2 and "is an exact regression" in capsys.readouterr().err
+    assert main(["own-model", str(folder)]) == 2 and "add DATA and --out" in capsys.readouterr().err
     shutil.copytree(folder, tmp_path / "model")
     (tmp_path / "model/model.safetensors").write_bytes((folder / "model.safetensors").read_bytes()[:-8])
     with pytest.raises(ConfigError, match="copy the whole folder again"):
@@ -540,3 +541,54 @@ def test_training_by_steps_is_doubted_if_the_mean_risk_is_off(
     doubt = training.learner.offers.doubt_convergence(training.model)
     assert ("has not converged" in doubt) if is_doubted else doubt is None
     assert not hasattr(load_table_model(tmp_path / "model"), "coef_")
+
+
+def own_model(*arguments: Any) -> int:
+    return main(["own-model", *map(str, arguments)])
+
+
+def test_the_command_makes_the_own_model_that_the_node_would_have_made(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    sites = Sites(tmp_path, patients(), LOGISTIC)
+    sites.copies.run()
+    lima, spec = tmp_path / "lima", sites.copies.students["lima"]._training.learner.spec
+    (lima / "group.json").write_text(spec.model_dump_json())
+    files = [lima / "recommendation.json", *(lima / "own-model").iterdir()]
+    made = [file.read_bytes() for file in files]
+    forget_own_model(lima)
+
+    assert own_model(lima) == 0 and "use the own model" in capsys.readouterr().out
+    assert [file.read_bytes() for file in files] == made
+    assert own_model(lima, "--steps", 5) == 2 and "makes no steps" in capsys.readouterr().err
+    patients(seed=1).to_csv(tmp_path / "lima.csv", index=False)
+    assert own_model(lima) == 2 and "rows have changed" in capsys.readouterr().err
+    (lima / "training/other-sites.safetensors").write_bytes(b"broken")
+    assert own_model(lima) == 2 and "run its node again" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        LOGISTIC,
+        {"label_column": "visits", "family": "poisson", "features": ["age", "ward"]},
+        {"label_column": "visits", "features": ["age", "ward"]},
+        LOGISTIC | {"time_column": "days"},
+    ],
+    ids=["logistic", "poisson", "linear", "cox"],
+)
+def test_a_site_that_has_only_received_a_regression_makes_its_own(
+    task: dict[str, Any], tmp_path: Path
+) -> None:
+    fit(tmp_path, patients({"berlin": 400, "tokyo": 140}), task)
+    received = shutil.move(tmp_path / "berlin/model", tmp_path / "received")
+    patients({"lima": 150}, seed=1).to_csv(tmp_path / "new.csv", index=False)
+
+    assert own_model(received, tmp_path / "new.csv", "--out", tmp_path / "ours") == 0
+
+    told = json.loads((tmp_path / "ours/recommendation.json").read_text())
+    assert (told["num_rows"], told["num_folds"]) == (150, 10)
+    # Lima's risk is higher throughout, which makes no difference to Cox's model.
+    assert told["losses"]["own"] < (1.01 if "time_column" in task else 0.9) * told["losses"]["global"]
+    assert told["losses"]["own"] < 1.01 * told["losses"]["lone"]
+    assert load_table_model(tmp_path / "ours/own-model").coef_.shape == load_table_model(received).coef_.shape
