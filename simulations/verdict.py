@@ -1,145 +1,200 @@
 """Measures how often a site is told that it has gained, in simulated consortia whose truth is known.
 
-    python simulations/verdict.py
+    python -m simulations.verdict
 
-The sites fit logistic regressions. One is judged: on the eighth of its rows that it holds out, as a task does, and by
-cross-validation over all of them. Its lone model has the best of four penalties on those rows.
+Three sites fit an exact regression with the package's own code. The first is judged in three ways: by cross-validation over
+its rows, on the eighth of them that a task holds out, and on further rows. The figures go to simulations/own_models/
+verdict.json, from which `make docs` writes the manual's table.
 """
 
 from __future__ import annotations
 
 import argparse
-from collections import defaultdict
-from dataclasses import dataclass
+import json
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
+from scipy.optimize import brentq
+from scipy.special import expit
 
-from p2pcodistill.metrics.choice import Choice, RowLosses, compare_models
+from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN, compare_models
+from p2pcodistill.regression.at_home import OtherSites, fit_alone
+from p2pcodistill.regression.design import Design, Scale
+from p2pcodistill.regression.likelihood import Sample
+from p2pcodistill.regression.newton import Problem, fit_regression
+from p2pcodistill.regression.pooling import pool
+from p2pcodistill.regression.summing import Array, Summing
+from p2pcodistill.regression.validation import NUM_FOLDS, cross_validate, folds_of, losses_of
 
-NUM_OTHER_ROWS, NUM_FOLDS = 2000, 10
-PENALTIES = (0.3, 3.0, 30.0, 300.0)
-Rows = tuple[Any, Any]
+NUM_OTHER_ROWS, NUM_FURTHER_ROWS, NUM_TRUE_ROWS = 1000, 400, 5000
+WAYS = ("cross-validated", "eighth", "further")
+Fitters = Mapping[str, Callable[[Sample], Array]]
 
 
 @dataclass(frozen=True)
 class Case:
-    """`others` are `alike`, `unrelated`, or a `tie`: the joint models are then as far from the truth as the lone one."""
+    """The `others` are `alike` or `unrelated`. In a `tie`, they are so many that they decide the global model, which is
+    off by just as much as makes it as good as the lone one: on average for cross-validation, and in each consortium for
+    rows that are held out. There is no own model then, which would beat both."""
 
+    name: str
     others: str
     num_rows: int
     num_columns: int
     intercept: float = 0.0
     signal: float = 1.5
-    """The standard deviation of the true log odds."""
+    """The standard deviation of the true log odds, or of a number's true mean."""
+    family: str = "binomial"
 
 
-CASES = {
-    "nothing to gain: the other sites are unrelated": Case("unrelated", 400, 10),
-    "nothing to gain: the models are equally good": Case("tie", 400, 10),
-    "the same, with an outcome of 6 %": Case("tie", 800, 10, intercept=-3.6),
-    "a gain: alike sites, 30 columns": Case("alike", 120, 30),
-    "a gain: alike sites, 60 columns": Case("alike", 400, 60),
-    "the same, with a stronger signal": Case("alike", 400, 60, signal=3.0),
-}
+CASES = (
+    Case("the other sites are unrelated", "unrelated", 400, 10),
+    Case("the global and the lone model are equally good", "tie", 400, 10),
+    Case("the same, with an outcome of 6 %", "tie", 800, 10, intercept=-3.6),
+    Case("the same, with few columns", "tie", 400, 2),
+    Case("the same, for a number", "tie", 400, 10, family="gaussian"),
+    Case("a clear gain", "alike", 400, 60, signal=3.0),
+    Case("a smaller gain", "alike", 400, 20),
+    Case("a gain at a small site", "alike", 120, 30),
+)
 
 
-def risk(inputs: Any, coefficients: Any) -> Any:
-    return 1 / (1 + np.exp(-inputs @ coefficients))
+class World:
+    """The truth of the judged site, from which all consortia of a `case` are drawn."""
+
+    def __init__(self, case: Case) -> None:
+        self.case, self.random = case, np.random.default_rng(0)
+        scales = {f"x{column}": Scale(deviation=1.0) for column in range(case.num_columns)}
+        self.design = Design.model_validate({"family": case.family, "numbers": scales, "categories": {}})
+        self.truth_P = self.parameters()
+        self._many = self.draw(self.truth_P, NUM_TRUE_ROWS)
+
+    def parameters(self) -> Array:
+        slopes = self.random.normal(size=self.case.num_columns)
+        return np.r_[self.case.intercept, self.case.signal * slopes / np.linalg.norm(slopes)]
+
+    def draw(self, parameters_P: Array, num_rows: int) -> Sample:
+        terms_ND = np.c_[np.ones(num_rows), self.random.normal(size=(num_rows, self.case.num_columns))]
+        if self.case.family == "gaussian":
+            return Sample("gaussian", terms_ND, self.random.normal(terms_ND @ parameters_P))
+        return Sample(
+            "binomial", terms_ND, 1.0 * (self.random.logistic(size=num_rows) < terms_ND @ parameters_P)
+        )
+
+    def true_loss(self, parameters_P: Array) -> float:
+        """The expected one on new rows."""
+        linear_N, true_N = self._many.terms_ND @ parameters_P, self._many.terms_ND @ self.truth_P
+        if self.case.family == "gaussian":
+            return 1 + float(np.mean((linear_N - true_N) ** 2))
+        return float(np.mean(np.logaddexp(0, linear_N) - expit(true_N) * linear_N))
+
+    def as_bad_as(self, loss: float) -> Array:
+        """Parameters with this `true_loss`, in a random direction from the truth."""
+        away_P = self.random.normal(size=len(self.truth_P))
+        far = brentq(lambda far: self.true_loss(self.truth_P + far * away_P) - loss, 0, 10)
+        return self.truth_P + far * away_P
+
+    def other_sites(self, sample: Sample) -> OtherSites:
+        """What the site with these rows learns from a run with two others."""
+        truths = [self.truth_P if self.case.others == "alike" else self.parameters() for _ in range(2)]
+        samples = [sample, *(self.draw(truth_P, NUM_OTHER_ROWS) for truth_P in truths)]
+        start_P = np.zeros_like(self.truth_P)
+        problem = Problem(start_P, self.design.ridge(1), start_P == 0, sum(map(len, samples)), len(samples))
+
+        def at(rows: Sample) -> Summing[OtherSites]:
+            fit = yield from fit_regression(rows, problem)
+            pooling, parameters_P = yield from pool(rows, problem, fit)
+            return OtherSites(parameters_P, fit.others, pooling)
+
+        return first_of([*map(at, samples)])
 
 
-def draw(random: np.random.Generator, coefficients: Any, num_rows: int) -> Rows:
-    inputs = np.c_[np.ones(num_rows), random.normal(size=(num_rows, len(coefficients) - 1))]
-    return inputs, (random.random(num_rows) < risk(inputs, coefficients)).astype(int)
+def first_of(sites: Sequence[Summing[OtherSites]]) -> OtherSites:
+    """The result of the first of `sites`, which add up their parts."""
+    parts = [next(site) for site in sites]
+    while True:
+        total = np.sum([part.values for part in parts], axis=0)
+        try:
+            parts = [site.send(total) for site in sites]
+        except StopIteration as end:
+            return end.value
 
 
-def fit(rows: Rows, penalty: Any, centre: Any) -> tuple[Any, Any]:
-    """By Newton's method, with a normal prior around `centre` whose precision is `penalty`. Also returns the Hessian."""
-    inputs, labels = rows
-    prior = penalty if np.ndim(penalty) else np.diag(np.r_[0.1, np.full(len(centre) - 1, penalty)])
-    coefficients = centre.copy()
-    for _ in range(25):
-        risks = risk(inputs, coefficients)
-        hessian = (inputs.T * (risks * (1 - risks))) @ inputs + prior
-        step = np.linalg.solve(hessian, inputs.T @ (risks - labels) + prior @ (coefficients - centre))
-        coefficients -= step / max(1.0, np.abs(step).max())
-        if np.abs(step).max() < 1e-2:
-            break
-    return coefficients, hessian
-
-
-def judge(case: Case, rows: Rows, truth: Any, of_others: tuple[Any, Any], folds: list[Any]) -> Choice:
-    """Compare the three models on the rows of the `folds`, each of which is left out of all of them."""
-    inputs, labels = rows
-    parts = [(np.delete(inputs, fold, 0), np.delete(labels, fold)) for fold in folds]
-
-    def losses(models: list[Any]) -> RowLosses:
-        risks = np.concatenate([risk(inputs[fold], model) for fold, model in zip(folds, models, strict=True)])
-        return RowLosses.of_classes(np.c_[1 - risks, risks], labels[np.concatenate(folds)])
-
-    lone = min(
-        ([fit(part, penalty, 0 * truth)[0] for part in parts] for penalty in PENALTIES),
-        key=lambda of: losses(of).mean,
-    )
-    if case.others == "tie":
-        pooled = own = [2 * truth - model for model in lone]
-    else:
-        pooled = [fit(part, of_others[1], of_others[0])[0] for part in parts]
-        own = [
-            fit(part, 3.0 if case.others == "unrelated" else 100.0, at)[0]
-            for part, at in zip(parts, pooled, strict=True)
-        ]
-    return compare_models(
-        {"global": losses(pooled), "own": losses(own), "lone": losses(lone)},
-        loss_name="log loss",
-        num_folds=len(folds) if len(folds) > 1 else 0,
-    )
-
-
-def verdict_of(interval: list[float]) -> str:
+def verdict(sample: Sample, linear: Mapping[str, Array], num_folds: int = 0) -> tuple[str, str]:
+    """What the site is told, and the model that this is about."""
+    losses = {name: losses_of(sample, linear_NK, 1.0) for name, linear_NK in linear.items()}
+    compared = compare_models(losses, loss_name="loss", num_folds=num_folds)
+    _, *interval = compared.differences[f"{compared.joint}-{LONE}"]
     if not interval:
-        return "cannot tell"
-    return "gained" if interval[1] < 0 else "lost" if interval[0] > 0 else "no clear difference"
+        return "cannot tell", compared.joint
+    return "gained" if interval[1] < 0 else "lost" if interval[
+        0
+    ] > 0 else "no clear difference", compared.joint
 
 
-def verdicts(case: Case, num_consortia: int) -> dict[str, dict[str, float]]:
-    """How often each verdict is given, by each way of measuring; and the sum of the shares of the loss `saved`."""
-    random = np.random.default_rng(0)
-    counts: dict[str, dict[str, float]] = {
-        "held out": defaultdict(float),
-        "cross-validated": defaultdict(float),
-    }
-    for _ in range(num_consortia):
-        truth, other = (
-            np.r_[case.intercept, random.normal(size=case.num_columns) * case.signal / case.num_columns**0.5]
-            for _ in range(2)
-        )
-        of_others = fit(
-            draw(random, other if case.others == "unrelated" else truth, NUM_OTHER_ROWS), 1.0, 0 * truth
-        )
-        rows, indices = draw(random, truth, case.num_rows), np.arange(case.num_rows)
-        for way, folds in zip(counts, ([indices[::8]], np.array_split(indices, NUM_FOLDS)), strict=True):
-            choice = judge(case, rows, truth, of_others, folds)
-            _, *interval = choice.differences[f"{choice.joint}-lone"]
-            counts[way]["saved"] += 1 - choice.losses[choice.joint] / choice.losses["lone"]
-            counts[way][verdict_of(interval)] += 1
-    return counts
+def judge(world: World, sample: Sample, lone_P: Array, mean_lone_loss: float) -> tuple[list[str], float]:
+    """The verdict of each of the `WAYS` in one consortium, and the true loss of the model that cross-validation prefers."""
+    alone, is_tie = partial(fit_alone, world.design), world.case.others == "tie"
+    if is_tie:
+        global_P = world.as_bad_as(mean_lone_loss)
+        fitters: Fitters = {GLOBAL: lambda _rows: global_P}
+    else:
+        others = world.other_sites(sample)
+        fitters = {GLOBAL: others.fit_pooled, OWN: others.pooling.fit}
+
+    def on_held_out(rows: Sample, fitted_to: Sample, lone_P: Array) -> str:
+        models = {name: fit(fitted_to) for name, fit in fitters.items()} | {LONE: lone_P}
+        if is_tie:
+            models[GLOBAL] = world.as_bad_as(world.true_loss(lone_P))
+        return verdict(rows, {name: rows.linear(each_P) for name, each_P in models.items()})[0]
+
+    fold_N = folds_of(sample, None, has_classes=sample.family == "binomial")
+    indices, linear = zip(*cross_validate(sample, fold_N, {**fitters, LONE: alone}, len(sample)), strict=True)
+    crossed = {name: np.concatenate([each[name] for each in linear]) for name in linear[0]}
+    told, joint = verdict(sample.take(np.concatenate(indices)), crossed, NUM_FOLDS)
+    is_held_N = np.arange(len(sample)) % 8 == 0
+    rest = sample.take(~is_held_N)
+    return [
+        told,
+        on_held_out(sample.take(is_held_N), rest, alone(rest)),
+        on_held_out(world.draw(world.truth_P, NUM_FURTHER_ROWS), sample, lone_P),
+    ], world.true_loss(fitters[joint](sample))
+
+
+def measure(case: Case, num_consortia: int) -> dict[str, Any]:
+    """The mean true losses of the lone and the preferred model, and for each way, how often each verdict is given."""
+    world, counts = World(case), {way: Counter[str]() for way in WAYS}
+    samples = [world.draw(world.truth_P, case.num_rows) for _ in range(num_consortia)]
+    lone_models = [fit_alone(world.design, sample) for sample in samples]
+    lone_loss, joint_losses = float(np.mean([*map(world.true_loss, lone_models)])), []
+    for sample, lone_P in zip(samples, lone_models, strict=True):
+        verdicts, joint_loss = judge(world, sample, lone_P, lone_loss)
+        joint_losses.append(joint_loss)
+        for way, told in zip(WAYS, verdicts, strict=True):
+            counts[way][told] += 1
+    losses = {"lone_loss": round(lone_loss, 5), "joint_loss": round(float(np.mean(joint_losses)), 5)}
+    return asdict(case) | losses | counts
 
 
 def main() -> None:
-    """Print a line for each case and way of measuring."""
+    """Print a line for each case, and store them."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--consortia", type=int, default=200)
-    num_consortia = parser.parse_args().consortia
-    for name, case in CASES.items():
-        for way, counts in verdicts(case, num_consortia).items():
-            saved = counts.pop("saved") / num_consortia
-            shares = ", ".join(
-                f"{verdict} {count / num_consortia:.1%}" for verdict, count in sorted(counts.items())
-            )
-            print(f"{name} ({case.num_rows} rows), {way}: loss {-saved:+.0%}; {shares}", flush=True)
+    parser.add_argument(
+        "--out", type=Path, default=Path(__file__).parent / "own_models", help="the folder for the figures"
+    )
+    options, lines = parser.parse_args(), []
+    for case in CASES:
+        lines.append(json.dumps(measure(case, options.consortia)))
+        print(lines[-1], flush=True)
+    (options.out / "verdict.json").write_text("[\n" + ",\n".join(lines) + "\n]\n")
 
 
 if __name__ == "__main__":
