@@ -240,4 +240,7 @@ def test_the_own_model_beats_training_alone_and_follows_unlike_sites(family: str
         losses.append([new.losses(new.linear(parameters_P)).mean() for parameters_P in models])
     own, without_sums, common, lone = np.mean(losses, axis=0)
     assert own < 0.98 * lone and own < (0.98 if shift else 1.01) * common
-    assert without_sums < lone and without_sums < (0.98 if shift else 1.02) * common
+    # The sites' risks rise with their ages, so the pooled slope misleads a site that has nothing else.
+    assert (
+        without_sums < (1.05 if shift else 0.98) * lone and without_sums < (0.98 if shift else 1.02) * common
+    )
