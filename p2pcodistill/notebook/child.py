@@ -23,6 +23,8 @@ def main() -> int:
     try:
         for signum in stops:  # the parent may have ignored them
             signal.signal(signum, signal.default_int_handler)
+        if os.getppid() != request["parent"]:  # it has died already
+            raise KeyboardInterrupt
         die_with_parent(request["parent"], signal.SIGTERM)
         options = request["options"]
         for key in _PATH_OPTIONS:

@@ -31,13 +31,14 @@ def run_command(
     *,
     rows: Sequence[Path],
     reword: Callable[[str], str],
-    verbose: bool,
+    is_shown: Callable[[str], bool],
 ) -> None:
     """Parse `arguments`, replace the parsed `options`, and run that. Raises UserError, or KeyboardInterrupt once the command
     has stopped.
 
     The files and folders in `rows` are removed in the end, also if one of the two processes is killed. Each message passes
-    through `reword`, and a line is left out if that makes it empty. Standard output is only passed on if `verbose`.
+    through `reword`, and a line is left out if that makes it empty. Of standard output, only warnings are passed on, and the
+    lines for which `is_shown`.
     """
     try:
         with tempfile.TemporaryFile() as request, tempfile.TemporaryFile() as reply:
@@ -54,7 +55,7 @@ def run_command(
                 env=_environment(),
                 start_new_session=True,  # or it would get the interrupts of a terminal or of Jupyter twice
             ) as child:
-                last_words = _Output(child, reword, verbose=verbose).follow()
+                last_words = _Output(child, reword, is_shown).follow()
             reply.seek(0)
             told = reply.read()
     finally:
@@ -62,9 +63,9 @@ def run_command(
     if told:
         kind, message = json.loads(told)
         raise vars(errors).get(kind, errors.UserError)(reword(message))
-    if child.returncode < 0 or child.returncode > 128:
-        name = signal.Signals(abs(child.returncode) % 128).name
-        raise errors.MachineError(f"{arguments[0]} was ended by {name} from outside: run it again")
+    for signum in signal.Signals:
+        if child.returncode in (-signum, 128 + signum):
+            raise errors.MachineError(f"{arguments[0]} was ended by {signum.name}: run it again")
     if child.returncode:
         raise errors.GroupError(last_words or f"{arguments[0]} has ended with status {child.returncode}")
 
@@ -82,10 +83,10 @@ class _Output:
     """Passes the lines of `child` on to this process's streams."""
 
     def __init__(
-        self, child: subprocess.Popen[bytes], reword: Callable[[str], str], *, verbose: bool
+        self, child: subprocess.Popen[bytes], reword: Callable[[str], str], is_shown: Callable[[str], bool]
     ) -> None:
         assert child.stdout is not None and child.stderr is not None
-        self._child, self._reword, self._verbose = child, reword, verbose
+        self._child, self._reword, self._is_shown = child, reword, is_shown
         self._errors = child.stderr.fileno()
         self._unfinished = {child.stdout.fileno(): b"", self._errors: b""}
         self._last_words = ""
@@ -133,5 +134,5 @@ class _Output:
             return
         if is_error:
             self._last_words = line.removeprefix(_PREFIX) or self._last_words
-        if is_error or self._verbose:
+        if is_error or ": warning: " in line or self._is_shown(line):
             print(line, file=sys.stderr if is_error else sys.stdout, flush=True)

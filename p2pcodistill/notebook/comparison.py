@@ -32,6 +32,8 @@ from p2pcodistill.simulation.comparison.layout import (
 from p2pcodistill.simulation.files import create_run_folder
 
 _FLAGS = re.compile(r"--(site-column|split-column|dirichlet|sizes|sites|sample|seeds|test)\b")
+_PROGRESS = re.compile(r" of \d+ jobs? done|^Testing the models")
+"""The command also tells of each site, and prints the table that the result shows."""
 _FRAMES = "data-frames"
 
 
@@ -223,7 +225,7 @@ def compare(
         test: A data frame or paths, on which all models are tested instead.
         seeds: Train once with each. The first also decides how rows are dealt.
         runs: The folder in which the comparison gets one of its own.
-        verbose: Whether to print the progress.
+        verbose: Whether to print a line for each job that is done. Warnings are always printed.
         **settings: The tables of such a file as dictionaries, above all `task`. Their keys replace those of `file`.
 
     Returns:
@@ -283,7 +285,13 @@ def compare(
             raise RunFolderError(f"cannot write to {folder}: {error.strerror}") from None
         options = dealing.model_dump() | {"file": path, "folder": folder, "set": assignments}
         options |= {"data": frames[0].paths, "test": frames[1].paths}
-        run_command(["compare", "FILE", "--sizes=1"], options, rows=rows, reword=reword, verbose=verbose)
+        run_command(
+            ["compare", "FILE", "--sizes=1"],
+            options,
+            rows=rows,
+            reword=reword,
+            is_shown=lambda line: verbose and _PROGRESS.search(line) is not None,
+        )
     except (
         ConfigError,
         DataError,

@@ -186,12 +186,15 @@ def run_site(
     assignments = assignments_of(settings, table)
     source = _SOURCE if path is None else str(path)
     whole = with_run_file(override(table, assignments), base_folder, source=source)
-    folder = run_folder_of(
-        parse_model(NodeConfig, _with_any_data(whole, data, held_out), source=source), base_folder
-    )
+    config = parse_model(NodeConfig, _with_any_data(whole, data, held_out), source=source)
+    if not config.uses_task and (data is not None or held_out is not None):
+        raise ConfigError(
+            f"{config.name} trains no built-in task, so nothing would read these data: leave them out"
+        )
+    folder = run_folder_of(config, base_folder)
     frames = {name: Data(given, name) for name, given in (("data", data), ("held_out", held_out))}
     for name, frame in frames.items():
-        if (frame.is_frame or frame.paths) and name in settings.get("task", ()):
+        if (frame.is_frame or frame.paths) and name in (settings.get("task") or ()):
             raise ConfigError(f"{name} is given twice: remove it from task")
 
     def reword(message: str) -> str:
@@ -202,7 +205,9 @@ def run_site(
     with _written(frames, folder) as rows:
         paths = {name: [*map(str, frame.paths)] for name, frame in frames.items() if frame.paths}
         assignments += assignments_of({"task": paths}, {"task": {}}) + pictures_here({}, whole) * bool(rows)
-        run_command(["node"], {"file": path, "set": assignments}, rows=rows, reword=reword, verbose=verbose)
+        run_command(
+            ["node"], {"file": path, "set": assignments}, rows=rows, reword=reword, is_shown=lambda _: verbose
+        )
     return SiteRun(folder)
 
 

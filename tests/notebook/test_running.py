@@ -53,10 +53,11 @@ def surroundings() -> list[Any]:
     return [*handlers, *((each.level, [*each.handlers], [*each.filters]) for each in loggers)]
 
 
-async def test_a_comparison_runs_as_printed_within_an_event_loop() -> None:
+async def test_a_comparison_runs_as_printed_within_an_event_loop(capsys) -> None:
     before, names = surroundings(), dict[str, Any]()
     exec(COMPARE + USE, names)
     assert surroundings() == before
+    assert "jobs done" in capsys.readouterr().out
     assert files_with('"worst area"') == [], "rows were kept"
 
     comparison, new = names["comparison"], names["new_patients"]
