@@ -23,6 +23,10 @@ class DataFrame(Protocol):
     def columns(self) -> Any:
         """The names of its columns."""
 
+    @property
+    def index(self) -> Any:
+        """The names of its rows."""
+
     def items(self) -> Any:
         """The name and the cells of each column."""
 

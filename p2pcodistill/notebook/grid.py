@@ -16,7 +16,7 @@ from p2pcodistill.metrics.scores import show
 def import_pandas() -> Any:
     """Raises ConfigError if it is missing."""
     try:
-        import pandas
+        import pandas  # type: ignore[import-untyped]
     except ImportError:
         raise ConfigError("a data frame needs pandas: pip install pandas") from None
     return pandas

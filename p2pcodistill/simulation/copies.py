@@ -74,7 +74,7 @@ class PreparingStudent(Protocol):
         """Whether it is still at that. Until then, it is called although its site is held."""
 
 
-def _is_preparing(student: Student | None) -> bool:
+def _is_preparing(student: object) -> bool:
     return isinstance(student, PreparingStudent) and student.is_preparing
 
 

@@ -13,6 +13,7 @@ from p2pcodistill.strategies.global_model.background import Background
 from p2pcodistill.strategies.global_model.correction import Correction
 from p2pcodistill.strategies.global_model.member import Member
 from p2pcodistill.strategies.global_model.shares import label_shift
+from p2pcodistill.strategies.offers import PoolsBuffers
 from p2pcodistill.telemetry.training_events import WorkerWarned
 
 MAX_LISTENING_S = 2.0
@@ -175,9 +176,9 @@ class Lead:
     def _pool_buffers(self) -> None:
         """Let a model that scales its inputs by statistics of its data take those of all members, as that of `table` does.
         DistributedDataParallel passes its buffers on to the other ranks."""
-        if (pool := getattr(self._context.teachers.student.module, "pool_buffers", None)) is not None:
+        if isinstance(module := self._context.teachers.student.module, PoolsBuffers):
             weights = self.member.known.weights
-            for warning in pool(
+            for warning in module.pool_buffers(
                 {name: (weights[name], each.buffers) for name, each in self.member.known.counted.items()}
             ):
                 self._context.report(WorkerWarned(warning))
