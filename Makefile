@@ -53,6 +53,7 @@ check: $(READY) site ## format, lint, types, layers, and the manual's site
 docs: $(READY) ## write the tables of keys in docs/ from the docstrings, and the results from what simulations/ and benchmarks/ have stored
 	$(BIN)/python tools/tables.py
 	$(BIN)/python -m tools.results
+	$(BIN)/python -m tools.own_models
 	$(BIN)/python -m tools.claims
 	$(BIN)/python -m tools.benchmark_tables
 

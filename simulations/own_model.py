@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pandas as pd
+import pandas as pd  # type: ignore[import-untyped]
 import torch
 
 from p2pcodistill import load_table_model
@@ -193,7 +193,8 @@ def on_all_sites(spec: GroupSpec, folder: Path, models: Sequence[str]) -> dict[s
         file.write_text(
             json.dumps(figures_of(test_networks(spec, sorted(folder.glob("*.test.jsonl")), models)))
         )
-    return json.loads(file.read_text())
+    figures: dict[str, Any] = json.loads(file.read_text())
+    return figures
 
 
 def results_of(specs: dict[str, GroupSpec], folder: Path, *, on_all: bool) -> Iterator[dict[str, Any]]:

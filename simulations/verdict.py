@@ -76,7 +76,7 @@ class World:
 
     def parameters(self) -> Array:
         slopes = self.random.normal(size=self.case.num_columns)
-        return np.r_[self.case.intercept, self.case.signal * slopes / np.linalg.norm(slopes)]
+        return np.append(self.case.intercept, self.case.signal * slopes / np.linalg.norm(slopes))
 
     def draw(self, parameters_P: Array, num_rows: int) -> Sample:
         terms_ND = np.c_[np.ones(num_rows), self.random.normal(size=(num_rows, self.case.num_columns))]
@@ -96,7 +96,7 @@ class World:
     def as_bad_as(self, loss: float) -> Array:
         """Parameters with this `true_loss`, in a random direction from the truth."""
         away_P = self.random.normal(size=len(self.truth_P))
-        far = brentq(lambda far: self.true_loss(self.truth_P + far * away_P) - loss, 0, 10)
+        far: float = brentq(lambda far: self.true_loss(self.truth_P + far * away_P) - loss, 0, 10)
         return self.truth_P + far * away_P
 
     def other_sites(self, sample: Sample) -> OtherSites:
@@ -122,7 +122,8 @@ def first_of(sites: Sequence[Summing[OtherSites]]) -> OtherSites:
         try:
             parts = [site.send(total) for site in sites]
         except StopIteration as end:
-            return end.value
+            result: OtherSites = end.value
+            return result
 
 
 def verdict(sample: Sample, linear: Mapping[str, Array], num_folds: int = 0) -> tuple[str, str]:

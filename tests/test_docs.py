@@ -19,7 +19,7 @@ from p2pcodistill.cli import commands as cli
 from p2pcodistill.config import site as config
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.simulation.scenario.loading import load_scenario
-from tools import results, tables
+from tools import own_models, results, tables
 
 ROOT = Path(__file__).parent.parent
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
@@ -44,6 +44,12 @@ def test_tables_and_included_examples_are_those_of_the_code(page: str) -> None:
 def test_pages_show_the_stored_results(page: str) -> None:
     text = (ROOT / page).read_text()
     assert text == results.with_results(text, results.stored()), "run `make docs`"
+
+
+@pytest.mark.parametrize("page", own_models.PAGES)
+def test_pages_show_the_stored_figures_of_own_models(page: str) -> None:
+    text = (ROOT / page).read_text()
+    assert "<!-- own-models:" in text and text == own_models.with_tables(text), "run `make docs`"
 
 
 def test_pictures_show_the_stored_results() -> None:
