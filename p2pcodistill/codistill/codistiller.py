@@ -186,6 +186,8 @@ class Codistiller:
         teachers."""
         self.own_model_share = own_model_share
         """That key of `[global_model]`; 0 without the table."""
+        self.own_logit_shift: Tensor | None = None
+        """A part of `logit_shift` that the other members are not told of."""
         self.context = context = Context(
             model=self._model,
             config=config,
@@ -285,7 +287,8 @@ class Codistiller:
     @property
     def logit_shift(self) -> Tensor | None:
         """What `correct` adds to the logits of each class; None if it adds nothing."""
-        return None if self._exchanging is None else self._exchanging.logit_shift
+        shift_K = None if self._exchanging is None else self._exchanging.logit_shift
+        return shift_K if shift_K is None or self.own_logit_shift is None else shift_K + self.own_logit_shift
 
     @property
     def teacher_versions(self) -> dict[str, Version]:

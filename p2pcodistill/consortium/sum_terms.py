@@ -27,6 +27,12 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
         by_steps = "if it trains by steps, " * is_regression(config.task)
         yield f"{by_steps}its number of training rows, and how many a step reads"
         yield f"{by_steps}its number of validation rows, and their loss at five points of the run, with its variance"
+        if (
+            config.global_model is not None
+            and config.global_model.corrects_label_shift
+            and not has_head(config)
+        ):
+            yield f"{by_steps}how often each class occurs, if its task has classes"
     if config.uses_task:
         yield "a model's scores on its rows, if it runs `node --evaluate`"
     yield (

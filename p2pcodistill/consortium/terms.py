@@ -125,4 +125,5 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
         if global_model.uses_importance:
             yield "roughly how large its gradient for each weight is"
         if global_model.corrects_label_shift:
-            yield "roughly how frequent each class is, unless it sets global_model.corrects_label_shift = false"
+            only = " if it is not in their sum below" * (config.sums is not None and config.uses_task)
+            yield f"roughly how frequent each class is{only}, unless it sets global_model.corrects_label_shift = false"

@@ -42,8 +42,8 @@ class SumAnswered:
     """node -> rank: `data` is the total of the parts of `members` (with spaces between them), unless there is an `error`.
 
     The `private` members have added nothing because of differential privacy. `has_changed`: the site's part is in it as
-    it was asked for at first, with other numbers than this time. Each member that is neither revoked nor retired is
-    `present` or `absent`: the absent ones were given up, and may have another total.
+    it was asked for at first, with other numbers than this time. Each member of that time that is neither revoked nor
+    retired is `present` or `absent`: the absent ones were given up, and may have another total.
     """
 
     name: str

@@ -22,6 +22,7 @@ from torch.nn import functional
 from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.config.sums import SumsConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.sums.asking import UNTIL_OVERDUE
 from p2pcodistill.sums.discriminant import Moments, OneOfClasses, SeveralLabels
 from p2pcodistill.sums.summing import Steps, Sums, attendance_of
 from p2pcodistill.teachers.copying import in_eval_mode
@@ -57,6 +58,8 @@ class Head:
     present: tuple[str, ...] = ()
     absent: tuple[str, ...] = ()
     has_changed: bool = False
+    has_other_moments: bool = False
+    """Whether the site's embeddings are not those that it has added. On another machine, their last bits may differ."""
 
     @property
     def in_words(self) -> str:
@@ -211,14 +214,21 @@ def fit_head(
     for tensor in (weight_KD, bias_K):  # machines may differ in the last bits
         sums.ranks.repeat(tensor)
     layer.write(weight_KD, bias_K)
-    totals = counted, summed, lost
+    totals = [counted, summed, lost]
+    digest = hashlib.sha256(b"".join(total.tensor.numpy().tobytes() for total in totals)).hexdigest()[:16]
+    if (
+        not is_lasting
+    ):  # no steps follow that would show a member with other totals; nothing is added to this one
+        name = f"head: confirmed {digest}"
+        totals += [(yield from sums.add(name, torch.zeros(1), num_rows=0, number=0, patience=UNTIL_OVERDUE))]
     return Head(
         summed.members,
         round(float(moments.count)),
         tuple((moments.counts_K == 0).nonzero()[:, 0].tolist()),
-        hashlib.sha256(b"".join(total.tensor.numpy().tobytes() for total in totals)).hexdigest()[:16],
+        digest,
         *attendance_of(*totals),
-        has_changed=counted.has_changed,  # only counts have the same bits on any machine
+        has_changed=counted.has_changed,
+        has_other_moments=summed.has_changed,
     )
 
 

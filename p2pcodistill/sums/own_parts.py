@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 from p2pcodistill.identity import KEY_BYTES
 from p2pcodistill.sums import masks
-from p2pcodistill.sums.asking import BRIEFLY, SumAsked
+from p2pcodistill.sums.asking import BRIEFLY, SumAnswered, SumAsked
 from p2pcodistill.sums.records import MAX_NUMBER, Entry, Part, Proposal, Record, Seat, SumId, Total, pieces_of
 from p2pcodistill.sums.rules import BRIEF_WAIT_S, Rules
 from p2pcodistill.sums.shelf import Own, Shelf
@@ -59,18 +59,45 @@ class OwnParts:
         if (
             own is None
             or own.says.seat < max(seats)  # the others hold an entry from a disk that was lost
-            or not (is_published or own.says == Entry(own.says.seat, *terms))
+            or own.says != Entry(own.says.seat, *terms)  # with a new key, what it has published is void
         ):
             secret, serial = os.urandom(KEY_BYTES), max((seat.serial for seat in seats), default=0) + 1
             seat = Seat(self.name, min(serial, MAX_NUMBER), masks.public_key(secret))
             numbers = own.numbers if own is not None and is_published else asked.data
-            own = Own(self.sign(sum_id, Entry(seat, *terms)), secret, numbers)
+            own = Own(
+                self.sign(sum_id, Entry(seat, *terms)),
+                secret,
+                numbers,
+                None if own is None else own.published,
+            )
         elif not is_published and own.numbers != asked.data:
             own = replace(own, numbers=asked.data)
         if own is not tally.own:
             self.shelf[sum_id] = tally.own = own
         if tally.is_news(own.entry):
             tally.add(own.entry)
+
+    def answer_alone(self, sum_id: SumId, asked: SumAsked) -> SumAnswered:
+        """For the only member that is left. The total is its own part, so it is kept apart from those that others get."""
+        kept_id = sum_id._replace(scope=f"{sum_id.scope}/alone")
+        kept = self.shelf.get(kept_id)
+        if not isinstance(kept, Own):
+            entry = Entry(Seat(self.name, 0, bytes(KEY_BYTES)), asked.form, 0, asked.is_private)
+            self.shelf[kept_id] = kept = Own(self.sign(kept_id, entry), b"", asked.data)
+        if kept.says.form != asked.form:
+            why = other_form(sum_id, asked.form, f"before, it added {kept.says.form}")
+            return SumAnswered(asked.name, asked.number, error=why)
+        has_part = bool(kept.numbers)
+        return SumAnswered(
+            asked.name,
+            asked.number,
+            self.name * has_part,
+            self.name * asked.is_private,
+            has_part,
+            has_part and kept.numbers != asked.data,
+            present=self.name,
+            data=kept.numbers,
+        )
 
     def advance(
         self, sum_id: SumId, tally: Tally, asked: SumAsked, now_s: float
@@ -165,7 +192,15 @@ class OwnParts:
     ) -> Total:
         private = tuple(sorted(name for name, entry in tally.entries.items() if entry.is_private))
         absent = tuple(sorted(set(absent).difference(proposal.members)))
-        return Total(proposal.rank, proposal.members, form, absent, private, self.bodies.put(pieces))
+        return Total(
+            proposal.rank,
+            proposal.members,
+            form,
+            absent,
+            private,
+            self.bodies.put(pieces),
+            tuple(sorted(self.members)),
+        )
 
     def _among(self, asked: SumAsked) -> set[str]:
         return self.members.intersection(asked.among.split()) if asked.among else set(self.members)

@@ -199,19 +199,8 @@ class Party:
         )
         if (closed := self._find_closed(sum_id)) is not None:
             self._answer(asked, closed)
-        elif self._members == {self._name}:  # nobody may see this total, which is the site's own part
-            members, private = self._name * bool(asked.data), self._name * asked.is_private
-            self._actions.append(
-                SumAnswered(
-                    asked.name,
-                    asked.number,
-                    members,
-                    private,
-                    bool(members),
-                    present=self._name,
-                    data=asked.data,
-                )
-            )
+        elif self._members == {self._name}:
+            self._actions.append(self._own.answer_alone(sum_id, asked))
         elif (
             sum_id not in self._open
             and sum(bool(each.asked) for each in self._open.values()) >= MAX_OPEN_SUMS
@@ -231,7 +220,10 @@ class Party:
     def drain(self, now_s: float) -> list[Action]:
         """Decide what follows from all that has happened since the last call."""
         for sum_id, tally in list(self._open.items()):
-            if tally.asked is not None:
+            if tally.asked is not None and self._members == {self._name}:  # the last other one has just left
+                self._actions.append(self._own.answer_alone(sum_id, tally.asked))
+                del self._open[sum_id]
+            elif tally.asked is not None:
                 self._take_part(sum_id, tally, tally.asked, now_s)
             if sum_id in self._open:
                 self._take_total(sum_id, tally, now_s)
@@ -446,7 +438,7 @@ class Party:
                 " ".join(total.private),
                 self._name in total.members,
                 has_changed,
-                " ".join(sorted(self._members - absent)),
+                " ".join(sorted(self._members.intersection(total.roster or self._members) - absent)),
                 " ".join(sorted(absent)),
                 data=numbers,
             )

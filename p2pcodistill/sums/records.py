@@ -137,7 +137,8 @@ class Part:
 @dataclass(frozen=True, slots=True)
 class Total:
     """The sum of the parts of `members`, for the proposal of this `rank`. The `absent` members were given up,
-    and the `private` ones have added nothing because of differential privacy."""
+    and the `private` ones have added nothing because of differential privacy. The `roster` has the members that
+    there were at the time; it is empty in totals that were stored without it."""
 
     rank: Rank
     members: tuple[str, ...]
@@ -145,6 +146,7 @@ class Total:
     absent: tuple[str, ...]
     private: tuple[str, ...]
     body: Body
+    roster: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,8 +181,9 @@ def sign_record(
             kind, fields = 0, (seat.serial, seat.key, form, min_members, is_private)
         case Part(proposal, body):
             kind, fields = 1, (proposal.round, proposal.seats, body.num_bytes, body.hashes)
-        case Total(rank, members, form, absent, private, body):
+        case Total(rank, members, form, absent, private, body, roster):
             kind, fields = 2, (rank[0], members, rank[2], form, absent, private, body.num_bytes, body.hashes)
+            fields += (roster,)
     header: bytes = msgpack.packb((kind, *sum_id, signer, *fields))
     return Record(sum_id, signer, says, header, sign(_signed_text(run, header)))
 
@@ -231,10 +234,28 @@ def read_record(header: object, signature: object) -> Record:
             if signer not in _names(list(proposal.members)):
                 raise MalformedError("a part is for a set of members without its signer")
             says = Part(proposal, _body(num_bytes, hashes))
-        case [2, scope, name, number, signer, round_, members, digest, form, absent, private, size, hashes]:
+        case [
+            2,
+            scope,
+            name,
+            number,
+            signer,
+            round_,
+            members,
+            digest,
+            form,
+            absent,
+            private,
+            size,
+            hashes,
+            *more,
+        ]:
             names = _names(members)
             rank = _number(round_), -len(names), _raw(digest, _HASH_BYTES)
-            says = Total(rank, names, _text(form), _names(absent), _names(private), _body(size, hashes))
+            roster = _names(more[0] if len(more) == 1 else [] if not more else None)
+            says = Total(
+                rank, names, _text(form), _names(absent), _names(private), _body(size, hashes), roster
+            )
         case _:
             raise MalformedError("a record of a sum has none of the known forms")
     sum_id = SumId(_text(scope), _text(name), _number(number))

@@ -70,12 +70,15 @@ class ConvergenceJudged(Event):
 def sum_in_words(event: SumAwaited | SumTaken) -> str | None:
     """What a site tells its user; None if there is nothing to say."""
     if isinstance(event, SumTaken):
-        if event.number and not event.absent:
+        if (event.number or not event.members) and not event.absent:
             return None
         without = f"; {', '.join(event.absent)} did not come in time" if event.absent else ""
         return f"has the sum {event.title!r} of {', '.join(event.members) or 'nobody'}{without}"
     how_long = (
-        "as too few are there to hide a part" if event.wait_s is None else f"for at most {event.wait_s:g} s"
+        "without a limit, as too few are there to hide a part (sums.min_members). Have them start their nodes. If they "
+        "have left for good, list them under `retired`, or have the lead run `p2pcodistill revoke --keep`"
+        if event.wait_s is None
+        else f"for at most {event.wait_s:g} s"
     )
     told = f"waits for {', '.join(event.members)} to add to the sum {event.title!r}, {how_long}"
     if event.elsewhere:

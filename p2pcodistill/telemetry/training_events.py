@@ -38,6 +38,8 @@ class TrainingStarted(Event):
     precision: str
     num_frozen: int = 0
     """How many of the parameters are not trained."""
+    is_exact: bool = False
+    """Whether this is an exact fit. It makes no steps, and later events count its sums in their place."""
 
 
 @dataclass(frozen=True, slots=True)

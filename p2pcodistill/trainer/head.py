@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import cast
 
 import torch
 from torch import Tensor, nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.data.digest import digest_of_data
+from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.sums.head import Batch, Head, LastLayer, Rows, fit_head
+from p2pcodistill.sums.rules import scope_of
 from p2pcodistill.sums.summing import Steps, Sums
 from p2pcodistill.tasks.offers import ClassifyingTask
 from p2pcodistill.trainer.learner import Learner
+
+_SUMMED_FILE = "summed-data.txt"
 
 
 class HeadStart:
@@ -29,7 +37,12 @@ class HeadStart:
     def take(self, codistiller: Codistiller) -> Steps[Head]:
         """On every rank: compute the head with the other members, and make it the start of the global model."""
         rows = rows_of(self._learner, self._learner.model, *codistiller.sums.ranks.place)
+        spec = self._learner.spec
+        is_watched = not spec.training.num_steps and codistiller.sums.ranks.place[0] == 0
+        has_other_data = is_watched and _has_other_data(spec)
         head = yield from self.fit(codistiller.sums, rows)
+        if has_other_data and head.has_other_moments:
+            head = replace(head, has_changed=True)
         if codistiller.exchanging is not None:
             codistiller.exchanging.take_start()
         return head
@@ -44,6 +57,18 @@ class HeadStart:
             is_lasting=spec.training.num_steps > 0,
             balances_classes=spec.task.is_balanced,
         )
+
+
+def _has_other_data(spec: GroupSpec) -> bool:
+    """Whether the site's data are not those with which it first came to the sums of this stage and these members."""
+    scope = scope_of(spec.global_model.stage if spec.global_model else 1, spec.former.withdrawals)
+    path, digest = spec.training_folder / _SUMMED_FILE, digest_of_data(spec.task.data)
+    with contextlib.suppress(FileNotFoundError):
+        noted_scope, _, noted = path.read_text(encoding="ascii", errors="replace").partition(" ")
+        if noted_scope == scope:
+            return noted != digest
+    write_durably(path, f"{scope} {digest}".encode())
+    return False
 
 
 def rows_of(learner: Learner, model: nn.Module, rank: int = 0, num_ranks: int = 1) -> Rows:

@@ -25,9 +25,11 @@ def offer_rows(codistiller: Codistiller, part: tuple[int, int]) -> None:
     codistiller.sums.add(_SUM, torch.tensor(part), num_rows=part[0], number=0, patience=NO_WAIT)
 
 
-def choose_length(codistiller: Codistiller, spec: GroupSpec, part: tuple[int, int]) -> Steps[int]:
+def choose_length(
+    codistiller: Codistiller, spec: GroupSpec, part: tuple[int, int]
+) -> Steps[tuple[int, bool]]:
     """On every rank: the steps that follow from `training.num_passes`. If there is no total, since too few members have
-    come or may add, they follow from the site's own rows."""
+    come or may add, they follow from the site's own rows. Also returns whether there was a total."""
     total = yield from codistiller.sums.add(
         _SUM, torch.tensor(part), num_rows=part[0], number=0, patience=UNTIL_OVERDUE
     )
@@ -36,4 +38,4 @@ def choose_length(codistiller: Codistiller, spec: GroupSpec, part: tuple[int, in
     num_steps = steps_for(training, num_rows, num_step_rows, spec.codistillation.exchange_interval_steps)
     num_passes = num_steps * num_step_rows / num_rows if num_rows else 0.0
     codistiller.report(LengthChosen(num_steps, num_passes, num_rows, max(1, len(total.members))))
-    return num_steps
+    return num_steps, bool(total.members)

@@ -45,6 +45,7 @@ from p2pcodistill.telemetry.training_events import (
     TrainingStarted,
 )
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
+from p2pcodistill.trainer.class_counts import pool_class_counts, tell_pooled_counts
 from p2pcodistill.trainer.convergence import Convergence
 from p2pcodistill.trainer.corrected_data import load_fitting
 from p2pcodistill.trainer.ending import Ending
@@ -154,7 +155,12 @@ class Training:
         """Whether training still waits for the other members of the global model, and for their contributions."""
         is_fresh = checkpoint is None and not self.seeks_start
         head = head if is_fresh else None
-        self._summing = self._prepare(head) if head is not None or self._config.num_passes else None
+        self._pooled_counts = None if checkpoint is None else checkpoint.shared.get("pooled_counts")
+        self._tell_pooled_counts()
+        has_sums = self._codistiller.sums.config is not None and self._codistiller.has_global_model
+        sums_classes = has_sums and checkpoint is None and config.num_steps > 0
+        has_work = head is not None or self._config.num_passes or sums_classes
+        self._summing = self._prepare(head, sums_classes) if has_work else None
         if not config.num_steps:  # nothing but sums leaves the site
             self.seeks_members, self._codistiller.own_model_share = False, 0.0
         self._ending = Ending(learner, self._codistiller, is_lead=self.is_lead)
@@ -227,7 +233,7 @@ class Training:
 
     @property
     def seeks_sums(self) -> bool:
-        """Whether training waits for sums: those of its head and its length, or at the end that of the validation loss."""
+        """Whether training waits for sums: of the head, the length and the classes, or of the validation loss."""
         return self._summing is not None
 
     @property
@@ -284,17 +290,38 @@ class Training:
         self.update()
         self.conclude_step()
 
-    def _prepare(self, head: HeadStart | None) -> Steps[None]:
-        """The sums before the first step. The length comes last: the head has brought the members together by then."""
+    def _prepare(self, head: HeadStart | None, sums_classes: bool) -> Steps[None]:
+        """The sums before the first step. The head comes first: its sums bring the members together."""
         if head is not None:
             self._take_head((yield from head.take(self._codistiller)))
-        if not self._config.num_passes:
+        codistiller, has_company = self._codistiller, True
+        if self._config.num_passes:
+            num_steps, has_company = yield from choose_length(codistiller, self._spec, self._rows_and_batch)
+            self._take_length(num_steps)
+            if codistiller.exchanging is not None:
+                codistiller.exchanging.describe_site(num_steps=num_steps)
+        else:
             self._offer_rows()
-            return
-        self._take_length((yield from choose_length(self._codistiller, self._spec, self._rows_and_batch)))
-        if (exchanging := self._codistiller.exchanging) is not None:
-            exchanging.describe_site(num_steps=self._config.num_steps)
-        self._meter = Meter(self._clock, self._codistiller.exchange_s)
+        if sums_classes and (counts := self._offers.class_counts) is not None:
+            tells = self._tells_classes
+            self._pooled_counts = yield from pool_class_counts(
+                codistiller, counts, adds=tells or head is not None, waits=tells and has_company
+            )
+            self._tell_pooled_counts()
+        self._meter = Meter(self._clock, codistiller.exchange_s)
+
+    @property
+    def _tells_classes(self) -> bool:
+        exchanging, balances = (
+            self._codistiller.exchanging,
+            getattr(self._spec.task, "balances_classes", False),
+        )
+        return exchanging is not None and exchanging.wants_class_counts and not balances
+
+    def _tell_pooled_counts(self) -> None:
+        own, pooled = self._offers.class_counts, self._pooled_counts
+        if own is not None and pooled is not None and self._tells_classes:
+            tell_pooled_counts(self._codistiller, own, pooled)
 
     def _offer_rows(self) -> None:
         if self._codistiller.sums.config is not None and self._config.num_steps:
@@ -518,6 +545,7 @@ class Training:
             "duration_s": self._duration_s,
             "device": self._device.type,
             "num_steps": self._config.num_steps,
+            "pooled_counts": self._pooled_counts,
         }
         own = {
             "task": self._task.state_dict(),

@@ -10,6 +10,7 @@ import torch
 from lone_sites import spec_of
 from safetensors.torch import load_file
 from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
+from sums.withholding import withhold
 from tiny_models import save_causal_model, save_encoder, save_image_model, write_rows
 from torch import nn
 from torch.nn import functional
@@ -213,11 +214,35 @@ def test_without_steps_a_minority_and_a_site_with_other_rows_do_not_end_well(tmp
     assert len({end.digest for end in ends.values()}) == 2
     assert {site for site, end in ends.items() if end.lacks_majority} == {"a", "b"}
     tasks["e"] = text_task(tmp_path, "e", "xyz", encoder)
-    for name in "de":
+    texts = tmp_path / "c.jsonl"  # with the same labels
+    texts.write_text(texts.read_text().replace("a b", "b c"))
+    for name in "cde":
         copies.network.sites[name].kill()
         copies.network.sites[name].start()
     copies.run()
-    assert {site for site, end in ends.items() if end.has_unseen_data} == {"e"}
+    assert {site for site, end in ends.items() if end.has_unseen_data} == {"c", "e"}
+
+
+def test_without_steps_a_member_with_another_last_total_does_not_end_well(tmp_path, monkeypatch):
+    withhold(monkeypatch, "c", "losses")
+    encoder, table, ends = save_encoder(tmp_path / "encoder"), GlobalModelConfig(wait_s=30), {}
+    Copies(
+        build_topology("full", [*"abc"]),
+        lambda name, join: ReferenceStudent(
+            spec_with_sums(text_task(tmp_path, name, "xy", encoder), tmp_path / name, 0, global_model=table),
+            join,
+            clock=lambda: 0.0,
+        ),
+        global_model=table,
+        sums=SumsConfig(),
+        step_time_s=1.0,
+        on_event=lambda _time_s, site, event: (
+            isinstance(event, GlobalModelFinished) and ends.update({site: event})
+        ),
+    ).run()
+    assert ends["a"].digest == ends["b"].digest != ends["c"].digest
+    assert {site for site, end in ends.items() if end.lacks_majority} == {"c"}
+    assert ends["a"].confirmed == ["b"]
 
 
 @pytest.mark.parametrize("kind", ["causal", "all weights", "several labels", "pictures"])

@@ -10,6 +10,7 @@ import pytest
 import tomli_w
 from tiny_models import write_rows
 
+from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.length import steps_for
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
@@ -22,6 +23,7 @@ from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
+from p2pcodistill.strategies.global_model import strategy
 from p2pcodistill.telemetry.sum_events import ConvergenceJudged, LengthChosen, SumAwaited
 from p2pcodistill.telemetry.training_events import Evaluated, GlobalModelFinished, StepMeasured, TrainingEnded
 from p2pcodistill.topology.build import build_topology
@@ -59,7 +61,7 @@ def table_of(folder, name, num_rows, noise=0.3, num_columns=2):
     return str(write_rows(folder / f"{name}.jsonl", rows))
 
 
-def run(folder, sites, faults=(), *, num_held_out=40, task=NETWORK, **data):
+def run(folder, sites, faults=(), *, num_held_out=40, task=NETWORK, corrects=False, **data):
     """`sites` has the rows and the `[training]` of each. Returns their events, and when the last one has ended."""
     specs, events = {}, {name: [] for name in sites}
     for name, (num_rows, training) in sites.items():
@@ -72,7 +74,7 @@ def run(folder, sites, faults=(), *, num_held_out=40, task=NETWORK, **data):
             name=name,
             training=training,
             sums={},
-            global_model={"wait_s": 30, "own_model_share": 0},
+            global_model={"wait_s": 30, "own_model_share": 0, "corrects_label_shift": corrects},
             codistillation={"exchange_interval_steps": 5},
         )
         tables = {"sums": config.sums, "global_model": config.global_model}
@@ -187,3 +189,32 @@ def test_a_change_within_the_noise_of_the_rows_gets_no_verdict():
         noise_N = chance.normal(size=num_rows)
         earlier = RowLosses(1.1 + noise_N - noise_N.mean())
         assert Curve.of([*[earlier] * 4, RowLosses(np.ones(num_rows))]).judge() == verdict
+
+
+def test_members_tell_the_class_frequencies_of_their_sum_and_correct_as_with_their_own(tmp_path, monkeypatch):
+    told, shifts, rarities, correct = [], {}, strategy.class_rarities, Codistiller.correct
+
+    def note_counts(counts):
+        told.append([*counts])
+        return rarities(counts)
+
+    def note_shift(codistiller, logits):
+        shifts[codistiller.sums.num_rows] = codistiller.logit_shift
+        return correct(codistiller, logits)
+
+    monkeypatch.setattr(strategy, "class_rarities", note_counts)
+    monkeypatch.setattr(Codistiller, "correct", note_shift)
+    training = {"num_steps": 15, "batch_size": 5, "checkpoint_interval_steps": 5}
+    faults = [("kill", "b", 9.0), ("restart", "b", 11.0)]
+    run(tmp_path, {"a": (200, training), "b": (9, training)}, faults, corrects=True)
+    own = {
+        num_rows: np.bincount(
+            [json.loads(line)["label"] for line in (tmp_path / f"{name}.jsonl").read_text().splitlines()]
+        )
+        for name, num_rows in (("a", 200), ("b", 9))
+    }
+    pooled_K = sum(own.values())
+    assert told == [pooled_K.tolist()] * 3
+    for num_rows, own_K in own.items():
+        expected_K = np.log((own_K + 1) / (num_rows + 2)) - np.log(pooled_K / 209)
+        assert shifts[num_rows].numpy() == pytest.approx(expected_K, abs=0.1)

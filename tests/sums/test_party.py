@@ -15,7 +15,7 @@ from p2pcodistill.simulation.virtual.run import seeded_identity
 from p2pcodistill.sums import masks, numbers, records
 from p2pcodistill.sums.records import Entry, Part, Proposal, Seat, SumId, Total, Wanted
 from p2pcodistill.sums.shelf import FolderShelf
-from p2pcodistill.telemetry.sum_events import SumAwaited
+from p2pcodistill.telemetry.sum_events import SumAwaited, sum_in_words
 
 PARTS = {name: torch.tensor([10**place]) for place, name in enumerate("abcde")}
 ONE = PARTS["a"]
@@ -379,3 +379,53 @@ def test_stored_sums_of_version_1_are_read(tmp_path):
     net.ask("b", PARTS["b"], "open")
     net.run()
     assert totals(net, "ab", title="open") == [([11], "ab")] * 2
+
+
+def test_a_member_that_is_admitted_later_gives_neither_half_a_majority():
+    net = Parties("abcd", links=[("a", "b"), ("c", "d"), ("d", "e")])
+    net.start(*"abcd")
+    for name in "abcd":
+        net.ask(name, PARTS[name])
+    net.run(2 * WAIT_S)
+    net.members = tuple("abcde")
+    for name in "ac":
+        net.kill(name), net.start(name), net.ask(name, PARTS[name])
+    answers = [net.answers[name]["x", 0] for name in "ac"]
+    assert [(answer.present, answer.absent) for answer in answers] == [("a b", "c d"), ("c d", "a b")]
+
+
+def test_a_lone_survivor_keeps_its_totals_and_shows_them_to_nobody():
+    net = Parties("ab")
+    net.start("a")
+    net.ask("a", ONE)
+    net.up["a"].trust("b", False)  # while it waits
+    net.run(5)
+    assert net.total("a", ONE) == ([1], "a")
+    net.kill("a"), net.start("a"), net.up["a"].trust("b", False)
+    net.ask("a", torch.tensor([7]))
+    assert net.total("a", ONE) == ([1], "a") and net.answers["a"]["x", 0].has_changed
+    net.kill("a"), net.start()
+    net.ask("b", PARTS["b"])
+    net.run(2 * WAIT_S)
+    assert net.total("b", ONE) is None
+
+
+def test_a_site_whose_min_rows_is_raised_publishes_its_part_no_more():
+    net = asked()
+    while "a" not in {record.signer for record in records_of(net, Part)}:
+        net.deliver(1)
+    for name in "abc":
+        net.kill(name)
+    net.sent.clear(), net.start()
+    for name in "abc":
+        net.ask(name, PARTS[name], adds=name != "a")
+    net.run(10)
+    assert "a" not in {record.signer for record in records_of(net, Part)}
+    assert totals(net, "abc") == [([110], "bc")] * 3
+
+
+def test_a_wait_without_limit_says_so_and_what_to_do():
+    net = asked(asking="a")
+    net.run(10)
+    told = sum_in_words(net.events["a"][0])
+    assert "without a limit" in told and "`retired`" in told

@@ -71,6 +71,8 @@ def describe(progress: SiteState) -> str:
         return f"{_LATER[progress.state]}, step {later.step}/{later.num_steps}"
     if progress.num_steps is not None:
         parts.append(f"step {progress.step}/{progress.num_steps}")
+    elif progress.is_exact:
+        parts.append("exact fit")
     elif progress.step:
         parts.append(f"step {progress.step}")
     if progress.loss is not None:

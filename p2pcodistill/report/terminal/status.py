@@ -169,7 +169,7 @@ class SiteStatus:
             f", {state.steps_per_s:.1f} steps/s" if state.steps_per_s and state.state == "training" else ""
         )
         left = "" if state.time_left_s is None else f", {duration(state.time_left_s)} left"
-        yield "step", f"{state.step}{of}{speed}{left}"
+        yield "step", "none: an exact fit" if state.is_exact else f"{state.step}{of}{speed}{left}"
         yield "loss", f"{number(state.loss, 3)}, held-out {number(state.val_loss, 3)}"
         if metric := main_metric_in_words(state):
             yield "metric", metric

@@ -174,6 +174,7 @@ class SiteState:
     privacy: PrivacySpent | None = None
     """None unless the site trains one."""
     has_summed: bool = False
+    is_exact: bool = False
     convergence: ConvergenceJudged | None = None
     sum_awaited: str | None = None
     """For whom a sum waits, in words; None if none does."""
@@ -351,7 +352,7 @@ class SiteState:
             case StartAwaited():
                 self.state = "joining"
             case TrainingStarted():
-                self.state, self.convergence = "training", None
+                self.state, self.convergence, self.is_exact = "training", None, event.is_exact
                 self.step, self.num_steps = event.start_step, event.num_steps or None
                 self._smooth_step_s = None
             case TrainingEnded():

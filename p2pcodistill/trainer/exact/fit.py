@@ -126,7 +126,9 @@ class ExactFit:
         rows = self._rows
         held_out = "" if rows.held_out is None else f", and holds out {len(rows.held_out)}"
         self._training.report(TaskDescribed([f"{what}; it has {len(rows.rows)} rows{held_out}"]))
-        self._training.report(TrainingStarted(0, 0, len(rows.features.names), 1, "cpu", "float64"))
+        self._training.report(
+            TrainingStarted(0, 0, len(rows.features.names), 1, "cpu", "float64", is_exact=True)
+        )
 
     def _note(self, summed: Summed[Any]) -> dict[str, str]:
         """Tell whose rows are missing, and return why."""

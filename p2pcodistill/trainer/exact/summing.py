@@ -3,7 +3,8 @@
 An *attempt* is one series of sums among the same members with the same rows. A sum that is asked for again has the total
 that it had, so a restart simply runs the series again, and a member that comes late follows it without its rows. If a
 member drops out or has other rows than before, all go on to the next attempt. Only from the last sum may a member drop
-out: it may be the one that has completed that sum, and has ended with the result.
+out: it may be the one that has completed that sum, and has ended with the result. If too few are left for a sum in the
+middle of an attempt, the site also enters the next attempt, and goes on with whichever gets a total first.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from p2pcodistill.errors import DataError, UserError
 from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.regression.cohort import Columns
 from p2pcodistill.regression.summing import Part, Summing, alone
+from p2pcodistill.sums.asking import UNTIL_ENOUGH, UNTIL_OVERDUE
 from p2pcodistill.sums.summing import Steps, Sums, Total, attendance_of
 from p2pcodistill.tasks.table.exact_rows import ExactRows
 
@@ -97,12 +99,10 @@ class Series:
         if len(self._roster) == 1:
             return Summed(alone(work(self._rows)), (self._site,), True, 0, present=(self._site,))
         for attempt in itertools.count():
-            key = f"{self._scope}/{self._name}-{attempt}"
+            key = self._key(attempt)
             if (noted := self._notes.get(key)) == _OVER:
                 continue
-            if noted is None:
-                self._note(key, self._digest)
-            is_stale = noted not in (None, _FAILED, self._digest)
+            is_stale = self._enter(attempt)
             try:
                 summed = yield from self._attempt(attempt, work, is_stale)
             except UserError:
@@ -126,6 +126,15 @@ class Series:
         if len(self._roster) > 1:
             self._add(0, next(work(self._rows.take(slice(0)))), is_stale=False, among=None)
 
+    def _key(self, attempt: int) -> str:
+        return f"{self._scope}/{self._name}-{attempt}"
+
+    def _enter(self, attempt: int) -> bool:
+        """Note the rows with which the site begins an attempt. Returns whether it has begun that with others before."""
+        if (noted := self._notes.get(self._key(attempt))) is None:
+            self._note(self._key(attempt), self._digest)
+        return noted not in (None, _FAILED, self._digest)
+
     @property
     def _has_added(self) -> bool:
         return self._members is not None and self._site in self._members
@@ -135,9 +144,15 @@ class Series:
     ) -> Generator[None, None, Summed[_Result] | None]:
         """None if it has to be given up."""
         self._members, summing = None, work(self._rows)
-        part, is_lost, totals = next(summing), False, list[Total]()
+        first = next(summing)
+        part, is_lost, totals = first, False, list[Total]()
         for num_sums in itertools.count(1):
-            total = yield from self._add(attempt, part, is_stale, self._members)
+            if self._members and len(self._roster) > 2:
+                total = yield from self._add_or_leave(attempt, part, is_stale, first)
+            else:
+                total = yield from self._add(attempt, part, is_stale, self._members)
+            if total is None:
+                break
             values, marks, (num_stale,) = np.split(total.tensor.numpy(), [-1 - len(self._roster), -1])
             if self._members is None:
                 if self._heeds_privacy and total.private:
@@ -160,16 +175,56 @@ class Series:
                 )
         return None
 
-    def _add(self, attempt: int, part: Part, is_stale: bool, among: tuple[str, ...] | None) -> Steps[Total]:
+    def _add_or_leave(self, attempt: int, part: Part, is_stale: bool, first: Part) -> Steps[Total | None]:
+        """A sum in the middle of an attempt; None if the next attempt, which begins with `first`, has members instead.
+
+        The others may be there already, if only this site has completed the last sum. Or a member that came late may take
+        the place of one that has died; but not in the last sum, with which that one may have ended.
+        """
+        total = yield from self._add(attempt, part, is_stale, self._members, UNTIL_OVERDUE)
+        if total.present:
+            return total
+        staying = self._add(attempt, part, is_stale, self._members)
+        leaving: Steps[Total] | None = self._add(attempt + 1, first, self._enter(attempt + 1), None)
+        while (found := _poll(staying)) is None:
+            if leaving is not None and (begun := _poll(leaving)) is not None:
+                if begun.members and not (part.is_last and begun.has_own_part and self._lacks_one(begun)):
+                    return None
+                leaving = None
+            yield
+        return found
+
+    def _lacks_one(self, total: Total) -> bool:
+        return not {*total.members}.issuperset(self._members or ())
+
+    def _add(
+        self,
+        attempt: int,
+        part: Part,
+        is_stale: bool,
+        among: tuple[str, ...] | None,
+        patience: str = UNTIL_ENOUGH,
+    ) -> Steps[Total]:
         marks = [self._mark * (name == self._site) for name in self._roster]
         values = torch.from_numpy(np.concatenate([part.values, marks, [float(is_stale)]]))
         name = f"{self._name}-{part.name}"
-        return self._sums.add(name, values, num_rows=len(self._rows), among=among, number=attempt)
+        return self._sums.add(
+            name, values, num_rows=len(self._rows), among=among, number=attempt, patience=patience
+        )
 
     def _note(self, key: str, note: str) -> None:
         self._notes[key] = note
         if self._sums.ranks.place[0] == 0:
             write_durably(self._path, json.dumps(self._notes, indent=2).encode() + b"\n")
+
+
+def _poll(steps: Steps[Total]) -> Total | None:
+    try:
+        next(steps)
+    except StopIteration as end:
+        total: Total = end.value
+        return total
+    return None
 
 
 def _read(path: Path) -> dict[str, str]:
