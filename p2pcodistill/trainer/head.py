@@ -78,7 +78,7 @@ def rows_of(learner: Learner, model: nn.Module, rank: int = 0, num_ranks: int = 
 
     def batches() -> Iterator[Batch]:
         # Without gradients, twice as many rows fit as in a step.
-        for indices_B in own_N.split(2 * learner.spec.training.batch_size) if len(own_N) else ():
+        for indices_B in torch.split(own_N, 2 * learner.spec.training.batch_size) if len(own_N) else ():
             yield functools.partial(_logits, learner, model, indices_B), task.labels_N[indices_B]
 
     return Rows(task.labels_N[own_N], batches)

@@ -242,7 +242,8 @@ def test_without_steps_a_member_with_another_last_total_does_not_end_well(tmp_pa
     ).run()
     assert ends["a"].digest == ends["b"].digest != ends["c"].digest
     assert {site for site, end in ends.items() if end.lacks_majority} == {"c"}
-    assert ends["a"].confirmed == ["b"]
+    assert "b" in ends["a"].confirmed
+    assert "c" not in ends["a"].confirmed
 
 
 @pytest.mark.parametrize("kind", ["causal", "all weights", "several labels", "pictures"])

@@ -274,7 +274,9 @@ class GlobalModel(Exchanging):
             if not self._has_begun:
                 self._has_begun, self._num_new_steps, self._saved = True, 0, None
         if orders.subtracts:
-            self._weights.subtract(self._weights.from_lead(lead and lead.correction.vector_N, ranks))
+            self._weights.subtract(
+                self._weights.from_lead(None if lead is None else lead.correction.vector_N, ranks)
+            )
         if lead is not None and (orders.replaces or orders.subtracts):
             lead.correction.clear()
         if orders.loads_teacher:
@@ -355,7 +357,7 @@ class GlobalModel(Exchanging):
 
     def _has_unseen_data(self) -> bool:
         """Whether the site has other data than it has trained on, as far as their size and their digest show."""
-        member = self._lead and self._lead.member
+        member = None if self._lead is None else self._lead.member
         if member is None or member.has_trained or not member.own.note.step:
             return False
         is_resized = self._config.weight is None and member.own.note.weight != self._weight

@@ -96,7 +96,8 @@ class Weights:
                 if name not in into:
                     continue
                 size = vectors.PIECE if values.is_cpu else _BATCH
-                for values_P, into_P in zip(values.split(size), into[name].view(-1).split(size), strict=True):
+                pieces = torch.split(values, size), torch.split(into[name].view(-1), size)
+                for values_P, into_P in zip(*pieces, strict=True):
                     into_P.copy_(root_exponents(values_P, correction), non_blocking=values.is_cuda)
 
     def _second_moments(self, optimizer: torch.optim.Optimizer) -> dict[str, tuple[Tensor, float]]:
