@@ -27,6 +27,9 @@ BENCHMARKS = (
     "fine_tuned_pair",
     "teachers",
     "global_model_cost",
+    "global_model_delay",
+    "large_exchange",
+    "large_fine_tuning",
     "departures",
     "masked_sum",
     "skewed_labels",
@@ -42,8 +45,10 @@ BENCHMARKS = (
     "picture_folder",
     "privacy",
 )
-_ONLY_IF_NAMED = ("privacy",)
+_ONLY_IF_NAMED = ("large_fine_tuning", "privacy")
 _WITH_ARGUMENTS = (
+    "large_exchange",
+    "large_fine_tuning",
     "skewed_labels",
     "faults",
     "versus_flower",

@@ -1,11 +1,14 @@
 """`versus_flower`: real nodes with a global model against real processes of Flower with FedAvg, on loopback, in one run.
 
-Four sites with label skew fine-tune a small BERT on banking77; `simulations/comparisons/banking77_task.toml` has the task,
-and says where the data are. `make bench-peers BANKING77=FOLDER` installs Flower, and runs this:
+Four sites with label skew fine-tune MiniLM on banking77. They have the task of
+`simulations/comparisons/banking77_minilm.toml`, and the rows that `compare` deals to them.
+`make bench-peers BANKING77=FOLDER` installs Flower, and runs this:
 
-    python -m benchmarks versus_flower FOLDER
+    python -m benchmarks versus_flower FOLDER [SEED ...]
 
+The nodes run once with the defaults, and once without a step. They make no own models, which Flower does not make either.
 Processor time is that of all processes from their start. Flower's bytes are those of its weights alone, without headers.
+A seed takes about half an hour of one core.
 """
 
 from __future__ import annotations
@@ -14,13 +17,14 @@ import json
 import os
 import resource
 import socket
+import statistics
 import subprocess
 import sys
 import tempfile
 import time
-import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import tomli_w
 import torch
@@ -30,6 +34,7 @@ from benchmarks.site_pair import write_node_files
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.simulation.comparison.dealing import Dealing, deal
 from p2pcodistill.simulation.comparison.units import Columns, read_units, write_rows
+from p2pcodistill.simulation.scenario.file import load_scenario_table
 from p2pcodistill.tasks.model_folder import find_model
 from p2pcodistill.tasks.text_classification.saved import load
 from p2pcodistill.telemetry.log import EventTail
@@ -37,51 +42,68 @@ from p2pcodistill.telemetry.log import EventTail
 ROOT = Path(__file__).parent.parent
 FLOWER = Path(os.environ.get("FLOWER_FOLDER", ROOT / ".venv-peers" / "flower"))
 SITES = tuple(f"site{index}" for index in range(4))
-NUM_STEPS = 300
-SHORTER_RUNS_STEPS = (100, 150, 200)
-_TIMEOUT_S = 3600
+_OURS = {"sums": {}, "global_model": {"own_model_share": 0}}
+SETTINGS: dict[str, dict[str, Any]] = {
+    # As many steps as the defaults make here. A random head needs a higher rate than one from sums.
+    "flower": {"global_model": {}, "training": {"num_steps": 300, "learning_rate": 5e-3}},
+    "no_step": _OURS | {"training": {"num_steps": 0}},
+    "defaults": _OURS,
+}
+_TIMEOUT_S = 3 * 3600
 
 
 def main(arguments: list[str]) -> None:
-    """Run both, and print the ratios."""
+    """Run all with each seed, and print the ratios of their means."""
     if not arguments or not FLOWER.exists():
         why = "it needs Flower and banking77: run make bench-peers BANKING77=FOLDER"
         print_figure("versus_flower", None, "", why=why, on="nothing")
         return
     torch.set_num_threads(1)
-    data = Path(arguments[0]).absolute()
+    data, seeds = Path(arguments[0]).absolute(), [*map(int, arguments[1:])] or [0]
+    # A head from sums has nothing random in it.
+    runs = {
+        name: [measure(name, seed, data) for seed in (seeds[:1] if name == "no_step" else seeds)]
+        for name in SETTINGS
+    }
+    means = {
+        name: {key: statistics.fmean(run[key] for run in each) for key in each[0]}
+        for name, each in runs.items()
+    }
+    flower = means.pop("flower")
+    enough = [run for run in means.values() if run["accuracy"] >= flower["accuracy"]]
+    on = f"banking77 at four sites, Dirichlet 0.1, seeds {seeds}; Flower 1.42 with long-lived clients"
+    unit = "of our cheapest run that reaches Flower's final accuracy / Flower's"
+
+    def ratio(key: str) -> float | None:
+        return round(min(run[key] for run in enough) / flower[key], 3) if enough else None
+
+    print_figure("bytes_versus_flower", ratio("bytes"), f"bytes {unit}", on=on)
+    print_figure("time_versus_flower", ratio("processor_s"), f"processor time {unit}", on=on, runs=runs)
+
+
+def measure(name: str, seed: int, data: Path) -> dict[str, float]:
+    """The accuracy, bytes and processor time of one run with these of the `SETTINGS`."""
     with tempfile.TemporaryDirectory() as temporary:
-        flower = run_flower(_prepare(Path(temporary, "flower"), data, NUM_STEPS), data)
-        runs = {}
-        for num_steps in (NUM_STEPS, *SHORTER_RUNS_STEPS):
-            runs[num_steps] = run_ours(_prepare(Path(temporary, str(num_steps)), data, num_steps), data)
-            if num_steps < NUM_STEPS and runs[num_steps]["accuracy"] >= flower["accuracy"]:
-                break
-    on = "banking77 at four sites, Dirichlet 0.1, one seed; Flower 1.42 with long-lived clients"
-    ratio = runs[NUM_STEPS]["bytes"] / flower["bytes"]
-    print_figure("bytes_versus_flower", round(ratio, 3), "ours / Flower's", on=on)
-    enough = [run["processor_s"] for run in runs.values() if run["accuracy"] >= flower["accuracy"]]
-    ratio = round(min(enough) / flower["processor_s"], 3) if enough else None
-    unit = "processor time of our shortest run that reaches Flower's final accuracy / Flower's"
-    print_figure("time_versus_flower", ratio, unit, on=on, flower=flower, ours=runs)
+        _prepare(Path(temporary), data, SETTINGS[name], seed)
+        return (run_flower if name == "flower" else run_ours)(Path(temporary), data)
 
 
-def _prepare(folder: Path, data: Path, num_steps: int) -> Path:
-    """Write the data and the file of each site."""
-    folder.mkdir()
+def _prepare(folder: Path, data: Path, settings: Mapping[str, Any], seed: int) -> None:
+    """Write the data and the file of each site. Each validates on rows of its own."""
     units = read_units([data / "train.csv"], TableFormat(), Columns(label="category"))
     sites = deal(units, Dealing(len(SITES), alpha=0.1, max_units=4000), keeps_test=False)
-    tables = tomllib.loads((ROOT / "simulations" / "comparisons" / "banking77_task.toml").read_text())
-    training = tables["training"] | {"num_steps": num_steps, "evaluation_interval_steps": num_steps}
-    settings = {"group": {}, "topology": "full", "training": training, "global_model": {}}
-    write_node_files(folder, "", settings, sites=SITES)
+    task = load_scenario_table(ROOT / "simulations" / "comparisons" / "banking77_minilm.toml")["task"]
+    training = settings.get("training", {}) | {"seed": seed}
+    write_node_files(
+        folder, "", {**settings, "group": {}, "topology": "full", "training": training}, sites=SITES
+    )
     for site, rows in sites.items():
-        file, table = (
-            folder / f"{site}.toml",
-            write_rows(folder / f"{site}.jsonl", rows.train + rows.validation),
-        )
-        file.write_text(file.read_text() + tomli_w.dumps({"task": tables["task"] | {"data": [str(table)]}}))
-    return folder
+        tables = {
+            "data": [str(write_rows(folder / f"{site}.jsonl", rows.train))],
+            "held_out": [str(write_rows(folder / f"{site}-held-out.jsonl", rows.validation))],
+        }
+        file = folder / f"{site}.toml"
+        file.write_text(file.read_text() + tomli_w.dumps({"task": task | tables}))
 
 
 def run_ours(folder: Path, data: Path) -> dict[str, float]:
@@ -95,6 +117,8 @@ def run_ours(folder: Path, data: Path) -> dict[str, float]:
         ]
         for site in SITES
     ]
+    if len({(folder / site / "model" / "adapter_model.safetensors").read_bytes() for site in SITES}) != 1:
+        raise RuntimeError("the sites have ended with different models")
     num_bytes = sum(records[-1]["num_bytes_sent"] for records in traffic)
     return {"accuracy": _accuracy(folder / SITES[0], data), "bytes": num_bytes, "processor_s": processor_s}
 

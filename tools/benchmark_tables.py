@@ -65,14 +65,21 @@ def _rows(table: Sequence[rows.Row], summaries: Summaries) -> Iterator[list[str]
 
 
 def _flower_runs(summaries: Summaries) -> Iterator[list[str]]:
-    """Which runs there are depends on how soon the global model reaches Flower's accuracy."""
+    """The means over the seeds."""
     yield ["run", "test accuracy", "bytes sent", "processor time"]
-    line = summaries["versus_flower"][-1].figures["time_versus_flower"]
-    steps = sorted(map(int, line["ours"]), reverse=True)
-    runs = {f"Flower, {steps[0]} steps": line["flower"]}
-    runs |= {f"the global model, {count} steps": line["ours"][str(count)] for count in steps}
-    for name, run in runs.items():
-        yield [name, f"{run['accuracy']:.1%}", f"{run['bytes'] / 1e6:.1f} MB", f"{run['processor_s']:.0f} s"]
+    names = {
+        "flower": "Flower, 300 steps",
+        "no_step": "the head from sums alone",
+        "defaults": "the defaults: that head and 300 steps",
+    }
+    for name, runs in summaries["versus_flower"][-1].figures["time_versus_flower"]["runs"].items():
+        mean = {key: sum(run[key] for run in runs) / len(runs) for key in runs[0]}
+        yield [
+            names[name],
+            f"{mean['accuracy']:.1%}",
+            f"{mean['bytes'] / 1e6:.1f} MB",
+            f"{mean['processor_s']:.0f} s",
+        ]
 
 
 def _origins(summaries: Summaries) -> Iterator[list[str]]:

@@ -1,14 +1,17 @@
 """Writes the tables and pictures of the stored comparisons into the pages: `make docs`.
 
 A file in `simulations/results/` is the `comparison.json` of `p2pcodistill compare`, with a `title`, the `command`, the
-`commit` and the `hardware`, and perhaps a `description`. A page asks for what stands between two comments:
+`commit` and the `hardware`, and perhaps a `description`, an outside `baseline` (`simulations/baselines.py`) and the
+figure that is `published`. A page asks for what stands between two comments:
 
     <!-- results: summary banking77 -->    one row for each way of training; `sites` has one for each site
     <!-- end of results -->
 
-Without a name, `overview` has a row for each file, and `all` a section.
+Without a name, `overview` has a row for each file, and `all` a section. The files of a folder in there make one table:
+`columns FOLDER` has a column for each, and `rows FOLDER` a row.
 
-Each file also gets a picture, `docs/images/results-NAME.png`, which records the digest of the figures that it shows.
+Each file outside these folders also gets a picture, `docs/images/results-NAME.png`. It
+records the digest of the figures that it shows.
 """
 
 from __future__ import annotations
@@ -19,8 +22,9 @@ import re
 import statistics
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from p2pcodistill.metrics.scores import few_rows_caveat
 from tools.blocks import with_blocks
@@ -37,6 +41,14 @@ _NAMES = {
     "pooled": "pooled data",
     "slow-site": "with a slow site",
     "late-site": "with a late site",
+    "own-model": "own model",
+    "flower": "Flower with FedAvg",
+    "no-step": "global model, without a step",
+    "fedavg-shift": "FedAvg with the correction for label shift",
+    "plain": "global model with shares by size",
+    "shift": "the same with the correction for label shift",
+    "importance": "the same with importance instead",
+    "both": "the same with both",
 }
 _USUAL_ARMS = ("alone", "fedavg", OURS, "pooled")
 
@@ -56,6 +68,18 @@ class Result:
     num_test_rows: dict[str, int]
     values: dict[str, dict[str, list[float]]]
     description: str = ""
+    log_losses: dict[str, dict[str, list[float]]] = field(default_factory=dict)
+    baseline: dict[str, Any] = field(default_factory=dict)
+    published: dict[str, str] = field(default_factory=dict)
+    """The `figure`, and the `source`: a sentence that says whose it is, and how its conditions differ."""
+
+    @property
+    def bars(self) -> dict[str, list[float]]:
+        """The figures on all test rows, by the name of each way of training."""
+        bars = {_NAMES.get(arm, arm): values for arm, values in self.values[ALL_SITES].items()}
+        return bars | (
+            {f"pooled data, {self.baseline['name']}": [self.baseline["value"]]} if self.baseline else {}
+        )
 
     @property
     def picture(self) -> Path:
@@ -64,7 +88,7 @@ class Result:
     @property
     def digest(self) -> str:
         """Of all that the picture shows."""
-        shown = [self.title, self.caption, self.values[ALL_SITES]]
+        shown = [self.title, self.caption, self.bars]
         return hashlib.sha256(json.dumps(shown).encode()).hexdigest()
 
     @property
@@ -78,17 +102,6 @@ class Result:
         better = ", lower is better" * (self.metric in ("loss", "rmse"))
         return f"{self.metric_name} on {self.num_test_rows[ALL_SITES]:,} test rows ({seeds}{better})"
 
-    def gap_closed(self, arm: str) -> str:
-        """How much of the way from lone sites to pooled data this arm goes; empty if those two are within their spread."""
-        arms = self.values[ALL_SITES]
-        if not {arm, "alone", "pooled"} <= arms.keys():
-            return ""
-        alone, pooled = arms["alone"], arms["pooled"]
-        if min(alone) <= max(pooled) and min(pooled) <= max(alone):
-            return ""
-        start, end = statistics.fmean(alone), statistics.fmean(pooled)
-        return f"{(statistics.fmean(arms[arm]) - start) / (end - start):.0%}"
-
     def figure(self, values: Sequence[float] | None) -> str:
         """The mean over the seeds, with half their range. An accuracy is shown in percent."""
         if not values:
@@ -98,9 +111,9 @@ class Result:
         return f"{factor * statistics.fmean(values):.{digits}f}{unit}{spread}"
 
 
-def stored() -> dict[str, Result]:
-    """The comparisons in `simulations/results/`, by name."""
-    files = sorted((ROOT / "simulations/results").glob("*.json"))
+def stored(folder: str = "") -> dict[str, Result]:
+    """The comparisons in `simulations/results/`, or in a folder of it, by name."""
+    files = sorted((ROOT / "simulations/results" / folder).glob("*.json"))
     return {file.stem: Result(file.stem, **json.loads(file.read_text(encoding="utf-8"))) for file in files}
 
 
@@ -120,6 +133,9 @@ def with_results(text: str, results: dict[str, Result]) -> str:
             return [line for result in results.values() for line in ("", *_section(result))][1:]
         if kind == "overview":
             return _overview(results.values())
+        if kind in ("columns", "rows"):
+            together = [*stored(name).values()]
+            return [*(_columns if kind == "columns" else _rows)(together), "", *_origin(together)]
         return {"summary": _summary, "sites": _by_site}[kind](results[name])
 
     return with_blocks(text, "results", block)
@@ -130,14 +146,46 @@ def _row(*cells: str) -> str:
 
 
 def _overview(results: Iterable[Result]) -> Iterator[str]:
-    yield _row("sites", "metric", *(_NAMES[arm] for arm in _USUAL_ARMS), "gap closed by the global model")
-    yield "|---" * (3 + len(_USUAL_ARMS)) + "|"
+    yield _row("sites", "metric", *(_NAMES[arm] for arm in _USUAL_ARMS), "outside baseline", "published")
+    yield "|---" * (4 + len(_USUAL_ARMS)) + "|"
     for result in results:
         arms = result.values[ALL_SITES]
         if OURS in arms:
             anchor = re.sub(r"[^\w -]", "", result.title.lower()).replace(" ", "-")
             figures = (result.figure(arms.get(arm)) for arm in _USUAL_ARMS)
-            yield _row(f"[{result.title}](#{anchor})", result.metric_name, *figures, result.gap_closed(OURS))
+            outside = result.figure([result.baseline["value"]]) if result.baseline else ""
+            published = result.published.get("figure", "")
+            yield _row(f"[{result.title}](#{anchor})", result.metric_name, *figures, outside, published)
+
+
+def _columns(results: Sequence[Result]) -> Iterator[str]:
+    def cell(result: Result, arm: str) -> str:
+        losses = result.log_losses[ALL_SITES].get(arm)
+        return (
+            f"{result.figure(result.values[ALL_SITES][arm])} ({statistics.fmean(losses):.2f})"
+            if losses
+            else ""
+        )
+
+    yield _row("training", *(result.title for result in results))
+    yield "|---" * (1 + len(results)) + "|"
+    for arm in dict.fromkeys(arm for result in results for arm in result.values[ALL_SITES]):
+        yield _row(_NAMES.get(arm, arm), *(cell(result, arm) for result in results))
+
+
+def _rows(results: Sequence[Result]) -> Iterator[str]:
+    yield _row("model", "data and run", "global model")
+    yield "|---" * 3 + "|"
+    for result in results:
+        ours = f"{result.metric_name} {result.figure(result.values[ALL_SITES][OURS])}"
+        yield _row(result.title, result.description, ours)
+
+
+def _origin(results: Sequence[Result]) -> Iterator[str]:
+    commits = " and ".join(dict.fromkeys(f"`{result.commit}`" for result in results))
+    hardware = " and ".join(dict.fromkeys(result.hardware for result in results))
+    yield from (f"Measured at {commits}, on {hardware}:", "", "```sh")
+    yield from (*(result.command for result in results), "```")
 
 
 def _summary(result: Result) -> Iterator[str]:
@@ -166,8 +214,13 @@ def _section(result: Result) -> Iterator[str]:
         yield from (result.description, "")
     yield from (f"![Bars of the {result.caption}](../images/{result.picture.name})", "")
     yield from (f"The table gives the {result.metric_name}.", "", *_by_site(result), "")
-    yield from (f"Measured at commit `{result.commit}`, on {result.hardware}:", "")
-    yield from ("```sh", result.command, "```")
+    beside = [result.published["source"]] if result.published else []
+    if result.baseline:
+        outside = result.figure([result.baseline["value"]])
+        beside.insert(0, f"With the pooled rows, {result.baseline['name']} has {outside}.")
+    if beside:
+        yield from (" ".join(beside), "")
+    yield from _origin([result])
 
 
 def draw(result: Result) -> None:
@@ -175,11 +228,11 @@ def draw(result: Result) -> None:
     from matplotlib.figure import Figure
     from matplotlib.ticker import PercentFormatter
 
-    arms = result.values[ALL_SITES]
+    arms, ours = result.bars, _NAMES[OURS]
     figure = Figure(figsize=(8, 1.1 + 0.36 * len(arms)), dpi=110, layout="constrained")
     axes = figure.subplots()
     for place, (arm, values) in enumerate(arms.items()):
-        colour = {OURS: "#0b6bcb", "pooled": "#5c6570"}.get(arm, "#b4bbc4")
+        colour = "#0b6bcb" if arm.startswith(ours) else "#5c6570" if arm.startswith("pooled") else "#b4bbc4"
         axes.barh(place, statistics.fmean(values), height=0.68, color=colour)
         if len(values) > 1:
             axes.plot(values, [place] * len(values), "o", color="black", markersize=2.5)
@@ -189,9 +242,9 @@ def draw(result: Result) -> None:
             xytext=(7, 0),
             textcoords="offset points",
             va="center",
-            fontweight="bold" if arm == OURS else "normal",
+            fontweight="bold" if arm == ours else "normal",
         )
-    axes.set_yticks(range(len(arms)), [_NAMES.get(arm, arm) for arm in arms])
+    axes.set_yticks(range(len(arms)), [*arms])
     axes.invert_yaxis()
     if result.metric == "accuracy":
         axes.set_xlim(0, 1)
