@@ -1,7 +1,7 @@
 """An exact fit goes on when a member fails in the middle of its sums."""
 
 from sums.withholding import withhold
-from tasks.table.test_exact import LOGISTIC, SIZES, Sites, assert_pooled, fit, patients
+from tasks.table.test_exact import LOGISTIC, SIZES, assert_pooled, fit, patients
 
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.terminal.progress import describe
@@ -22,9 +22,10 @@ def test_a_member_that_alone_has_completed_a_middle_sum_finds_the_others_again(t
 
 def test_one_of_two_dies_in_the_middle_and_the_other_fits_with_a_member_that_has_come_since(tmp_path):
     frame = patients()
-    sites = Sites(tmp_path, frame, LOGISTIC, [{"kind": "join", "sites": ["lima"], "at_s": 70.0}])
-    while not any("newton-0" in event.title for _, event in sites.events["sum-taken"]):
-        sites.copies.run(sites.copies.now_s + 0.05)
-    sites.copies.network.sites["tokyo"].kill()
-    sites.copies.run(250.0)
+    faults = [
+        {"kind": "kill", "sites": ["tokyo"], "at_s": 61.15},  # the two have waited for lima, and begun
+        {"kind": "join", "sites": ["lima"], "at_s": 70.0},
+    ]
+    events = fit(tmp_path, frame, LOGISTIC, faults)
+    assert any("newton-0" in event.title and "tokyo" in event.members for _, event in events["sum-taken"])
     assert_pooled(tmp_path, ["berlin", "lima"], frame[frame["site"] != "tokyo"])
