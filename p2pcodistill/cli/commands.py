@@ -21,14 +21,14 @@ from typing import Any
 
 from p2pcodistill.cli.compare import add_compare
 from p2pcodistill.cli.consortium.arguments import add_consortium
-from p2pcodistill.cli.evaluate import add_evaluate
 from p2pcodistill.cli.frame_arguments import add_frame
 from p2pcodistill.cli.job import add_job
 from p2pcodistill.cli.keygen import add_keygen
+from p2pcodistill.cli.models.evaluate import add_evaluate
+from p2pcodistill.cli.models.own_model import add_own_model
+from p2pcodistill.cli.models.predict import add_predict
 from p2pcodistill.cli.node import add_node
 from p2pcodistill.cli.output import drop_output
-from p2pcodistill.cli.own_model import add_own_model
-from p2pcodistill.cli.predict import add_predict
 from p2pcodistill.cli.privacy import add_privacy
 from p2pcodistill.cli.report import add_report
 from p2pcodistill.cli.simulate import add_simulate

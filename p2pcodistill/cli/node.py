@@ -122,7 +122,7 @@ def _node(options: argparse.Namespace) -> int:
         import asyncio
 
         from p2pcodistill.cli.describe import describing, print_table_one, require_describable
-        from p2pcodistill.cli.evaluate_together import evaluating, print_evaluation, require_evaluable
+        from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
         from p2pcodistill.node import Node
         from p2pcodistill.node.process import RESTARTING
         from p2pcodistill.report.convergence import convergence_in_words
@@ -224,8 +224,8 @@ def _write_job_key(config: NodeConfig, base_folder: Path, path: Path) -> int:
 
 
 def _check_node(options: argparse.Namespace) -> int:
-    from p2pcodistill.cli.check import check_site, require_all, what_must_agree
-    from p2pcodistill.cli.check_peers import try_peers
+    from p2pcodistill.cli.checking.check import check_site, require_all, what_must_agree
+    from p2pcodistill.cli.checking.check_peers import try_peers
     from p2pcodistill.node.plan import SitePlan
 
     table, base_folder, source = _node_table(options)

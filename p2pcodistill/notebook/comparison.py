@@ -14,7 +14,7 @@ from pydantic import BaseModel, ValidationError
 from p2pcodistill.codistill.recommendation import forget
 from p2pcodistill.config.strict import StrictModel, load_toml, parse_model
 from p2pcodistill.data.columns import listed
-from p2pcodistill.data.data_frames import plain
+from p2pcodistill.data.formats.data_frames import plain
 from p2pcodistill.errors import ConfigError, DataError, RunFolderError
 from p2pcodistill.metrics.scores import few_rows_caveat
 from p2pcodistill.notebook.command import run_command

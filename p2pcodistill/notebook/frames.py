@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.config.tasks import entry_in
-from p2pcodistill.data.data_frames import DataFrame, columns_of, write_columns
+from p2pcodistill.data.formats.data_frames import DataFrame, columns_of, write_columns
 from p2pcodistill.errors import DataError
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.data.data_frames import plain
+from p2pcodistill.data.formats.data_frames import plain
 from p2pcodistill.errors import ConfigError
 
 _LISTS_OF_COLUMNS = ("features", "ignored_columns")

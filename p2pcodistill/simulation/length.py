@@ -37,7 +37,7 @@ def _part_of(scenario: ScenarioConfig, site: str, folder: Path) -> tuple[int, in
 
     from p2pcodistill.tasks.base import load_task
     from p2pcodistill.tasks.offers import Offers
-    from p2pcodistill.trainer.length import rows_and_batch
+    from p2pcodistill.trainer.from_sums.length import rows_and_batch
 
     task = task_of_site(scenario, (site,), folder, Path()).located_in(folder)
     config = NodeConfig(name=site, task=task, training=scenario.training, sums=scenario.sums)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 import torch
 import torch.distributed as dist
@@ -45,14 +45,15 @@ from p2pcodistill.telemetry.training_events import (
     TrainingStarted,
 )
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
-from p2pcodistill.trainer.class_counts import pool_class_counts, tell_pooled_counts
-from p2pcodistill.trainer.convergence import Convergence
 from p2pcodistill.trainer.corrected_data import load_fitting
 from p2pcodistill.trainer.ending import Ending
-from p2pcodistill.trainer.head import HeadStart
+from p2pcodistill.trainer.from_sums.class_counts import pool_class_counts, tell_pooled_counts
+from p2pcodistill.trainer.from_sums.convergence import Convergence
+from p2pcodistill.trainer.from_sums.head import HeadStart
+from p2pcodistill.trainer.from_sums.length import choose_length, offer_rows, rows_and_batch
+from p2pcodistill.trainer.kept_weights import kept_state, restore_weights
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.learner import Learner
-from p2pcodistill.trainer.length import choose_length, offer_rows, rows_and_batch
 from p2pcodistill.trainer.meter import Meter
 from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_step
 from p2pcodistill.trainer.private import make_private
@@ -539,7 +540,7 @@ class Training:
         self._refuse_divergence()
         start_s = self._clock()
         shared = {
-            "model": self._kept_state(),
+            "model": kept_state(self._model, keeps_frozen=self._offers.published == "all"),
             "optimizer": self._optimizer.state_dict(),
             "average": None if self._average is None else self._average.state_dict(),
             "duration_s": self._duration_s,
@@ -560,14 +561,6 @@ class Training:
         self._saving_took_s = [*self._saving_took_s[-1:], took_s]
         self.report(TrainingCheckpointed(self._step, took_s))
 
-    def _kept_state(self) -> dict[str, Tensor]:
-        """What a restart needs of the model. Frozen weights that do not travel are loaded again from where they came."""
-        parameters = self._model.named_parameters(remove_duplicate=False)
-        left_out = {name for name, parameter in parameters if not parameter.requires_grad}
-        if self._offers.published == "all":
-            left_out = set()
-        return {name: tensor for name, tensor in self._model.state_dict().items() if name not in left_out}
-
     def _refuse_divergence(self) -> None:
         if self._may_diverge:
             return
@@ -578,19 +571,9 @@ class Training:
                 f"{self._model_path.with_name(CONFIG_FILE)}"
             )
 
-    def _restore_weights(self, saved: Mapping[str, Tensor]) -> None:
-        """Load the weights of a checkpoint, in which frozen ones may be missing."""
-        loaded = self._model.load_state_dict(saved, strict=self._offers.published == "all")
-        trained = {name for name, parameter in self._model.named_parameters() if parameter.requires_grad}
-        if lost := [*loaded.unexpected_keys, *trained.intersection(loaded.missing_keys)]:
-            raise GroupError(
-                f"the training checkpoint does not fit the model, beginning with {lost[0]!r}: install the versions of "
-                "transformers and peft that the run began with, or start a new run"
-            )
-
     def _resume(self, checkpoint: TrainingCheckpoint) -> None:
         self._step = self._saved_step = checkpoint.step
-        self._restore_weights(checkpoint.shared["model"])
+        restore_weights(self._model, checkpoint.shared["model"], keeps_frozen=self._offers.published == "all")
         self._optimizer.load_state_dict(checkpoint.shared["optimizer"])
         self._earlier_s = checkpoint.shared["duration_s"]
         if self._average is not None and checkpoint.shared["average"] is not None:

@@ -22,7 +22,7 @@ from p2pcodistill.strategies.global_model.strategy import GlobalModel
 from p2pcodistill.teachers import outputs
 from p2pcodistill.teachers.bank import TeacherBank
 from p2pcodistill.teachers.losses import distillation_loss
-from p2pcodistill.trainer.loop import Training
+from p2pcodistill.trainer import loop
 
 
 def read(capsys: pytest.CaptureFixture[str]) -> list[dict[str, Any]]:
@@ -69,7 +69,7 @@ def partly_frozen(model: Any, mesh: DeviceMesh) -> nn.Module:
             "distillation_loss",
             lambda *args, **kw: 1.001 * distillation_loss(*args, **kw),
         ),
-        ("reference_loop", Training, "_restore_weights", lambda *_: None),
+        ("reference_loop", loop, "restore_weights", lambda *_, **__: None),
         ("global_model", GlobalModel, "_adopt", lambda *_: None),
         ("process_groups", values, "fully_shard", partly_frozen),
     ],

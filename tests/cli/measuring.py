@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pcodistill.cli import check_peers
+from p2pcodistill.cli.checking import check_peers
 
 _LONGEST_TICK_S = 0.005
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2pcodistill.cli.check import require_all
+from p2pcodistill.cli.checking.check import require_all
 from p2pcodistill.errors import AddressError, ConfigError
 from p2pcodistill.identity import Identity
 

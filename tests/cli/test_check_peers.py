@@ -15,8 +15,8 @@ import pytest
 from cli.measuring import measure_briefly
 from ports import free_ports
 
-from p2pcodistill.cli import check_peers as peer_check
-from p2pcodistill.cli.check_peers import PeerCheck, Stage, try_peers
+from p2pcodistill.cli.checking import check_peers as peer_check
+from p2pcodistill.cli.checking.check_peers import PeerCheck, Stage, try_peers
 from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.gossip.codec import encode_message
 from p2pcodistill.gossip.membership import Membership

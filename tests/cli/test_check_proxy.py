@@ -13,8 +13,8 @@ from integration.conftest import free_ports
 from patience import GENEROUS_S
 from transport.proxies import PASSWORD, USER, SmallProxy
 
-from p2pcodistill.cli import check_peers
-from p2pcodistill.cli.check_peers import PeerCheck, PeerFindings, Stage, try_peers
+from p2pcodistill.cli.checking import check_peers
+from p2pcodistill.cli.checking.check_peers import PeerCheck, PeerFindings, Stage, try_peers
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.identity import Identity

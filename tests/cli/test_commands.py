@@ -242,7 +242,7 @@ def test_a_run_that_is_all_burn_in_is_told_so_at_once_and_may_start(folder, caps
 def test_a_check_says_what_it_loads_before_it_does(folder, capsys, monkeypatch):
     told = []
     monkeypatch.setattr(
-        "p2pcodistill.cli.check._check_workers",
+        "p2pcodistill.cli.checking.check._check_workers",
         lambda *_, **__: told.append(capsys.readouterr().out) or ([], ""),
     )
     monkeypatch.setattr("p2pcodistill.tasks.preflight.require_data", lambda *_, **__: None)

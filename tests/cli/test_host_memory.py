@@ -7,8 +7,8 @@ from typing import Any
 import psutil
 import pytest
 
-from p2pcodistill.cli import host_memory
-from p2pcodistill.cli.host_memory import ModelSize, needed_bytes, require_memory
+from p2pcodistill.cli.checking import host_memory
+from p2pcodistill.cli.checking.host_memory import ModelSize, needed_bytes, require_memory
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError

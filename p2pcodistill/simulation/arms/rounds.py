@@ -14,7 +14,7 @@ from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.weights import put, weights_of
 from p2pcodistill.sums.head import Rows
 from p2pcodistill.sums.summing import Sums, SumSetup
-from p2pcodistill.trainer.head import HeadStart, rows_of
+from p2pcodistill.trainer.from_sums.head import HeadStart, rows_of
 
 
 def start_learners(arm: ArmRun) -> list[Learner]:

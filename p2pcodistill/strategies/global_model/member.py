@@ -21,12 +21,13 @@ from p2pcodistill.strategies.global_model.absence import Separations
 from p2pcodistill.strategies.global_model.arrivals import Arrivals, OtherStartError
 from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note, are_finite
 from p2pcodistill.strategies.global_model.contribution_sum import ContributionSum, digest_of
+from p2pcodistill.strategies.global_model.guards.soundness import MAX_UNVETTED_RATIO, progress_limit
+from p2pcodistill.strategies.global_model.guards.vetting import Vetting
 from p2pcodistill.strategies.global_model.history import MAX_BRANCHES, Branch
 from p2pcodistill.strategies.global_model.history import Roster as Roster
 from p2pcodistill.strategies.global_model.pace import Waiting, leads
 from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
 from p2pcodistill.strategies.global_model.shares import Shares, importance_of
-from p2pcodistill.strategies.global_model.soundness import MAX_UNVETTED_RATIO, progress_limit
 from p2pcodistill.strategies.global_model.vectors import (
     Amounts,
     StochasticRounding,
@@ -35,7 +36,6 @@ from p2pcodistill.strategies.global_model.vectors import (
     pieces,
     rms,
 )
-from p2pcodistill.strategies.global_model.vetting import Vetting
 from p2pcodistill.telemetry.training_events import (
     ContributionLeftOut,
     TeacherRefused,

@@ -20,16 +20,16 @@ from p2pcodistill.strategies.global_model.background import Background, backgrou
 from p2pcodistill.strategies.global_model.contribution import Layout, Note
 from p2pcodistill.strategies.global_model.correction import Correction
 from p2pcodistill.strategies.global_model.ending import Ending, Result
-from p2pcodistill.strategies.global_model.frozen_teacher import FrozenTeacher
-from p2pcodistill.strategies.global_model.harm import find_harmful, suspects_of
+from p2pcodistill.strategies.global_model.guards.harm import find_harmful, suspects_of
 from p2pcodistill.strategies.global_model.history import History, Roster
 from p2pcodistill.strategies.global_model.lead import Lead, Orders
-from p2pcodistill.strategies.global_model.local_training import LocalTraining as LocalTraining
-from p2pcodistill.strategies.global_model.local_training import counts_of, steps_of, weight_of
 from p2pcodistill.strategies.global_model.member import Member, Origin
 from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
 from p2pcodistill.strategies.global_model.shares import class_rarities
-from p2pcodistill.strategies.global_model.weights import Weights, forget_moments
+from p2pcodistill.strategies.global_model.training.frozen_teacher import FrozenTeacher
+from p2pcodistill.strategies.global_model.training.local_training import LocalTraining as LocalTraining
+from p2pcodistill.strategies.global_model.training.local_training import counts_of, steps_of, weight_of
+from p2pcodistill.strategies.global_model.training.weights import Weights, forget_moments
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.training_events import GlobalModelJoined, WorkerWarned
 

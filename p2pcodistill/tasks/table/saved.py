@@ -20,7 +20,7 @@ from p2pcodistill.config.strict import parse_model
 from p2pcodistill.config.table_format import simplified
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.data.batches import row_batches
-from p2pcodistill.data.data_frames import columns_of
+from p2pcodistill.data.formats.data_frames import columns_of
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.classification import score_classes
 from p2pcodistill.metrics.intervals import Array

@@ -25,8 +25,8 @@ from p2pcodistill.errors import (
 )
 from p2pcodistill.strategies.global_model.arrivals import Arrivals
 from p2pcodistill.strategies.global_model.contribution import Contribution
-from p2pcodistill.strategies.global_model.harm import without_absent_classes
-from p2pcodistill.strategies.global_model.vetting import REPAIR_WAIT_S
+from p2pcodistill.strategies.global_model.guards.harm import without_absent_classes
+from p2pcodistill.strategies.global_model.guards.vetting import REPAIR_WAIT_S
 from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.training_events import (
     ContributionLeftOut,

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from p2pcodistill.strategies.global_model.contribution import Layout
-from p2pcodistill.strategies.global_model.weights import Weights
+from p2pcodistill.strategies.global_model.training.weights import Weights
 from p2pcodistill.teachers.part import ModelPart, Published
 
 

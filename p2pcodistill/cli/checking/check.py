@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.cli.host_memory import ModelSize, needed_bytes, require_memory
+from p2pcodistill.cli.checking.host_memory import ModelSize, needed_bytes, require_memory
 from p2pcodistill.config.site import NodeConfig, PeerConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import parse_or_list
 from p2pcodistill.config.tasks.common_keys import pretrained_of

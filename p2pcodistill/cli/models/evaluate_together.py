@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.cli.evaluate import aligned, name_of
+from p2pcodistill.cli.models.evaluate import aligned, name_of
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.sums import EVALUATE_VARIABLE, EVALUATION_FILE
 from p2pcodistill.errors import ConfigError, DataError, escaped

@@ -12,8 +12,8 @@ from p2pcodistill.errors import OtherColumnsError, RefusedError, SchemaMismatchE
 from p2pcodistill.strategies.global_model.arrivals import OtherStartError
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note
 from p2pcodistill.strategies.global_model.contribution_sum import ContributionSum
+from p2pcodistill.strategies.global_model.guards.soundness import size_limit
 from p2pcodistill.strategies.global_model.history import Roster, agreed_without, name_of, num_lacking
-from p2pcodistill.strategies.global_model.soundness import size_limit
 from p2pcodistill.strategies.global_model.vectors import pieces, rms
 
 REPAIR_WAIT_S = 30.0

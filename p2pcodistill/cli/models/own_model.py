@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pcodistill.cli.model_and_data import data_of, tell_of_local_base
+from p2pcodistill.cli.models.model_and_data import data_of, tell_of_local_base
 from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.errors import ConfigError, escaped
 

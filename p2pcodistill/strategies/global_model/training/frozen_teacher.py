@@ -10,7 +10,7 @@ from torch import Tensor
 from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.strategies.base import Batch, Context
 from p2pcodistill.strategies.global_model.contribution import Layout
-from p2pcodistill.strategies.global_model.weights import Weights
+from p2pcodistill.strategies.global_model.training.weights import Weights
 from p2pcodistill.teachers.bank import State
 
 

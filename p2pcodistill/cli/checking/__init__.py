@@ -1,0 +1,1 @@
+"""What `node --check` tries before a run."""

@@ -1,0 +1,1 @@
+"""What keeps a diverged or harmful contribution out of the global model."""
