@@ -201,6 +201,8 @@ def decode_link_message(data: bytes) -> RankMessage | NodeMessage:
         if len(data) > MAX_LINK_MESSAGE_BYTES:
             raise ValueError("too long")
         index, *fields = msgpack.unpackb(data)
+        if index < 0:
+            raise ValueError("unknown type")
         cls = _TYPES[index]
         if cls is Welcome:
             offers, known, revoked = fields

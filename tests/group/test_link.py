@@ -94,6 +94,11 @@ def test_arbitrary_bytes_are_refused_or_a_message(data):
         assert "link message" in str(error)
 
 
+def test_a_negative_type_does_not_count_from_the_end():
+    with pytest.raises(MalformedError, match="link message"):
+        decode_link_message(msgpack.packb([-1]))
+
+
 @given(st.recursive(st.none() | st.integers(-9, 9) | st.text(max_size=5), lambda x: st.lists(x, max_size=4)))
 def test_arbitrary_structures_are_refused_or_a_message(value):
     try:

@@ -49,7 +49,8 @@ async def test_a_job_and_a_script_sum_although_a_node_is_killed(sites, monkeypat
         assert json.loads((sites.folder / f"{name}.json").read_text()) == [9, 2.0, 2.0]
     assert [taken["members"] for taken in tokyo.all("sum-taken")] == [["berlin", "tokyo"]] * 3
     assert (
-        "waits for tokyo to add to the sum 'count', as too few" in (sites.folder / "berlin.log").read_text()
+        "waits for tokyo to add to the sum 'count', without a limit"
+        in (sites.folder / "berlin.log").read_text()
     )
 
 

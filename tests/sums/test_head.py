@@ -179,7 +179,8 @@ def test_sites_that_lack_classes_are_killed_or_come_late_end_with_one_model(tmp_
     )
     copies.run()
     taken = [event for event in events if isinstance(event, SumTaken) and event.title.startswith("head")]
-    assert {tuple(event.members) for event in taken} == {("a", "b")}
+    # Nobody adds to the sum that confirms the head.
+    assert {tuple(event.members) for event in taken if "confirmed" not in event.title} == {("a", "b")}
     assert (
         len({(tmp_path / name / "model" / "adapter_model.safetensors").read_bytes() for name in specs}) == 1
     )

@@ -67,6 +67,7 @@ def _has_other_data(spec: GroupSpec) -> bool:
         noted_scope, _, noted = path.read_text(encoding="ascii", errors="replace").partition(" ")
         if noted_scope == scope:
             return noted != digest
+    path.parent.mkdir(parents=True, exist_ok=True)
     write_durably(path, f"{scope} {digest}".encode())
     return False
 
