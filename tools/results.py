@@ -50,6 +50,8 @@ _NAMES = {
     "importance": "the same with importance instead",
     "both": "the same with both",
 }
+_FIRST = ("banking77_minilm", "banking77_eight")
+"""The results with the defaults and a usual model come before the others."""
 _USUAL_ARMS = ("alone", "fedavg", OURS, "pooled")
 
 
@@ -114,6 +116,7 @@ class Result:
 def stored(folder: str = "") -> dict[str, Result]:
     """The comparisons in `simulations/results/`, or in a folder of it, by name."""
     files = sorted((ROOT / "simulations/results" / folder).glob("*.json"))
+    files.sort(key=lambda file: _FIRST.index(file.stem) if file.stem in _FIRST else len(_FIRST))
     return {file.stem: Result(file.stem, **json.loads(file.read_text(encoding="utf-8"))) for file in files}
 
 
@@ -174,11 +177,12 @@ def _columns(results: Sequence[Result]) -> Iterator[str]:
 
 
 def _rows(results: Sequence[Result]) -> Iterator[str]:
-    yield _row("model", "data and run", "global model")
-    yield "|---" * 3 + "|"
+    yield _row("model", "data and run", "global model", "outside baseline")
+    yield "|---" * 4 + "|"
     for result in results:
         ours = f"{result.metric_name} {result.figure(result.values[ALL_SITES][OURS])}"
-        yield _row(result.title, result.description, ours)
+        outside = f"{result.figure([result.baseline['value']])} ({result.baseline['name']})"
+        yield _row(result.title, result.description, ours, outside)
 
 
 def _origin(results: Sequence[Result]) -> Iterator[str]:
