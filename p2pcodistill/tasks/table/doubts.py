@@ -196,9 +196,16 @@ def _gap_code(counts: Counter[float]) -> float | None:
             ) or code < 3 * low < -20
         else:
             is_odd = len(rest) >= 4 * _MIN_DISTINCT and low > statistics.median(rest) / 4 > 0
+            is_odd = is_odd and _lower_fence([number for number in counts.elements() if number]) > 0
         if is_odd:
             return code
     return None
+
+
+def _lower_fence(numbers: Sequence[float]) -> float:
+    """Tukey's: what lies below it is an outlier."""
+    lower, _, upper = statistics.quantiles(numbers)
+    return lower - 1.5 * (upper - lower)
 
 
 def _has_two_scales(numbers: Sequence[float]) -> bool:

@@ -87,6 +87,8 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
         (lambda f: f["procedure"], "leading zeros"),
         (lambda f: np.resize([10115, 80331, 50667], len(f)), "seems to have codes"),
         (lambda f: every_tenth(f["ef"], 999), "is 999 in 30 row(s)"),
+        (lambda f: every_tenth(f["ef"], 0), "is 0 in 30 row(s)"),
+        (lambda f: every_tenth(f["crp"] + 0.5, 0), None),  # 0 is within the spread of the others
         (lambda f: every_tenth(f["crp"], -9), "is -9 in 30 row(s)"),
         (lambda f: every_tenth(f["ef"], f["ef"] / 100), "the same unit"),
         (lambda f: np.resize(["m", "male", "female"], len(f)), "are kept apart"),
