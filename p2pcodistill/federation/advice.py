@@ -104,8 +104,11 @@ class Advice:
             against = " and ".join(f"{self.loss_of(model)} for the {self.name_of(model)}" for model in others)
             told += f": its {self.loss_name} {self.rows} is {self.loss_of(chosen)}"
             told += f", against {against}." if others else "."
-            if any((other := compared.losses[model]) is not None and other < loss for model in others):
-                told += f" The difference is within chance, and the {self.name_of(chosen)} is usually the better choice."
+            if better := [of for of in others if (other := compared.losses[of]) is not None and other < loss]:
+                told += (
+                    f" The lower loss of the {' and the '.join(map(self.name_of, better))} is within chance,"
+                )
+                told += f" and the {self.name_of(chosen)} is usually the better choice."
         if chosen != "global" and self.has_global_model:
             told += " For data of other sites, use the global model."
         if self.is_private and "own" in compared.losses:

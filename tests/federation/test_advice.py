@@ -106,3 +106,12 @@ def test_the_advice_tells_close_losses_apart_and_warns_a_private_site() -> None:
     assert "on only 12 validation rows is 0.43214, against 0.43208 for the global model" in told
     assert "within chance, and the own model is usually the better choice" in told
     assert "must not leave the site" in told
+
+
+def test_the_advice_names_the_model_whose_lower_loss_it_passes_over() -> None:
+    def told(**losses: float) -> str:
+        return Advice(replace(COMPARED, losses={"own": 0.19, "global": 0.16} | losses)).in_words
+
+    assert "The lower loss of the global model is within chance" in told(lone=0.21)
+    assert "The lower loss of the global model and the lone model is within chance" in told(lone=0.18)
+    assert "within chance" not in told(own=0.15, lone=0.21)
