@@ -114,7 +114,7 @@ class ImagesTask:
         size = f"the model sees {images.format.width} x {images.format.height} pixels"
         passes = f"{steps_in_words(training)} read each image {num_passes:.1f} times"
         base = describe_base(name, self._config.revision)
-        self.description_lines = (summarise(images), f"{size}; {passes}", base)
+        self.description_lines = (summarise(images), f"{size}; {passes}" if num_passes else size, base)
         self.published, self.save_folder = "trained", preprocessing.save
         return images
 

@@ -100,7 +100,7 @@ class TextClassificationTask:
             f"{steps_in_words(spec.training)} read each text {num_read / len(self._data.train):.1f} times"
         )
         base = describe_base(spec.task.pretrained, spec.task.revision)
-        self.description_lines = (*self._data.description, passes, base)
+        self.description_lines = (*self._data.description, *([passes] if num_read else []), base)
 
     def make_model(self, config: TextClassificationConfig | None = None) -> nn.Module:
         """The pretrained model on the task's device. Its new head is initialised from torch's random state; see

@@ -178,6 +178,11 @@ def test_what_the_user_should_know_is_told(notes: Path) -> None:
     assert TINY in base and "licence" in base
 
 
+def test_no_passes_are_told_without_steps(notes: Path) -> None:
+    lines = make_task(configure(notes, training={"num_steps": 0})).description_lines
+    assert lines and not any("steps read" in line for line in lines)
+
+
 def test_copies_of_a_text_are_on_one_side(tmp_path: Path) -> None:
     path = write(tmp_path / "copies.csv", [*TEXTS, *TEXTS, *TEXTS])
     train, held_out, _ = split_texts(configure(path).task)
