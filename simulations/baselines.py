@@ -3,8 +3,9 @@
     python -m simulations.baselines runs/compare-20260101-120000
 
 The folder is one that `p2pcodistill compare` has left for a classifier, entities or chats. The baseline is a logistic
-regression of scikit-learn, whose features and penalty are chosen on the validation rows; for chats, it is TRL's
-SFTTrainer. The line that is printed is the `baseline` of a file in `simulations/results/`.
+regression of scikit-learn, whose features and penalty are chosen on the validation rows, or for a table by cross-validation.
+Texts have TF-IDF or the embeddings of the frozen model as features. For chats, it is TRL's SFTTrainer.
+The line that is printed is the `baseline` of a file in `simulations/results/`.
 """
 
 from __future__ import annotations
@@ -16,13 +17,14 @@ import tomllib
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 from sklearn.feature_extraction import DictVectorizer
 from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression
+from sklearn.model_selection import GridSearchCV
 from sklearn.pipeline import make_pipeline, make_union
 from sklearn.preprocessing import StandardScaler
 
@@ -45,6 +47,13 @@ class Pooled:
     @property
     def task(self) -> dict[str, Any]:
         return dict(self.scenario["task"])
+
+
+class Scores(NamedTuple):
+    """Of one model."""
+
+    validation: float
+    test: float
 
 
 def read(folder: Path) -> Pooled:
@@ -84,8 +93,8 @@ def _best_regression(
     examples: Callable[[list[Row]], Examples],
     featurisers: Iterable[Any],
     score: Callable[[Sequence[str], Sequence[str]], float] = accuracy,
-) -> float:
-    """The test score of the logistic regression that is best on the validation rows."""
+) -> Scores:
+    """The scores of the logistic regression that is best on the validation rows."""
     train, validation, test = map(examples, (pooled.train, pooled.validation, pooled.test))
     tried = []
     for featuriser in featurisers:
@@ -94,7 +103,8 @@ def _best_regression(
             model = LogisticRegression(C=inverse_penalty, max_iter=1000).fit(features, train[1])
             predict = make_pipeline(featuriser, model).predict
             tried.append((score(validation[1], predict(validation[0])), predict))
-    return score(test[1], max(tried, key=lambda each: each[0])[1](test[0]))
+    best, predict = max(tried, key=lambda each: each[0])
+    return Scores(best, score(test[1], predict(test[0])))
 
 
 def _labels(pooled: Pooled, rows: list[Row]) -> list[str]:
@@ -107,7 +117,34 @@ def _texts(pooled: Pooled) -> tuple[str, float]:
 
     words, letters = {"sublinear_tf": True}, {"analyzer": "char_wb", "ngram_range": (2, 4), "min_df": 2}
     both = make_union(TfidfVectorizer(**words), TfidfVectorizer(**words, **letters))
-    return "scikit-learn on TF-IDF", _best_regression(pooled, examples, [TfidfVectorizer(**words), both])
+    tried = {"TF-IDF": _best_regression(pooled, examples, [TfidfVectorizer(**words), both])}
+    if pretrained := pooled.task.get("pretrained"):
+
+        def embedded(rows: list[Row]) -> Examples:
+            texts, labels = examples(rows)
+            return _embeddings(pretrained, texts), labels
+
+        tried["the frozen network"] = _best_regression(pooled, embedded, [StandardScaler()])
+    features = max(tried, key=lambda name: tried[name].validation)
+    return f"scikit-learn on {features}", tried[features].test
+
+
+def _embeddings(pretrained: str, texts: list[str]) -> Any:
+    """For each text, the mean over its tokens of the model's last layer."""
+    import torch
+    import transformers
+
+    network = transformers.AutoModel.from_pretrained(pretrained)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(pretrained)
+    means = np.empty((len(texts), network.config.hidden_size), np.float32)
+    by_length = np.argsort([*map(len, texts)])  # so that batches need little padding
+    for places in np.array_split(by_length, len(texts) // 64 + 1):
+        batch = [texts[place] for place in places]
+        inputs = tokenizer(batch, padding=True, truncation=True, max_length=128, return_tensors="pt")
+        mask = inputs["attention_mask"].unsqueeze(-1)
+        with torch.no_grad():
+            means[places] = ((network(**inputs).last_hidden_state * mask).sum(1) / mask.sum(1)).numpy()
+    return means
 
 
 def _table(pooled: Pooled) -> tuple[str, float]:
@@ -122,8 +159,14 @@ def _table(pooled: Pooled) -> tuple[str, float]:
         cells = [{name: value(cell) for name, cell in row.items() if name != label} for row in rows]
         return cells, _labels(pooled, rows)
 
-    featuriser = make_pipeline(DictVectorizer(sparse=False), SimpleImputer(), StandardScaler())
-    return "scikit-learn on the columns", _best_regression(pooled, examples, [featuriser])
+    # A table's validation rows are often too few to tell penalties apart.
+    penalties = {"logisticregression__C": _INVERSE_PENALTIES}
+    steps = DictVectorizer(sparse=False), SimpleImputer(), StandardScaler(), LogisticRegression(max_iter=1000)
+    model = GridSearchCV(make_pipeline(*steps), penalties, scoring="neg_log_loss")
+    cells, labels = examples(pooled.test)
+    return "scikit-learn on the columns", model.fit(*examples(pooled.train)).best_estimator_.score(
+        cells, labels
+    )
 
 
 def _entities(pooled: Pooled) -> tuple[str, float]:
@@ -137,7 +180,9 @@ def _entities(pooled: Pooled) -> tuple[str, float]:
         windows = [features(row["tokens"], place) for row in rows for place in range(len(row["tokens"]))]
         return windows, [tag for row in rows for tag in row["tags"]]
 
-    return "scikit-learn on five words", _best_regression(pooled, examples, [DictVectorizer()], entity_f1)
+    return "scikit-learn on five words", _best_regression(
+        pooled, examples, [DictVectorizer()], entity_f1
+    ).test
 
 
 def _pictures(pooled: Pooled) -> tuple[str, float]:
@@ -160,7 +205,7 @@ def _pictures(pooled: Pooled) -> tuple[str, float]:
         outputs = torch.cat([network(batch).pooler_output.flatten(1) for batch in scaled])
         return outputs.numpy(), _labels(pooled, rows)
 
-    return "scikit-learn on the frozen network", _best_regression(pooled, examples, [StandardScaler()])
+    return "scikit-learn on the frozen network", _best_regression(pooled, examples, [StandardScaler()]).test
 
 
 def _chats(pooled: Pooled) -> tuple[str, float]:

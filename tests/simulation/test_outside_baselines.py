@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import tiny_models
 
 from simulations.baselines import baseline, entity_f1
 
@@ -55,3 +56,16 @@ def test_an_entity_only_counts_if_it_is_whole() -> None:
     assert entity_f1(true, true) == 1
     assert entity_f1(true, ["B-a", "O", "O", "B-b", "B-b"]) == pytest.approx(2 / 3)
     assert entity_f1(true, ["B-a", "I-a", "O", "B-b", "I-b"]) == pytest.approx(0.4)
+
+
+def test_texts_get_the_frozen_network_if_it_does_better(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def row(label: int) -> dict[str, Any]:  # the same words, so TF-IDF cannot tell them apart
+        return {"text": ("dog bites man", "man bites dog")[label], "label": label}
+
+    monkeypatch.setitem(ROWS, "text-classification", row)
+    folder = leave_comparison(tmp_path, "text-classification", [row(1), row(0), row(0)])
+    with (folder / "scenario.toml").open("a") as file:
+        file.write(f'pretrained = "{tiny_models.save_encoder(tmp_path / "encoder")}"\n')
+    assert baseline(folder) == {"name": "scikit-learn on the frozen network", "value": 1}

@@ -22,7 +22,7 @@ from p2pcodistill.checkpoint.cores import usable_cores
 MAX_THREADS = 8
 """Between two calls of a library, a job holds the GIL, which training needs too."""
 ELEMENTS_PER_THREAD = 40_000_000
-"""Each thread needs up to 20 MB, which should be little beside the model. One is done with this many within a second."""
+"""Each thread needs up to 30 MB, which should be little beside the model. One is done with this many within a second."""
 _BATCH_ELEMENTS = 1 << 21  # smaller jobs are handed out together
 _ROUND_S = 0.05  # many time slices of a scheduler
 _MIN_CORE_SHARE = 0.75
