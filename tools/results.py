@@ -155,6 +155,7 @@ def _overview(results: Iterable[Result]) -> Iterator[str]:
         arms = result.values[ALL_SITES]
         if OURS in arms:
             anchor = re.sub(r"[^\w -]", "", result.title.lower()).replace(" ", "-")
+            arms = {"fedavg": arms.get("flower", [])} | arms
             figures = (result.figure(arms.get(arm)) for arm in _USUAL_ARMS)
             outside = result.figure([result.baseline["value"]]) if result.baseline else ""
             published = result.published.get("figure", "")
