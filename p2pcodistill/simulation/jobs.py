@@ -105,7 +105,7 @@ def _cost(scenario: ScenarioConfig, arm: ArmConfig) -> float:
     if scenario.synthetic is not None:  # nothing is trained, and all jobs are alike
         return 1.0
     names = scenario.sites_of(arm)
-    num_steps = scenario.of_arm(arm).training.num_steps
+    num_steps = max(1, scenario.of_arm(arm).training.num_steps)  # a run without steps takes time, too
     match arm.kind:
         case "codistilled" | "global-model":
             topology = build_topology(arm.topology or scenario.topology, names)

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import tiny_models
 
 from p2pcodistill.cli import main
 from p2pcodistill.config.site import NodeConfig
@@ -218,3 +219,25 @@ def test_an_exact_fit_is_shown_by_its_log_loss_with_one_note_on_a_column_and_no_
     for untrue in ("at this site", "not reached", "times as long", "all steps"):
         assert untrue not in told.getvalue()
     assert "never reached" not in next(tmp_path.glob("runs/compare-*/latest/report.html")).read_text()
+
+
+def test_without_a_step_the_global_model_is_the_pooled_one_and_fedavg_is_refused(
+    tmp_path: Path, in_process: Callable[..., int]
+) -> None:
+    texts, file = tmp_path / "texts.csv", tmp_path / "task.toml"
+    texts.write_text("text,label\n" + "".join(f"{'ab'[n % 2] * 4} {n},{'ab'[n % 2]}\n" for n in range(300)))
+    encoder = tiny_models.save_encoder(tmp_path / "encoder")
+    file.write_text(
+        f'[task]\nname = "text-classification"\npretrained = "{encoder}"\nclasses = ["a", "b"]\n'
+        "[training]\nnum_steps = 0\n[sums]\n"
+    )
+    comparison = Comparison(file, [texts], Dealing(sizes=(200, 100)))
+    assert in_process(compare, comparison, run_root=tmp_path / "runs", stream=io.StringIO()) == 0
+    results = json.loads(next(tmp_path.glob("runs/compare-*/comparison.json")).read_text())
+    accuracies, losses = results["values"]["all sites"], results["log_losses"]["all sites"]
+    assert "fedavg" not in accuracies and accuracies["global-model"][0] > 0.9
+    assert losses["global-model"] == pytest.approx(losses["pooled"], abs=1e-3)
+
+    file.write_text(file.read_text() + '[[arms]]\nname = "average"\nkind = "fedavg"\n')
+    with pytest.raises(UserError, match="'average' only learns by steps"):
+        compare(comparison, run_root=tmp_path / "refused", stream=io.StringIO())

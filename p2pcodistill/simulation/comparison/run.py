@@ -157,6 +157,7 @@ def _scenario(
     training = rarely | {key: value for key, value in tables.get("training", {}).items() if key != "seed"}
     # The baselines exchange as often as the global model, whose default may be another.
     interval = {"exchange_interval_steps": config.codistillation.exchange_interval_steps}
+    can_average = num_steps > 0 and not config.task.exact_keys  # some regressions cannot be trained by steps
     return tables | {
         "name": "arms",
         "mode": "virtual",
@@ -171,8 +172,7 @@ def _scenario(
         "codistillation": tables.get("codistillation", {}) | interval,
         "arms": [
             {"name": "alone", "kind": "alone"},
-            # It trains by steps, which some regressions cannot.
-            *[{"name": "fedavg", "kind": "fedavg", "weighting": "size"}] * (not config.task.exact_keys),
+            *[{"name": "fedavg", "kind": "fedavg", "weighting": "size"}] * can_average,
             {"name": "global-model", "kind": "global-model"},
             # It reads as many rows as all sites together.
             {

@@ -225,6 +225,10 @@ class ScenarioConfig(StrictModel):
             raise ConfigError(
                 f"the arm {arm.name!r}: training.num_steps = 0 is for a head from sums: raise it, or add the table [sums]"
             )
+        if not num_steps and arm.of_kind.module is not None:
+            raise ConfigError(
+                f"the arm {arm.name!r} only learns by steps: raise its training.num_steps, or remove the arm"
+            )
         for fault in run.faults if self.synthetic is None else ():
             if fault.at_step is not None and fault.at_step > num_steps and not run.training.num_passes:
                 raise ConfigError(
