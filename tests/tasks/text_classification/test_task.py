@@ -179,7 +179,9 @@ def test_what_the_user_should_know_is_told(notes: Path) -> None:
 
 
 def test_no_passes_are_told_without_steps(notes: Path) -> None:
-    lines = make_task(configure(notes, training={"num_steps": 0})).description_lines
+    task = {"name": "text-classification", "pretrained": TINY, "data": [notes], "classes": CLASSES}
+    site = {"name": "berlin", "task": task, "training": {"num_steps": 0}, "sums": {}}
+    lines = make_task(parse_model(NodeConfig, site, source="site.toml")).description_lines
     assert lines and not any("steps read" in line for line in lines)
 
 
