@@ -294,9 +294,14 @@ class SiteHistory:
         return self.exchange_s / self.duration_s if self.exchange_s > 0 and self.duration_s > 0 else None
 
     @property
+    def has_steps(self) -> bool:
+        """False if the model comes from sums alone: an exact fit, or a run that has finished without a step."""
+        return not self.state.is_exact and not (self.finished and self.num_steps == 0)
+
+    @property
     def steps_per_s(self) -> float | None:
         """Mean speed of training."""
-        return self.num_measured_steps / self.duration_s if self.duration_s > 0 else None
+        return self.num_measured_steps / self.duration_s if self.has_steps and self.duration_s > 0 else None
 
 
 def _put(curve: list[tuple[int, Value]], step: int, value: Value) -> None:

@@ -33,9 +33,7 @@ def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
     found += convergence_of_arms(arms, is_simulated=summary["is_compared"])
     with_baseline = [of["seed"] for of in summary["by_seed"] if of["final_val_loss"]["alone"] is not None]
     for arm in summary["arms"]:
-        has_baseline = (
-            arm["kind"] == "codistilled" and arm["seed"] in with_baseline and not summary["is_exact"]
-        )
+        has_baseline = arm["kind"] == "codistilled" and arm["seed"] in with_baseline and summary["has_steps"]
         for site, values in arm["sites"].items() if has_baseline else ():
             if values["finished"] and values["steps_to_baseline_loss_ratio"] is None:
                 name = f"{site} ({arm['name']}{of_seed(arm['seed'], summary)})"

@@ -91,7 +91,9 @@ def summarise(
     In detail:
 
     - `has_global_model`: whether the compared arm of the kind `codistilled` trains one.
-    - `is_exact`: whether a compared arm is an exact fit. Figures of steps and their time are then None.
+    - `is_exact`: whether a compared arm is an exact fit.
+    - `has_steps`: whether all compared arms train by steps, and not by sums alone. If not, figures of steps and their
+      time are None.
     - `compared_arms`: per kind, the name of the arm that these figures are of.
     - `by_seed`: the same figures for each seed. `over_seeds`: mean and half the range of each figure over the seeds; None
       with one seed.
@@ -109,6 +111,7 @@ def summarise(
         "has_gap": has_gap,
         "has_global_model": any(arm.has_global_model for arm in first),
         "is_exact": any(history.state.is_exact for arm in first for history in arm.sites.values()),
+        "has_steps": all(history.has_steps for arm in first for history in arm.sites.values()),
         "compared_arms": {kind: name for kind, name in chosen.items() if kind in KINDS},
     }
     summary |= _compare(first, has_gap=has_gap)
@@ -210,9 +213,7 @@ def _mean_final_metric(arms: Iterable[ArmResult], kind: Kind, name: str) -> floa
 
 def _mean_seconds(arms: Iterable[ArmResult], kind: Kind) -> float | None:
     histories = [history for arm in arms if arm.kind == kind for history in arm.sites.values()]
-    return _mean(
-        [h.duration_s or None if h.reached_end and not h.state.is_exact else None for h in histories]
-    )
+    return _mean([h.duration_s or None if h.reached_end and h.has_steps else None for h in histories])
 
 
 def _baseline_curve(arms: Iterable[ArmResult]) -> list[Point]:
@@ -222,7 +223,7 @@ def _baseline_curve(arms: Iterable[ArmResult]) -> list[Point]:
 
 
 def _steps_ratio(histories: Sequence[SiteHistory], baseline: Sequence[Point]) -> float | None:
-    has_steps = not any(history.state.is_exact for history in histories)
+    has_steps = all(history.has_steps for history in histories)
     return steps_ratio(mean_curve(histories), baseline) if baseline and has_steps else None
 
 
@@ -270,7 +271,7 @@ def _arm_summary(arm: ArmResult, compared: Sequence[ArmResult]) -> dict[str, Any
                 "is_evaluated": bool(history.evaluations),
                 "num_node_starts": history.num_node_starts,
                 "num_group_starts": history.num_group_starts,
-                "steps_per_s": None if history.state.is_exact else history.steps_per_s,
+                "steps_per_s": history.steps_per_s,
                 "duration_s": history.duration_s,
                 "data_passes": _finite(history.final_metrics.get("data_passes")),
                 "metrics": {name: _finite(value) for name, value in history.final_metrics.items()},

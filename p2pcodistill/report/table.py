@@ -61,7 +61,7 @@ def _details(summary: Summary, *, with_time: bool) -> list[str]:
     if summary["steps_to_baseline_loss_ratio"] is not None:
         steps = _with_spread(summary, "steps_to_baseline_loss_ratio", 1, 2)
         sentences.append(f"The lone sites' best loss is reached after {steps} of their steps.")
-    elif losses["codistilled"] is not None and losses["alone"] is not None and not summary.get("is_exact"):
+    elif losses["codistilled"] is not None and losses["alone"] is not None and summary["has_steps"]:
         under = " under every seed" if len(summary["by_seed"]) > 1 else ""
         sentences.append(f"The lone sites' best loss is not reached{under}.")
     if with_time and summary["seconds_ratio_vs_alone"] is not None:
@@ -116,8 +116,12 @@ def _gap_sentence(summary: Summary) -> str:
     if summary["gap_closed_ratio"] < 0:
         return f"{method.capitalize()} was worse than being alone."
     gap = _with_spread(summary, "gap_closed_ratio", 100, 0)
-    of_what = " in loss" if summary["final_metric"]["codistilled"] is not None else ""
-    told = f"{method.capitalize()} gains {gap}% as much{of_what} over lone sites as pooling the data does."
+    losses = summary["final_val_loss"]
+    by_pooling, by_method = (losses["alone"] - losses[kind] for kind in ("pooled", "codistilled"))
+    told = (
+        f"Pooling the data lowers the lone sites' loss by {by_pooling:.3f}. "
+        f"{method.capitalize()} lowers it by {by_method:.3f}, which is {gap}% of that."
+    )
     if has_pooled_read_less(summary):
         passes = summary["data_passes"]
         told += (
@@ -164,13 +168,13 @@ def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
             "steps to\nmatch alone", [percent(of["steps_to_baseline_loss_ratio"]) for of in sites], leaves=8
         ),
         Column(
-            "contri-\nbutions" if summary.get("has_global_model") else "swaps",
+            "contri-\nbutions" if summary.get("has_global_model") else "teacher\nupdates",
             [str(of["num_teacher_swaps"] or ABSENT) for of in sites],
             leaves=4,
         ),
         Column("stale\nsteps", [number(of["mean_staleness_steps"], 1) for of in sites], leaves=6),
         Column(
-            "stall",
+            "time\nidle",
             [percent(of["exchange_stall_ratio"], 2) if of["num_teacher_swaps"] else ABSENT for of in sites],
             leaves=3,
         ),

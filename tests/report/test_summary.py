@@ -206,7 +206,7 @@ def test_several_seeds_give_mean_and_half_the_range():
         "mean": pytest.approx(0.7),
         "half_range": pytest.approx(0.1),
     }
-    assert "gains 70 ± 10% as much" in headline(summary)
+    assert "which is 70 ± 10% of that" in headline(summary)
     assert "mean of 2 seeds" in headline(summary)
 
 
@@ -216,7 +216,7 @@ def test_a_seed_with_a_small_gap_counts_for_little():
     summary = summarise("pair", arms, 100)
     assert summary["gap_closed_ratio"] == pytest.approx(0.82 / 1.1)
     assert summary["gap_closed_ratio"] == summary["over_seeds"]["gap_closed_ratio"]["mean"]
-    assert "gains 75 ± 30% as much" in headline(summary)
+    assert "loss by 0.550. Codistillation lowers it by 0.410, which is 75 ± 30% of that." in headline(summary)
     assert headline(summary).endswith("Each figure is the mean of 2 seeds, ± half their range.")
 
 

@@ -16,7 +16,8 @@ from p2pcodistill.report.table import headline, table
 def test_the_headline_of_a_good_run(make_arms):
     assert headline(summarise("pair", make_arms(), 2000)) == (
         "The final held-out loss, in nats/byte, is 1.485 for codistilled sites, 1.601 for lone sites, 1.479 for one site "
-        "with all data pooled. Codistillation gains 95% as much over lone sites as pooling the data does. "
+        "with all data pooled. Pooling the data lowers the lone sites' loss by 0.122. Codistillation lowers it by 0.116, "
+        "which is 95% of that. "
         "The lone sites' best loss is reached after 0.63 of their steps. Training took 1.33 times as long as "
         "alone. Checkpoints were as large as plain 16-bit weights."
     )
@@ -32,7 +33,8 @@ def test_three_plain_lines_come_before_the_table_which_does_not_repeat_them(make
         "A site kept its data, sent 64.5 MB, and trained 1.3 times as long as alone.",
     ]
     assert title.strip() == "pair: 2000 steps"
-    assert stream.getvalue().count("1.485") == 1 and "gains 95% as much" in stream.getvalue()
+    told = " ".join(stream.getvalue().split())
+    assert told.count("1.485") == 1 and "which is 95% of that" in told
 
 
 def test_the_story_of_a_classifier_is_about_its_accuracy_and_admits_an_unfair_comparison(make_arms):
@@ -77,7 +79,7 @@ def test_the_table_is_legible_at_100_columns(make_arms, seeds):
 
 
 @pytest.mark.parametrize(
-    ("width", "gone"), [(80, ["ceived", "/s"]), (60, ["ceived", "/s", "stall", "swaps", "fp16"])]
+    ("width", "gone"), [(80, ["ceived", "/s"]), (60, ["ceived", "/s", "idle", "updates", "fp16"])]
 )
 def test_a_narrow_terminal_goes_without_the_least_important_columns(make_arms, width, gone):
     lines = rendered(summarise("pair", make_arms(), 2000), width)
@@ -153,7 +155,7 @@ def test_a_classifier_leads_with_its_accuracy(make_arms):
         "The final held-out accuracy is 90.0% for codistilled sites, 80.0% for lone sites, 92.5% for one site with all "
         "data pooled. The final held-out loss"
     )
-    assert "gains 95% as much in loss" in headline(summary)
+    assert "lowers it by 0.116, which is 95% of that" in headline(summary)
     row = next(line for line in rendered(summary, 60) if "berlin" in line)
     assert row.split()[:4] == ["codistilled", "berlin", "90.0%", "1.473"]
 

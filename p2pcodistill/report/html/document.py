@@ -76,7 +76,7 @@ def write_report(
         first_seed=codistilled.seed if codistilled else None,
         has_baseline=summary["is_compared"] and summary["final_val_loss"]["alone"] is not None,
         is_compared=summary["is_compared"],
-        is_exact=summary["is_exact"],
+        has_steps=summary["has_steps"],
         training=_site_table(summary, lambda values: _training_figures(values, summary)),
         exchange=_site_table(summary, lambda values: _exchange_figures(values, summary["has_global_model"])),
         models=_models(summary),
@@ -236,13 +236,13 @@ def _models(summary: Summary) -> str:
 def _pictures(arms: Sequence[ArmResult], summary: Summary) -> dict[str, Markup]:
     histories = [history for arm in arms for history in arm.sites.values()]
     drawn: dict[str, Figure | None] = dict.fromkeys(("learning_curves", "training_curve", "ages", "traffic"))
-    if all(history.state.is_exact for history in histories):
+    if not any(history.has_steps for history in histories):
         pass  # sums are no steps
     elif summary["is_compared"] or histories[0].evaluations:
         drawn["learning_curves"] = learning_curves(arms, summary)
     elif histories[0].losses:
         drawn["training_curve"] = training_curve(histories[0])
-    if any(arm.kind == "codistilled" for arm in arms) and not summary["is_exact"]:
+    if any(arm.kind == "codistilled" for arm in arms) and summary["has_steps"]:
         drawn |= {"ages": staleness_and_lag(arms), "traffic": traffic(arms)}
     # matplotlib escapes the text that it writes into SVG.
     return {name: Markup(figures.to_svg(figure, name) if figure else "") for name, figure in drawn.items()}

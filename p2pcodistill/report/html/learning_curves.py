@@ -145,7 +145,7 @@ def _lines(arms: Iterable[ArmResult]) -> list[_Line]:
     names: dict[Kind, list[str]] = {}
     curves: dict[tuple[Kind, str, str], list[Curve]] = {}
     global_arms, arms = set(), list(arms)
-    trained = [history for arm in arms for history in arm.sites.values() if not history.state.is_exact]
+    trained = [history for arm in arms for history in arm.sites.values() if history.has_steps]
     ends = 0, max([1, *(step for history in trained for step, _ in history.evaluations[-1:])])
     for arm in arms:
         if arm.has_global_model:
@@ -155,7 +155,7 @@ def _lines(arms: Iterable[ArmResult]) -> list[_Line]:
             of_kind.append(arm.name)
         for site, history in arm.sites.items():
             curve = history.evaluations
-            if history.state.is_exact:  # it makes no steps, and is a level for the others to reach
+            if not history.has_steps:  # its loss is a level for the others to reach
                 curve = [(step, loss) for _, loss in curve[-1:] for step in ends]
             curves.setdefault((arm.kind, arm.name, site), []).append(curve)
     lines = []
@@ -221,7 +221,7 @@ def _mark_start(axes: Axes, arms: Sequence[ArmResult], last_step: int) -> None:
 def _mark_baseline(
     axes: Axes, arms: Sequence[ArmResult], summary: Summary, colours: Mapping[str, str]
 ) -> None:
-    if summary["final_val_loss"]["alone"] is None or not summary["is_compared"] or summary["is_exact"]:
+    if summary["final_val_loss"]["alone"] is None or not summary["is_compared"] or not summary["has_steps"]:
         return
     compared = {figures["seed"] for figures in summary["by_seed"]}
     lines = _lines(arm for arm in arms if arm.seed in compared)

@@ -99,7 +99,7 @@ def describe(progress: SiteState) -> str:
             parts.append(f"received {byte_count(progress.num_bytes_received)}")
     if progress.frame_ratio is not None:
         parts.append(against_fp16(progress.frame_ratio))
-    if progress.state == "training" and progress.steps_per_s is not None:
+    if progress.state == "training" and progress.steps_per_s:
         parts.append(f"{progress.steps_per_s:.1f} steps/s")
     if progress.time_left_s is not None:
         parts.append(f"{duration(progress.time_left_s)} left")

@@ -113,7 +113,8 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
         "format": table_format.model_dump(mode="json", exclude_unset=True, include={"values", "units"}),
     }
     (folder / RESULTS_FILE).write_text(json.dumps(summary, indent=2) + "\n", encoding="utf-8")
-    lines = describe(results, sizes, has_steps=not is_exact(loaded.task, loaded.sums))
+    has_steps = loaded.training.num_steps > 0 and not is_exact(loaded.task, loaded.sums)
+    lines = describe(results, sizes, has_steps=has_steps)
     print("", *lines, f"These figures are in {folder / RESULTS_FILE}", sep="\n", file=stream)
     return 0
 
