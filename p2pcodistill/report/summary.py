@@ -92,8 +92,8 @@ def summarise(
 
     - `has_global_model`: whether the compared arm of the kind `codistilled` trains one.
     - `is_exact`: whether a compared arm is an exact fit.
-    - `has_steps`: whether all compared arms train by steps, and not by sums alone. If not, figures of steps and their
-      time are None.
+    - `has_steps`: whether the compared codistilled and lone sites train by steps, and not by sums alone. If not, their
+      steps and their time are not compared.
     - `compared_arms`: per kind, the name of the arm that these figures are of.
     - `by_seed`: the same figures for each seed. `over_seeds`: mean and half the range of each figure over the seeds; None
       with one seed.
@@ -111,7 +111,7 @@ def summarise(
         "has_gap": has_gap,
         "has_global_model": any(arm.has_global_model for arm in first),
         "is_exact": any(history.state.is_exact for arm in first for history in arm.sites.values()),
-        "has_steps": all(history.has_steps for arm in first for history in arm.sites.values()),
+        "has_steps": all(h.has_steps for arm in first if arm.kind != "pooled" for h in arm.sites.values()),
         "compared_arms": {kind: name for kind, name in chosen.items() if kind in KINDS},
     }
     summary |= _compare(first, has_gap=has_gap)
@@ -217,9 +217,9 @@ def _mean_seconds(arms: Iterable[ArmResult], kind: Kind) -> float | None:
 
 
 def _baseline_curve(arms: Iterable[ArmResult]) -> list[Point]:
-    """The mean curve of the lone sites; empty if one of them did not finish."""
+    """The mean curve of the lone sites; empty if one of them did not finish, or made no steps."""
     histories = [history for arm in arms if arm.kind == "alone" for history in arm.sites.values()]
-    return mean_curve(histories) if all(history.reached_end for history in histories) else []
+    return mean_curve(histories) if all(h.reached_end and h.has_steps for h in histories) else []
 
 
 def _steps_ratio(histories: Sequence[SiteHistory], baseline: Sequence[Point]) -> float | None:

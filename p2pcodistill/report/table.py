@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from p2pcodistill.federation.overview import metric_in_words
 from p2pcodistill.metrics.scores import few_rows_caveat
 from p2pcodistill.report.arms import KINDS, Kind
@@ -118,9 +120,10 @@ def _gap_sentence(summary: Summary) -> str:
     gap = _with_spread(summary, "gap_closed_ratio", 100, 0)
     losses = summary["final_val_loss"]
     by_pooling, by_method = (losses["alone"] - losses[kind] for kind in ("pooled", "codistilled"))
+    digits = max(3, 2 - math.floor(math.log10(by_pooling)))  # or a small gain would not show the share
     told = (
-        f"Pooling the data lowers the lone sites' loss by {by_pooling:.3f}. "
-        f"{method.capitalize()} lowers it by {by_method:.3f}, which is {gap}% of that."
+        f"Pooling the data lowers the lone sites' loss by {by_pooling:.{digits}f}. "
+        f"{method.capitalize()} lowers it by {by_method:.{digits}f}, which is {gap}% of that."
     )
     if has_pooled_read_less(summary):
         passes = summary["data_passes"]
@@ -174,7 +177,7 @@ def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
         ),
         Column("stale\nsteps", [number(of["mean_staleness_steps"], 1) for of in sites], leaves=6),
         Column(
-            "time\nidle",
+            "time\nlost",
             [percent(of["exchange_stall_ratio"], 2) if of["num_teacher_swaps"] else ABSENT for of in sites],
             leaves=3,
         ),

@@ -210,6 +210,23 @@ def test_several_seeds_give_mean_and_half_the_range():
     assert "mean of 2 seeds" in headline(summary)
 
 
+def test_small_gains_have_enough_digits_to_show_their_share():
+    summary = summarise("pair", simple_arms(berlin=1.9994, tokyo=1.9994, pooled=1.9986), 100)
+    assert "by 0.00140. Codistillation lowers it by 0.00060, which is 43% of that." in headline(summary)
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_compared"), [("codistilled", False), ("alone", False), ("pooled", True)]
+)
+def test_steps_are_only_compared_between_sites_that_made_some(kind, is_compared):
+    arms = simple_arms()
+    for history in next(arm for arm in arms if arm.kind == kind).sites.values():
+        history.num_steps, history.evaluations = 0, [(0, history.final_val_loss)]
+    summary = summarise("pair", arms, 100)
+    assert summary["has_steps"] == is_compared == (summary["steps_to_baseline_loss_ratio"] is not None)
+    assert "not reached" not in headline(summary)
+
+
 def test_a_seed_with_a_small_gap_counts_for_little():
     # Gaps of 1.0 and 0.1, of which 0.8 and 0.02 are closed: the mean of their ratios would be 0.5.
     arms = simple_arms(seed=0) + simple_arms(berlin=1.97, tokyo=1.99, pooled=1.9, seed=1)

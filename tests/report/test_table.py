@@ -79,7 +79,7 @@ def test_the_table_is_legible_at_100_columns(make_arms, seeds):
 
 
 @pytest.mark.parametrize(
-    ("width", "gone"), [(80, ["ceived", "/s"]), (60, ["ceived", "/s", "idle", "updates", "fp16"])]
+    ("width", "gone"), [(80, ["ceived", "/s"]), (60, ["ceived", "/s", "lost", "updates", "fp16"])]
 )
 def test_a_narrow_terminal_goes_without_the_least_important_columns(make_arms, width, gone):
     lines = rendered(summarise("pair", make_arms(), 2000), width)

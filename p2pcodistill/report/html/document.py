@@ -77,6 +77,7 @@ def write_report(
         has_baseline=summary["is_compared"] and summary["final_val_loss"]["alone"] is not None,
         is_compared=summary["is_compared"],
         has_steps=summary["has_steps"],
+        has_level=not all(history.has_steps for arm in arms for history in arm.sites.values()),
         training=_site_table(summary, lambda values: _training_figures(values, summary)),
         exchange=_site_table(summary, lambda values: _exchange_figures(values, summary["has_global_model"])),
         models=_models(summary),
@@ -201,14 +202,12 @@ def _rows_and_interval(values: Mapping[str, Any]) -> str:
 
 def _exchange_figures(values: Mapping[str, Any], has_global_model: bool) -> dict[str, str]:
     return {
-        "contributions taken in" if has_global_model else "teacher swaps": str(
+        "contributions taken in" if has_global_model else "teacher updates": str(
             values["num_teacher_swaps"] or ABSENT
         ),
         "mean staleness, steps": number(values["mean_staleness_steps"], 1),
         "mean lag, steps": number(values["mean_lag_steps"], 1),
-        "exchange stall": percent(values["exchange_stall_ratio"], 2)
-        if values["num_teacher_swaps"]
-        else ABSENT,
+        "time lost": percent(values["exchange_stall_ratio"], 2) if values["num_teacher_swaps"] else ABSENT,
         "sent": byte_count(values["bytes_sent"]),
         "received": byte_count(values["bytes_received"]),
         "smaller than fp16": times(values["bytes_vs_fp16_ratio"]),
@@ -242,7 +241,7 @@ def _pictures(arms: Sequence[ArmResult], summary: Summary) -> dict[str, Markup]:
         drawn["learning_curves"] = learning_curves(arms, summary)
     elif histories[0].losses:
         drawn["training_curve"] = training_curve(histories[0])
-    if any(arm.kind == "codistilled" for arm in arms) and summary["has_steps"]:
+    if any(h.has_steps for arm in arms if arm.kind == "codistilled" for h in arm.sites.values()):
         drawn |= {"ages": staleness_and_lag(arms), "traffic": traffic(arms)}
     # matplotlib escapes the text that it writes into SVG.
     return {name: Markup(figures.to_svg(figure, name) if figure else "") for name, figure in drawn.items()}
