@@ -39,7 +39,7 @@ from p2pcodistill.data.tables import open_table
 from p2pcodistill.errors import DataError, UserError
 from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.tasks.folder import offered
+from p2pcodistill.tasks.folder import saved_module
 from p2pcodistill.trainer.loop import Training
 from p2pcodistill.trainer.model_file import folder_of
 
@@ -262,9 +262,7 @@ def _table(
 
 
 def _accuracy(spec: GroupSpec, test: Path) -> float:
-    model = offered(spec.task.name, "saved", "load")(
-        spec.task, folder_of(spec.model_path), torch.device("cpu")
-    )
+    model = saved_module(spec.task.name).load(spec.task, folder_of(spec.model_path), torch.device("cpu"))
     return float(model.evaluate([test], lambda _num_rows: None).metrics["accuracy"].value)
 
 

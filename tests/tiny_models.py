@@ -15,7 +15,7 @@ import transformers
 from lone_sites import spec_of as spec_of
 from torch import nn
 
-from p2pcodistill.tasks.folder import offered
+from p2pcodistill.tasks.folder import saved_module
 from p2pcodistill.tasks.model_folder import find_model
 from p2pcodistill.tasks.saved import Predicted
 
@@ -87,7 +87,7 @@ def train_and_load(keys: dict[str, Any], folder: Path, **training: Any) -> tuple
     that model as `evaluate` and `predict` load it."""
     loop = lone_sites.train_alone(keys, folder, **{"warmup_steps": 0, "batch_size": 8, **training})
     config, path = find_model(folder)
-    return loop._task, loop.model.eval(), offered(config.name, "saved", "load")(config, path, CPU)
+    return loop._task, loop.model.eval(), saved_module(config.name).load(config, path, CPU)
 
 
 def columns_of(batches: Iterable[Predicted]) -> dict[str, list[Any]]:

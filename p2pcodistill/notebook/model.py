@@ -17,7 +17,7 @@ from p2pcodistill.metrics.scores import Estimate, Scores, few_rows_caveat
 from p2pcodistill.notebook.frames import Data
 from p2pcodistill.notebook.grid import Grid, read_csv
 from p2pcodistill.notebook.settings import path_of
-from p2pcodistill.tasks.folder import offered
+from p2pcodistill.tasks.folder import saved_module
 from p2pcodistill.tasks.model_folder import find_model
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class Model:
         config, self.path = find_model(path.absolute(), assignments)
         if isinstance(config, ImagesConfig) and config.pictures_folder is None:
             config = config.model_copy(update={"pictures_folder": Path.cwd()})
-        if (load := offered(config.name, "saved", "load")) is None:
+        if (load := saved_module(config.name).load) is None:
             raise ConfigError(
                 f"{path} has a model of the task {config.name}, which only your own code can load"
             )

@@ -17,7 +17,7 @@ from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.config.tasks.common_keys import TakesPretrained
 from p2pcodistill.tasks.fine_tuning.hub import kept_commit
-from p2pcodistill.tasks.folder import offered
+from p2pcodistill.tasks.folder import task_module
 from p2pcodistill.teachers.bank import State
 
 MAX_PREDICTIONS = 4096
@@ -159,14 +159,11 @@ def load_task(spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.devic
     Raises DataError if its data is missing or too small, and ConfigError if a user's own task is not valid.
     """
     spec = pinned(spec, may_write=rank == 0)
-    make = offered(spec.task.name, "task", "make_task")
-    task: Task = make(spec, rank=rank, num_ranks=num_ranks, device=device)
-    return task
+    return task_module(spec.task.name).make_task(spec, rank=rank, num_ranks=num_ranks, device=device)
 
 
 def make_model(config: TaskConfig) -> nn.Module | None:
     """The model of a task, made without reading any data: to see whether it can be made, and how large it is. None if the
     task cannot tell. Raises ConfigError if the model cannot be made."""
-    make = offered(config.name, "task", "make_model")
-    model: nn.Module | None = None if make is None else make(config)
-    return model
+    make = task_module(config.name).make_model
+    return None if make is None else make(config)

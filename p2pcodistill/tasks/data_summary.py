@@ -12,7 +12,7 @@ from p2pcodistill.config.tasks import (
     TaskConfig,
     is_hub_source,
 )
-from p2pcodistill.tasks.folder import offered
+from p2pcodistill.tasks.folder import check_module
 
 _MAX_WARNINGS = 1000
 
@@ -23,7 +23,7 @@ def summarise_data(task: TaskConfig, *, batch_size: int, num_ranks: int) -> list
 
     Paths must be absolute. Raises DataError for what the workers would refuse.
     """
-    describe_data = offered(task.name, "check", "describe_data")
+    describe_data = check_module(task.name).describe_data
     if describe_data is None:
         return []
     if not task.data:
@@ -51,12 +51,11 @@ class ColumnOverview:
 def overview_of(task: TaskConfig) -> ColumnOverview:
     """The columns of the files of `task`, whose paths are absolute; empty if it has no such files. Raises DataError for
     what the workers would refuse in the first rows."""
-    describe_columns = offered(task.name, "check", "describe_columns")
+    describe_columns = check_module(task.name).describe_columns
     if describe_columns is None or not task.data or any(map(is_hub_source, task.data)):
         return ColumnOverview([], [])
     with noted_warnings():  # the workers give them
-        overview: ColumnOverview = describe_columns(task)
-    return overview
+        return describe_columns(task)
 
 
 @contextmanager

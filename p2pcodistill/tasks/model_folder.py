@@ -16,7 +16,7 @@ from p2pcodistill.config.tasks import TASKS, DataSource, TaskConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.runfolder import CONFIG_FILE, RunPaths
 from p2pcodistill.tasks.confinement import refuse_links
-from p2pcodistill.tasks.folder import offered
+from p2pcodistill.tasks.folder import saved_module
 
 TASK_FILE = "p2pcodistill.json"
 _VERSION = 1
@@ -131,6 +131,6 @@ def _task_of(model: Path) -> Any:
         # What the workers were told has absolute paths.
         return read_json(run.group_spec if run.group_spec.is_file() else run.path / CONFIG_FILE).get("task")
     for name in TASKS if model.is_dir() else ():
-        if (recognise := offered(name, "saved", "recognise")) is not None and (task := recognise(model)):
+        if (recognise := saved_module(name).recognise) is not None and (task := recognise(model)):
             return task
     raise ConfigError(f"{model} does not say which task trained it: name the run folder that it comes from")

@@ -16,7 +16,7 @@ from p2pcodistill.data.entries import have_overlap
 from p2pcodistill.data.folders import linked_folders
 from p2pcodistill.errors import DataError
 from p2pcodistill.runfolder import blame_machine_if_trained
-from p2pcodistill.tasks.folder import offered
+from p2pcodistill.tasks.folder import check_module
 
 
 def require_own_data(config: NodeConfig, base_folder: Path) -> None:
@@ -47,7 +47,7 @@ def require_data(
     require_apart([*task.data, *unlabelled], task.held_out)
     if not task.held_out:
         require_unlabelled_apart(unlabelled, task.data, "task.held_out")
-    if (check_data := offered(task.name, "check", "check_data")) is not None:
+    if (check_data := check_module(task.name).check_data) is not None:
         check_data(task, batch_size=batch_size, num_ranks=num_ranks)
 
 
@@ -67,7 +67,7 @@ def refuse_own_files(data: Iterable[Path], own_files: Iterable[Path]) -> None:
 
 def is_read_early(task: TaskConfig) -> bool:
     """Whether `require_data` looks into the data of `task`, rather than only for it."""
-    has_reader = offered(task.name, "check", "check_data") is not None
+    has_reader = check_module(task.name).check_data is not None
     return has_reader and not any(map(is_hub_source, [*task.data, *task.held_out]))
 
 

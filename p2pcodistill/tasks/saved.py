@@ -1,9 +1,5 @@
 """What `evaluate` and `predict` need of a task: the function `load(config, path, device) -> SavedModel` in `saved.py` of its
-folder.
-
-`config` has the keys that the model was trained with, and any that the user has changed, such as `label_column`. `path` is
-the folder that `Offers.save_folder` wrote, or else the file of weights.
-The file may also have `recognise(folder)`, which returns the task's keys for a model's folder that does not list them.
+folder; see `tasks.folder.SavedModule`.
 
 Axes of arrays: B rows of a batch, K classes.
 """

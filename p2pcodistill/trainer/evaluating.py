@@ -19,7 +19,7 @@ from p2pcodistill.group.exchange import GroupExchange
 from p2pcodistill.metrics.pooled import part_of, pool
 from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.sums.summing import Sums, SumSetup
-from p2pcodistill.tasks.folder import offered
+from p2pcodistill.tasks.folder import saved_module
 from p2pcodistill.tasks.model_folder import find_model
 from p2pcodistill.telemetry.sum_events import SCORES_SUM
 
@@ -30,7 +30,7 @@ def evaluate_together(spec: GroupSpec, model: Path, data: list[Path]) -> None:
     """On rank 0: write EVALUATION_FILE into the run folder, unless the node is stopped first. Raises UserError."""
     assert spec.sums is not None, "the command has checked that"
     config, path = find_model(model, [])
-    if (load := offered(config.name, "saved", "load")) is None:
+    if (load := saved_module(config.name).load) is None:
         raise ConfigError(
             f"{model} has a model of the task {config.name}: name one of a built-in task with labels"
         )

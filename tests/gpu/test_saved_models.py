@@ -9,7 +9,7 @@ from gpu.pretended import pretended_cuda
 from privacy import wards
 
 from p2pcodistill.config.tasks import TASKS
-from p2pcodistill.tasks.folder import offered
+from p2pcodistill.tasks.folder import saved_module
 from p2pcodistill.tasks.model_folder import find_model
 
 
@@ -26,13 +26,13 @@ def task_and_file(name: str, folder: Path) -> tuple[dict, Path]:
     return wards.task_named(name, folder) | files | short, Path(*files["held_out"])
 
 
-@pytest.mark.parametrize("name", [name for name in TASKS if offered(name, "saved", "load")])
+@pytest.mark.parametrize("name", [name for name in TASKS if saved_module(name).load])
 def test_a_saved_model_predicts_and_scores_as_on_the_cpu(name, tmp_path):
     task, path = task_and_file(name, tmp_path)
     *_, on_cpu = tiny_models.train_and_load(task, tmp_path / "run", num_steps=1)
     columns, scores = tiny_models.columns_of(on_cpu.predict([path])), on_cpu.evaluate([path], lambda _: None)
     with pretended_cuda() as gpu:
-        on_gpu = offered(name, "saved", "load")(*find_model(tmp_path / "run"), torch.device("cuda"))
+        on_gpu = saved_module(name).load(*find_model(tmp_path / "run"), torch.device("cuda"))
         found = tiny_models.columns_of(on_gpu.predict([path]))
         found_scores = on_gpu.evaluate([path], lambda _: None)
         assert gpu.waits, "it has computed there"

@@ -76,9 +76,9 @@ def load_model(options: argparse.Namespace) -> SavedModel:
 
     import torch
 
-    from p2pcodistill.tasks.folder import offered
+    from p2pcodistill.tasks.folder import saved_module
 
-    load = offered(config.name, "saved", "load")
+    load = saved_module(config.name).load
     if load is None:
         raise ConfigError(
             f"{options.model} has a model of the task {config.name}, but this command is for built-in tasks with labels or "

@@ -26,7 +26,7 @@ from p2pcodistill.simulation.files import create_run_folder
 from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.file import load_scenario_table
 from p2pcodistill.simulation.scenario.loading import load_scenario
-from p2pcodistill.tasks.folder import offered
+from p2pcodistill.tasks.folder import saved_module
 
 _OF_ONE_SITE = ("data", "held_out", "shards", "num_shards")
 _OF_VALUES = {"decimal", "missing", "max_missing_share"}
@@ -66,7 +66,7 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     if is_of_use(config.task) and decided.isdisjoint(file):
         tables.setdefault("sums", {})
     task = config.task.located_in((comparison.file.parent if comparison.file else Path()).absolute())
-    if not isinstance(task, ReadsTables) or offered(task.name, "saved", "load") is None:
+    if not isinstance(task, ReadsTables) or saved_module(task.name).load is None:
         raise ConfigError(
             f"compare is for built-in tasks that read tables with labels or answers, not for {task.name}: write a scenario "
             "for p2pcodistill simulate"

@@ -25,7 +25,7 @@ from p2pcodistill.simulation.comparison.own_models import OWN_ARM, own_model_of,
 from p2pcodistill.simulation.files import node_files
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.tasks.folder import offered
+from p2pcodistill.tasks.folder import saved_module
 from p2pcodistill.trainer.model_file import saved_as
 
 _COLUMN = re.compile(r"(?<!\w)'[^']+'(?!\w)")
@@ -73,12 +73,14 @@ def score_arms(
     """
     found: dict[tuple[str, str, int], list[Scores]] = defaultdict(list)
     known: dict[tuple[bytes, str], Scores] = {}  # sites often end with the same model
+    load = saved_module(task.name).load
+    assert load is not None, "`compare` has checked that"
     for arm, seed, site, path in _models(scenario, folder):
         digest, model = _digest_of(path), None
         for row, data in tests.items():
             if site is None or row in (ALL_SITES, site):
                 if (digest, row) not in known:
-                    model = model or offered(task.name, "saved", "load")(task, path, torch.device("cpu"))
+                    model = model or load(task, path, torch.device("cpu"))
                     known[digest, row] = model.evaluate(data, lambda _num_rows: None)
                 found[row, arm, seed].append(known[digest, row])
     arms = [arm.name for arm in scenario.arms]

@@ -15,7 +15,7 @@ from tiny_models import CPU, save_encoder, save_image_model, train_and_load
 from p2pcodistill.cli import main
 from p2pcodistill.config.tasks import ImagesConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.tasks.folder import offered
+from p2pcodistill.tasks.folder import saved_module
 from p2pcodistill.tasks.images.pretrained import Preprocessing
 from p2pcodistill.tasks.model_folder import find_model
 from p2pcodistill.tasks.pretrained import load_network, load_tokenizer
@@ -220,7 +220,7 @@ def test_a_saved_model_that_somebody_has_sent_is_held_to_the_same(
         shutil.rmtree(tmp_path / "mail/sent", ignore_errors=True)
         edit(shutil.copytree(tmp_path / "model", tmp_path / "mail/sent") / file, keys)
         config, path = find_model(tmp_path / "mail/sent")
-        offered(config.name, "saved", "load")(config, path, CPU)
+        saved_module(config.name).load(config, path, CPU)
 
     load("adapter_config.json", {"base_model_name_or_path": str(tmp_path / "not read")})
     for model, is_told in (("mail/sent", True), ("model", False)):
