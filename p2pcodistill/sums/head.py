@@ -49,7 +49,7 @@ class Rows:
 @dataclass(frozen=True, slots=True)
 class Head:
     """What has come of it: the `members` whose `num_rows` went into the layer, and the classes that are too rare for that.
-    Without members, the layer is as it was. The `digest` is that of the totals; see `Total` for the other fields."""
+    Without members, the layer is as it was. The `digest` is that of the totals; see `SumResult` for the other fields."""
 
     members: tuple[str, ...] = ()
     num_rows: int = 0

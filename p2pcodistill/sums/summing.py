@@ -28,7 +28,7 @@ Steps: TypeAlias = Generator[None, None, _T]
 
 
 @dataclass(frozen=True, slots=True)
-class Total:
+class SumResult:
     """The sum of the parts of these `members`, in the order of their names. Without any, the tensor is zero."""
 
     tensor: Tensor
@@ -45,7 +45,7 @@ class Total:
     """The other such members. They were given up, and may have another total."""
 
 
-def attendance_of(*totals: Total) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def attendance_of(*totals: SumResult) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """The members that were present for all of these `totals`, and those that were absent for any."""
     absent = {name for total in totals for name in total.absent}
     return tuple(name for name in totals[-1].present if name not in absent), tuple(sorted(absent))
@@ -117,7 +117,7 @@ class Sums:
         adds_ranks: bool = False,
         is_lasting: bool = False,
         patience: str = UNTIL_ENOUGH,
-    ) -> Steps[Total]:
+    ) -> Steps[SumResult]:
         """Add `tensor` to a sum across all members, without blocking: `total = yield from sums.add(...)`.
 
         Args:
@@ -133,7 +133,7 @@ class Sums:
             patience: One of `asking.PATIENCES`. By default, the sum waits without limit while too few members are there.
 
         Returns:
-            A generator that yields while it waits, and returns the `Total`: float64, float32 or int64, on the tensor's
+            A generator that yields while it waits, and returns the `SumResult`: float64, float32 or int64, on the tensor's
             device, with the same bits on every rank of every member.
 
         Raises:
@@ -163,9 +163,9 @@ class Sums:
             self.ranks.add_up(part)
         if self._hears_stop is None:
             self.ranks.repeat(part)
-            return _at_once(Total(part.to(tensor.device), ("",), has_own_part=True, present=("",)))
+            return _at_once(SumResult(part.to(tensor.device), ("",), has_own_part=True, present=("",)))
         if among is not None and not among:
-            return _at_once(Total(torch.zeros_like(part, device=tensor.device), ()))
+            return _at_once(SumResult(torch.zeros_like(part, device=tensor.device), ()))
         form, is_private = fixed_point.form_of(part), self._setup is not None and self._setup.is_private
         asked = SumAsked(
             name, int(number), form, " ".join(among or ()), is_lasting, is_private, b"", 0, patience
@@ -218,7 +218,7 @@ class Sums:
 
     def _receive(
         self, asked: SumAsked, answer: SumAnswered | None, part: Tensor, device: torch.device
-    ) -> Steps[Total]:
+    ) -> Steps[SumResult]:
         assert self._setup is not None and self._hears_stop is not None
         link = self._setup.link
         while True:
@@ -234,7 +234,7 @@ class Sums:
                 raise ConfigError(str(error))
             if members is not None:
                 self.ranks.repeat(part)
-                return Total(
+                return SumResult(
                     part.to(device),
                     tuple(str(members).split()),
                     tuple(str(private).split()),
@@ -288,6 +288,6 @@ def _is_number(number: object) -> bool:
     return isinstance(number, numbers.Integral) and 0 <= int(number) <= MAX_NUMBER
 
 
-def _at_once(total: Total) -> Steps[Total]:
+def _at_once(total: SumResult) -> Steps[SumResult]:
     yield from ()
     return total

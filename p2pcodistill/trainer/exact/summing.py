@@ -27,7 +27,7 @@ from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.regression.cohort import Columns
 from p2pcodistill.regression.summing import Part, Summing, alone
 from p2pcodistill.sums.asking import UNTIL_ENOUGH, UNTIL_OVERDUE
-from p2pcodistill.sums.summing import Steps, Sums, Total, attendance_of
+from p2pcodistill.sums.summing import Steps, SumResult, Sums, attendance_of
 from p2pcodistill.tasks.table.exact_rows import ExactRows
 
 NOTES_FILE = "attempts.json"
@@ -51,7 +51,7 @@ class Summed(Generic[_Result]):
     """Whether the site's part was added from a run folder that is gone, so that nothing says which rows are in it."""
     present: tuple[str, ...] = ()
     absent: tuple[str, ...] = ()
-    """The members that have this result, and those that may have another; see `Total`."""
+    """The members that have this result, and those that may have another; see `SumResult`."""
 
 
 class PrivateMembersError(Exception):
@@ -145,7 +145,7 @@ class Series:
         """None if it has to be given up."""
         self._members, summing = None, work(self._rows)
         first = next(summing)
-        part, is_lost, totals = first, False, list[Total]()
+        part, is_lost, totals = first, False, list[SumResult]()
         for num_sums in itertools.count(1):
             if self._members and len(self._roster) > 2:
                 total = yield from self._add_or_leave(attempt, part, is_stale, first)
@@ -175,7 +175,7 @@ class Series:
                 )
         return None
 
-    def _add_or_leave(self, attempt: int, part: Part, is_stale: bool, first: Part) -> Steps[Total | None]:
+    def _add_or_leave(self, attempt: int, part: Part, is_stale: bool, first: Part) -> Steps[SumResult | None]:
         """A sum in the middle of an attempt; None if the next attempt, which begins with `first`, has members instead.
 
         The others may be there already, if only this site has completed the last sum. Or a member that came late may take
@@ -185,7 +185,7 @@ class Series:
         if total.present:
             return total
         staying = self._add(attempt, part, is_stale, self._members)
-        leaving: Steps[Total] | None = self._add(attempt + 1, first, self._enter(attempt + 1), None)
+        leaving: Steps[SumResult] | None = self._add(attempt + 1, first, self._enter(attempt + 1), None)
         while (found := _poll(staying)) is None:
             if leaving is not None and (begun := _poll(leaving)) is not None:
                 if begun.members and not (part.is_last and begun.has_own_part and self._lacks_one(begun)):
@@ -194,7 +194,7 @@ class Series:
             yield
         return found
 
-    def _lacks_one(self, total: Total) -> bool:
+    def _lacks_one(self, total: SumResult) -> bool:
         return not {*total.members}.issuperset(self._members or ())
 
     def _add(
@@ -204,7 +204,7 @@ class Series:
         is_stale: bool,
         among: tuple[str, ...] | None,
         patience: str = UNTIL_ENOUGH,
-    ) -> Steps[Total]:
+    ) -> Steps[SumResult]:
         marks = [self._mark * (name == self._site) for name in self._roster]
         values = torch.from_numpy(np.concatenate([part.values, marks, [float(is_stale)]]))
         name = f"{self._name}-{part.name}"
@@ -218,11 +218,11 @@ class Series:
             write_durably(self._path, json.dumps(self._notes, indent=2).encode() + b"\n")
 
 
-def _poll(steps: Steps[Total]) -> Total | None:
+def _poll(steps: Steps[SumResult]) -> SumResult | None:
     try:
         next(steps)
     except StopIteration as end:
-        total: Total = end.value
+        total: SumResult = end.value
         return total
     return None
 

@@ -8,7 +8,7 @@ import torch
 
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.sums.asking import NO_WAIT, UNTIL_OVERDUE
-from p2pcodistill.sums.summing import Steps, Total
+from p2pcodistill.sums.summing import Steps, SumResult
 
 
 def pool_class_counts(codistiller: Codistiller, counts: Sequence[float]) -> Steps[list[float] | None]:
@@ -31,7 +31,7 @@ def enter_class_sum(codistiller: Codistiller, counts: Sequence[float], *, adds: 
 
 def _add(
     codistiller: Codistiller, counts: Sequence[float], num_rows: int | None, patience: str
-) -> Steps[Total]:
+) -> Steps[SumResult]:
     counts_K = torch.tensor([*counts], dtype=torch.float64, device="cpu")
     return codistiller.sums.add("classes", counts_K, num_rows=num_rows, number=0, patience=patience)
 
