@@ -33,11 +33,13 @@ class OwnModel:
     """Turns a model that holds the global one into the site's own. It needs no node and no peer, and sends nothing.
 
     Args:
-        model: the global model, which is changed in place. Its trained weights are copied for the teacher.
-        forward: as for `join`, like `outputs` and `class_axis`.
+        model: The global model, which is changed in place. Its trained weights are copied for the teacher.
+        forward: Runs the model or its teacher on a batch, as for `join`.
+        outputs: What the model's outputs mean, as for `join`.
+        class_axis: The axis of the outputs that has the classes.
 
     Raises:
-        ConfigError: if nothing of the model is trained, or if it cannot be copied.
+        ConfigError: Nothing of the model is trained, or it cannot be copied.
     """
 
     def __init__(

@@ -139,7 +139,11 @@ class ExampleOrder:
         self._order = self._shuffle(0)
 
     def next_indices(self) -> Tensor:
-        """The indices of this rank's next batch, as int64."""
+        """Take this rank's next batch.
+
+        Returns:
+            The indices of its examples, as int64.
+        """
         if self._batch >= self._num_batches:  # more, if there was more data before a restart
             self._epoch, self._batch = self._epoch + 1, 0
             self._order = self._shuffle(self._epoch)
@@ -148,11 +152,19 @@ class ExampleOrder:
         return self._order[start : start + self._batch_size]
 
     def state_dict(self) -> dict[str, int]:
-        """The position in the data."""
+        """The position in the data, for restarts.
+
+        Returns:
+            The epoch, and the batch in it.
+        """
         return {"epoch": self._epoch, "batch": self._batch}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        """Continue from a position that `state_dict` returned."""
+        """Go on from an earlier position in the data.
+
+        Args:
+            state: What `state_dict` has returned there.
+        """
         self._epoch, self._batch = state["epoch"], state["batch"]
         self._order = self._shuffle(self._epoch)
 

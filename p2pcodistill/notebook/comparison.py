@@ -234,6 +234,8 @@ def compare(
     Raises:
         ConfigError: An argument or a key is not valid.
         DataError: The data do not fit the task.
+        RunFolderError: Nothing can be written to `runs`.
+        UserError: Anything else for which the command would end with a status other than 0.
         KeyboardInterrupt: The call was interrupted. Its processes have ended, and its folder is gone.
 
     Examples:

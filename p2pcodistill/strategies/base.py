@@ -63,13 +63,28 @@ class Ranks(Protocol):
         """This rank, and the number of ranks."""
 
     def repeat(self, numbers: Tensor) -> None:
-        """Replace the numbers by those of rank 0."""
+        """Give all ranks the numbers of rank 0.
+
+        Args:
+            numbers: They are replaced in place.
+        """
 
     def add_up(self, numbers: Tensor) -> None:
-        """Replace the numbers by their sums over all ranks."""
+        """Give all ranks the sums of their numbers.
+
+        Args:
+            numbers: They are replaced in place.
+        """
 
     def range_of(self, number: int) -> tuple[int, int]:
-        """The lowest and highest of the ranks' numbers."""
+        """Compare a number between the ranks.
+
+        Args:
+            number: That of this rank.
+
+        Returns:
+            The lowest and the highest.
+        """
 
 
 class Link(Protocol):
@@ -96,10 +111,18 @@ class Link(Protocol):
         """Whether the ranks have agreed to stop."""
 
     def sync(self, step: int) -> None:
-        """On every rank: agree on what has arrived, and load what is ready. Does not wait for the network."""
+        """On every rank: agree on what has arrived, and load what is ready. Does not wait for the network.
+
+        Args:
+            step: The steps that the student has made.
+        """
 
     def note_move(self, amounts: Mapping[str, Tensor]) -> None:
-        """A strategy has added these amounts to the student's tensors: a published moving average follows at once."""
+        """Say that a strategy has changed the student's tensors, so that a published moving average follows at once.
+
+        Args:
+            amounts: What it has added, by the tensor's name.
+        """
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +151,11 @@ class Context:
     """The connection to the node, for an `Exchanging` strategy; None for all others."""
 
     def trusted_teachers(self) -> dict[str, nn.Module]:
-        """The loaded teachers with the student's definition that are not gated, expired or revoked. Do not change them."""
+        """The loaded teachers with the student's definition that are not gated, expired or revoked.
+
+        Returns:
+            Their models by the site's name. Do not change them.
+        """
         bank, left_out = self.teachers, self.gate.gated | self.limits.expired
         if bank.student.module is not self.model:
             return {}  # something else than weights travels

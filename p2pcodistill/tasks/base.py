@@ -27,26 +27,35 @@ SaveFolder: TypeAlias = Callable[[nn.Module, Path], None]
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """How good a model is on held-out data: the loss, and other metrics of the task by name."""
+    """How good a model is on held-out data."""
 
     loss: float
+    """In the unit of the training loss."""
     metrics: dict[str, float] = field(default_factory=dict)
+    """Other figures by name, such as `accuracy`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Predictions:
-    """A model's predictions on held-out examples, which are always the same ones: class probabilities, and the true
-    classes."""
+    """A model's predictions on held-out examples, which are always the same ones."""
 
-    probabilities_NC: Tensor  # float32 on the CPU
-    labels_N: Tensor  # int64 on the CPU
+    probabilities_NC: Tensor
+    """The probability of each class for each example, as float32 on the CPU."""
+    labels_N: Tensor
+    """The true classes, as int64 on the CPU."""
     inputs_digest: str = ""
     """Tells held-out examples with equal labels apart: `FORMAT:DIGEST`, compared between runs with inputs of the same
     format. Where labels do that themselves, as in text, it can be left out."""
 
     def distance_to(self, other: Predictions) -> float:
-        """How far apart two models' predictions are, from 0 to 1: half the L1 distance, averaged over examples (the report's
-        `churn` and `diversity`; Anil et al. 2018, section 4)."""
+        """How far apart two models' predictions are: the report's `churn` and `diversity` (Anil et al. 2018, section 4).
+
+        Args:
+            other: Those of the other model, on the same examples.
+
+        Returns:
+            Half the L1 distance, averaged over the examples, which is from 0 to 1.
+        """
         return float((self.probabilities_NC - other.probabilities_NC).abs().sum(dim=1).mean() / 2)
 
 

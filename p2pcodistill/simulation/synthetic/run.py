@@ -165,7 +165,11 @@ class SyntheticRun:
         return not self._edges_left
 
     def bytes_by_link(self) -> dict[tuple[str, str], int]:
-        """The bytes sent in each direction of each link, by (sender, receiver)."""
+        """The traffic so far.
+
+        Returns:
+            The bytes sent in each direction of each link, by (sender, receiver).
+        """
         return {
             (sender, receiver): link.wire_from(sender).num_bytes_sent
             for ends, link in self.network.links.items()
