@@ -1,4 +1,7 @@
-"""Peer-to-peer codistillation: sites train copies of a model on their own data and learn from each other's checkpoints.
+"""Peer-to-peer federated learning for PyTorch and Hugging Face.
+
+Sites train together without a server, and without pooling their data. They end with one global model, or learn from each
+other's predictions (codistillation). A training loop takes three more lines:
 
     codistiller = p2pcodistill.join(model)
     loss = criterion(logits, targets) + codistiller.loss(logits, inputs)

@@ -58,10 +58,10 @@ _COMMANDS = (
 """In the order of `--help`."""
 
 _DESCRIPTION = """\
-Federated learning without a server. Each site trains on its own data, and sends
-signed, compressed updates straight to the others. The sites either end with one
-global model, or keep their own models and learn from each other's predictions
-(codistillation).
+Peer-to-peer federated learning, without a server. Each site trains on its own
+data, and sends signed, compressed updates straight to the others. The sites
+either end with one global model, or keep their own models and learn from each
+other's predictions (codistillation).
 """
 _EPILOG = """\
 getting started:
