@@ -130,8 +130,8 @@ class NodeConfig(StrictModel):
     """Train nothing, and only pass on the encrypted connections between sites that dial this one. It needs neither data nor
     PyTorch. All others set the same key in their `[[peers]]` table of it."""
     relays_may_read: bool = True
-    """Whether a member with `only_relays` gets this site's checkpoints and card if it, or a member behind it, runs an older
-    release that needs this. The node then warns. With `false`, the site exchanges nothing that way."""
+    """Whether a member with `only_relays` gets this site's checkpoints and card if it, or a member behind it, runs a version
+    before 0.2.0, which needs this. The node then warns. With `false`, the site exchanges nothing that way."""
     proxy: Annotated[str, read_by(check_proxy)] | None = None
     """Dial peers through this proxy: `http://HOST:PORT`, `https://HOST:PORT` or `socks5://HOST:PORT`, with `USER@` before
     the host if it needs a login; or `environment`, for what the variables `https_proxy` and `no_proxy` say; none: dial

@@ -38,7 +38,7 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
     if config.only_relays:
         yield (
             "does",
-            "trains nothing, and passes on what the members send each other; it can only read that of older releases",
+            "trains nothing, and passes on what the members send each other; it can only read that of versions before 0.2.0",
         )
         yield from _under("card", _on_its_card(config) if config.cards else ())
         return
@@ -72,7 +72,7 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
 def _what_relays_see(relays: Iterable[str], config: NodeConfig) -> Iterator[str]:
     yield f"not to {' or '.join(relays)}, which only sees who sends how many bytes to whom, and when"
     if config.relays_may_read:
-        yield "unless it or a member runs an older release: the node then warns; relays_may_read = false refuses that"
+        yield "unless it or a member runs a version before 0.2.0: the node then warns; relays_may_read = false refuses that"
 
 
 def _under(heading: str, texts: Iterable[str]) -> Iterator[tuple[str, str]]:

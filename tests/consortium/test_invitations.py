@@ -300,7 +300,7 @@ def test_a_lead_without_data_relays_for_sites_that_only_dial_out(desks: Any) -> 
     for may_read in (True, False):
         terms = list(describe_terms(run_file, config.model_copy(update={"relays_may_read": may_read})))
         assert dict(terms)["relays"].startswith("not to berlin, which only sees who sends how many bytes")
-        assert ("older release" in terms[-1][1]) == may_read
+        assert ("before 0.2.0" in terms[-1][1]) == may_read
 
 
 @pytest.mark.parametrize(
