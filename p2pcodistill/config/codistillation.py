@@ -23,7 +23,7 @@ class CodistillationConfig(StrictModel):
     """How a site with nothing to resume starts. `fresh`: with a new model; `teacher`: wait for a teacher's checkpoint, then
     start from its weights and step."""
     burn_in_steps: NonNegativeInt = 200
-    """Steps before distillation starts: early teachers do harm, and models should stay diverse."""
+    """Steps before distillation starts, as in the paper: early teachers know little, and models should stay diverse."""
     ramp_steps: NonNegativeInt = 0
     """Steps after burn-in over which the distillation weight grows from 0; 0: full weight at once, as in the paper."""
     exchange_interval_steps: PositiveInt = 50
@@ -114,5 +114,5 @@ class FramesConfig(StrictModel):
     delta_budget_bytes: PositiveInt | None = None
     """Constant rate instead of constant quality: make each delta frame as exact as this many bytes allow."""
     format_version: Literal["auto", 3, 4] = "auto"
-    """With 4, the delta frames of a large model are encoded up to several times as fast, and are about as small, but 0.1.0
+    """With 4, the delta frames of a large model are encoded about twice as fast, and are about as small, but 0.1.0
     only reads 3. `auto` takes 4 for a large global model whose members all read it, and 3 otherwise."""
