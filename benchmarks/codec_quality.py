@@ -1,4 +1,4 @@
-"""How many bytes delta frames save, and what they cost in quality. Trains all models itself (most of an hour on two cores).
+"""How many bytes delta frames save, and what they cost in quality. Trains all models itself.
 
 `run_ratio_vs_fp16`: the demo's pair with the demo's frames, against the same pair with fp16 keyframes and the same seeds:
 bytes of raw fp16 checkpoints / bytes of all frames sent; difference of the final held-out losses; difference of the steps to
@@ -6,15 +6,18 @@ the final loss of students that train alone, as a share of the run.
 `delta_ratio_vs_fp16`, `delta_ratio_early`, `delta_entropy_efficiency`, `keyframe_efficiency`: the checkpoints of a pair that
 exchanges exact weights, encoded as one chain per site, for the demo's model and the network of `letters`, with decaying and
 with constant learning rate. Losses of teachers are those of the decoded reference, against the exact weights of that step.
-`teachers_side_by_side`: the pair with exact, ternary and averaged (EMA) teachers, with both schedules.
 
-    python -m benchmarks.codec_quality [--seeds 5] [--steps 2000]      (fewer of them for a quick look)
+    python -m benchmarks.codec_quality [--seeds 3] [--steps 2000] [--keep FOLDER]
+
+This takes up to an hour and a half on two cores. With `--keep`, finished runs stay in that folder, and the same command
+goes on after an interruption. Take a new folder after changing the code.
 """
 
 from __future__ import annotations
 
 import argparse
 import statistics
+import sys
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -25,8 +28,6 @@ from benchmarks.training import EXACT, SITES, Run, SiteResult, codistillation_co
 from p2pcodistill.config.site import FramesConfig
 
 EARLY_STEPS = 1000
-TERNARY = FramesConfig(delta="ternary")
-AVERAGE_DECAY = 0.98
 LETTERS_STEPS = 1500
 _TITLES = {"language-model": "demo's language model", "letters": "convolutional network with batch norm"}
 _RATES = {"cosine": "decaying", "constant": "constant"}
@@ -34,36 +35,25 @@ _RATES = {"cosine": "decaying", "constant": "constant"}
 Results = dict[Run, dict[str, SiteResult]]
 
 
-def main() -> None:
+def main(arguments: list[str]) -> None:
     """Train, then print all figures."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--seeds", type=int, default=5)
+    parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=demo_scenario().training.num_steps)
-    options = parser.parse_args()
+    parser.add_argument("--keep", type=Path, metavar="FOLDER")
+    options = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
+        folder = options.keep or Path(name)
         plan = Plan(list(range(options.seeds)), options.steps)
         chained = plan.chained()
-        jobs = [
-            (
-                run,
-                TrainJob(
-                    run, folder, folder / f"checkpoints-{chained.index(run)}" if run in chained else None
-                ),
-            )
-            for run in plan.runs()
-        ]
-        results: Results = run_jobs(jobs, "trained")
-        print_run_ratio(plan, results)
+        jobs = [(run, TrainJob(run, folder, keeps_checkpoints=run in chained)) for run in plan.runs()]
+        print_run_ratio(plan, run_jobs(jobs, "trained"))
         chain_jobs = [
-            ((run, site), ChainJob(run, site, plan.frames, folder, folder / f"checkpoints-{index}"))
-            for index, run in enumerate(chained)
-            for site in SITES
+            ((run, site), ChainJob(run, site, plan.frames, folder)) for run in chained for site in SITES
         ]
         chains = run_jobs(chain_jobs, "sent")
         for run in chained:
             print_chain_figures(run, [chains[run, site] for site in SITES])
-        print_teachers(plan, results)
 
 
 class Plan:
@@ -73,11 +63,9 @@ class Plan:
         self.seeds, self.num_steps = seeds, num_steps
         self.frames: FramesConfig = demo_scenario().frames
 
-    def pair(
-        self, seed: int, frames: FramesConfig | None, schedule: Any = "cosine", decay: float = 0.0
-    ) -> Run:
+    def pair(self, seed: int, frames: FramesConfig | None, schedule: Any = "cosine") -> Run:
         """A run of the demo's model."""
-        return Run("language-model", schedule, seed, self.num_steps, frames, decay)
+        return Run("language-model", schedule, seed, self.num_steps, frames)
 
     def chained(self) -> list[Run]:
         """The runs whose checkpoints are kept."""
@@ -86,21 +74,10 @@ class Plan:
             Run("letters", schedule, self.seeds[0], letters_steps, EXACT) for schedule in _RATES
         ]  # type: ignore[arg-type]
 
-    def teachers(self, schedule: str) -> dict[str, Run]:
-        """The runs with different kinds of teachers, by name."""
-        seed = self.seeds[0]
-        return {
-            "exact": self.pair(seed, EXACT, schedule),
-            f"{self.frames.delta}, as in the demo": self.pair(seed, self.frames, schedule),
-            "ternary": self.pair(seed, TERNARY, schedule),
-            f"EMA {AVERAGE_DECAY}": self.pair(seed, EXACT, schedule, AVERAGE_DECAY),
-        }
-
     def runs(self) -> list[Run]:
         """All runs, without duplicates."""
         paired = [self.pair(seed, frames) for seed in self.seeds for frames in (EXACT, self.frames, None)]
-        side_by_side = [run for schedule in _RATES for run in self.teachers(schedule).values()]
-        return list(dict.fromkeys([*paired, *side_by_side, *self.chained()]))
+        return list(dict.fromkeys([*paired, *self.chained()]))
 
 
 def describe(run: Run) -> str:
@@ -214,38 +191,5 @@ def print_chain_figures(run: Run, chains: list[ChainResult]) -> None:
     )
 
 
-# --- teachers side by side ----------------------------------------------------------------------------------------
-
-
-def print_teachers(plan: Plan, results: Results) -> None:
-    """Print the losses of teachers and students, and the bytes, for each kind of teacher and schedule."""
-    for schedule, rate in _RATES.items():
-        rows = {name: _teacher_row(results[run]) for name, run in plan.teachers(schedule).items()}
-        exact = rows["exact"]["students_final_loss"]
-        best = min(rows.values(), key=lambda row: row["students_final_loss"])
-        print_figure(
-            "teachers_side_by_side",
-            round(100 * (best["students_final_loss"] / exact - 1), 3),
-            "% that the best students' final loss differs from that with exact teachers",
-            on=f"{describe(plan.pair(0, EXACT, schedule))}, codistilled pair, seed {plan.seeds[0]}, {rate} rate",
-            case=schedule,
-            rows=rows,
-        )
-
-
-def _teacher_row(arm: dict[str, SiteResult]) -> dict[str, Any]:
-    by_step = {
-        step: round(statistics.mean(result.teacher_losses[step] for result in arm.values()), 4)
-        for step in next(iter(arm.values())).teacher_losses
-    }
-    num_bytes = sum(sum(result.frame_sizes) for result in arm.values())
-    num_fp16_bytes = sum(result.num_fp16_bytes * len(result.frame_sizes) for result in arm.values())
-    return {
-        "students_final_loss": round(mean_final_loss(arm), 4),
-        "teachers_loss_by_step": by_step,
-        "run_ratio": round(num_fp16_bytes / num_bytes, 2),
-    }
-
-
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1:])

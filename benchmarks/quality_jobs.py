@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
+from pydantic import TypeAdapter
 
 from benchmarks.chains import (
     checkpoint_path,
@@ -32,24 +33,34 @@ from p2pcodistill.config.site import FramesConfig
 EVALUATION_STRIDE = 2  # teachers' losses are measured on every second checkpoint of a chain
 
 Key = TypeVar("Key")
+_RESULTS = TypeAdapter(dict[str, SiteResult])
+
+
+def folder_of(run: Run, folder: Path) -> Path:
+    """Where in `folder` the results and checkpoints of a run are."""
+    return folder / "-".join(str(run).replace(",", "").split())
 
 
 @dataclass(frozen=True)
 class TrainJob:
-    """Train a run, and keep its checkpoints in the folder `checkpoints`, if given."""
+    """Train a run, unless `folder` has its results. They are kept there, and with `keeps_checkpoints`, those too."""
 
     run: Run
     folder: Path
-    checkpoints: Path | None = None
+    keeps_checkpoints: bool = False
 
     def __call__(self) -> dict[str, SiteResult]:
-        keep = self._keep if self.checkpoints is not None else lambda _site, _snapshot: None
-        return train(self.run, self.folder, keep)
+        own = folder_of(self.run, self.folder)
+        if not (file := own / "results.json").exists():
+            own.mkdir(parents=True, exist_ok=True)
+            partial = file.with_suffix(".partial")
+            partial.write_bytes(_RESULTS.dump_json(train(self.run, self.folder, self._keep)))
+            partial.replace(file)
+        return _RESULTS.validate_json(file.read_bytes())
 
     def _keep(self, site: str, snapshot: Snapshot) -> None:
-        assert self.checkpoints is not None
-        self.checkpoints.mkdir(exist_ok=True)
-        save_checkpoint(checkpoint_path(self.checkpoints, site, snapshot.step), snapshot)
+        if self.keeps_checkpoints:
+            save_checkpoint(checkpoint_path(folder_of(self.run, self.folder), site, snapshot.step), snapshot)
 
 
 @dataclass
@@ -97,14 +108,13 @@ class ChainJob:
     site: str
     config: FramesConfig
     folder: Path
-    checkpoints: Path
 
     def __call__(self) -> ChainResult:
         torch.set_num_threads(1)
         task = make_task(self.run, self.site, self.folder)
         model = task.make_model()
         result = ChainResult()
-        paths = list_checkpoints(self.checkpoints, self.site)
+        paths = list_checkpoints(folder_of(self.run, self.folder), self.site)
         for index, sent in enumerate(send(map(load_checkpoint, paths), self.config)):
             result.steps.append(sent.step)
             result.sizes.append(len(sent.data))

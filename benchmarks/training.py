@@ -6,10 +6,8 @@ batch norm on images of letters (`letters.py`). A run's description determines i
 
 from __future__ import annotations
 
-import copy
 import hashlib
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -18,8 +16,6 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.letters import LettersTask
-from p2pcodistill.checkpoint.codec.reference import Reference
-from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.exchange import Exchange
@@ -43,7 +39,6 @@ SITES = ("berlin", "tokyo")
 EXACT = FramesConfig(delta="off")
 """fp16 keyframes only: every exchange sends the whole model."""
 CONSTANT_LEARNING_RATE = 2e-3
-TEACHER_EVALUATION_STEPS = 250
 _CPU = torch.device("cpu")
 
 
@@ -56,12 +51,10 @@ class Run:
     seed: int
     num_steps: int
     frames: FramesConfig | None
-    average_decay: float = 0.0
 
     def __str__(self) -> str:
         how = "alone" if self.frames is None else f"delta {self.frames.delta}"
-        how += f", average {self.average_decay}" if self.average_decay else ""
-        return f"{self.model}, {self.schedule}, seed {self.seed}, {how}"
+        return f"{self.model}, {self.schedule}, {self.num_steps} steps, seed {self.seed}, {how}"
 
 
 @dataclass
@@ -72,8 +65,6 @@ class SiteResult:
     frame_sizes: list[int] = field(default_factory=list)
     num_fp16_bytes: int = 0
     """The size of one checkpoint."""
-    teacher_losses: dict[int, float] = field(default_factory=dict)
-    """Held-out loss of the other site's checkpoints as decoded here, by step."""
 
     @property
     def final_loss(self) -> float:
@@ -163,7 +154,6 @@ class _Student:
         self._task = make_task(run, site, folder)
         torch.manual_seed(self._config.seed)
         self._model = self._task.make_model()
-        self._judged = copy.deepcopy(self._model)
         self._optimizer = torch.optim.Adam(self._model.parameters())
         self._state: Any = None
         self._step = 0
@@ -172,7 +162,7 @@ class _Student:
         if run.frames is not None:
             teachers = {other: 1.0 for other in SITES if other != site}
             inner = board.exchange(site, list(teachers), frames=run.frames, on_event=self._count)
-            exchange = _Tap(inner, lambda snapshot: on_snapshot(site, snapshot), self._judge)
+            exchange = _Tap(inner, lambda snapshot: on_snapshot(site, snapshot))
         config = codistillation_config(run)
         self._codistiller = Codistiller(
             self._model,
@@ -202,11 +192,6 @@ class _Student:
         if is_last or self._step % self._config.evaluation_interval_steps == 0:
             self.result.val_losses[self._step] = evaluate(self._task, self._model, self._dtype)
 
-    def _judge(self, teacher: Reference) -> None:
-        if teacher.step % TEACHER_EVALUATION_STEPS == 0 or teacher.step == self._config.num_steps:
-            loss = evaluate_tensors(self._task, self._judged, teacher.tensors)
-            self.result.teacher_losses[teacher.step] = loss
-
     def _count(self, event: Event) -> None:
         match event:
             case FramePublished():
@@ -217,33 +202,23 @@ class _Student:
 
 
 class _Tap:
-    """Wraps an exchange, and reports the snapshots that are published and the teachers that arrive."""
+    """Wraps an exchange, and reports the snapshots that are published."""
 
-    def __init__(
-        self,
-        exchange: Exchange,
-        on_snapshot: Callable[[Snapshot], None],
-        on_teacher: Callable[[Reference], None],
-    ) -> None:
-        self._exchange, self._on_snapshot, self._on_teacher = exchange, on_snapshot, on_teacher
-        self.inbox, self.report, self.close = exchange.inbox, exchange.report, exchange.close
+    def __init__(self, exchange: Exchange, on_snapshot: Callable[[Snapshot], None]) -> None:
+        self._exchange, self._on_snapshot = exchange, on_snapshot
+        self.inbox, self.prepare = exchange.inbox, exchange.prepare
+        self.report, self.close = exchange.report, exchange.close
 
     def publish(self, snapshot: Snapshot) -> None:
         self._on_snapshot(snapshot)
         self._exchange.publish(snapshot)
 
-    def prepare(self, offer: Offer) -> Future[Reference]:
-        future = self._exchange.prepare(offer)
-        self._on_teacher(future.result())
-        return future
-
 
 def codistillation_config(run: Run) -> CodistillationConfig:
-    """The demo's configuration, with the run's averaging, and a shorter burn-in if the run is short."""
+    """The demo's configuration, with a shorter burn-in if the run is short."""
     config = demo_scenario().codistillation
     burn_in_steps = min(config.burn_in_steps, run.num_steps // 2)
-    update = {"published_average_decay": run.average_decay, "burn_in_steps": burn_in_steps}
-    return config.model_copy(update=update)
+    return config.model_copy(update={"burn_in_steps": burn_in_steps})
 
 
 def evaluate(task: Task, model: nn.Module, dtype: torch.dtype) -> float:
