@@ -21,8 +21,6 @@ ROWS = [row for table in rows.tables().values() for row in table]
 NO_BENCHMARKS = {"__main__", "codec_memory", "flower_peer", "hivemind_peer", "topologies"}
 """Programs that benchmarks start, and one that draws a picture."""
 NEVER_RECORDED = {
-    "private_sst2_lead_like_epsilon_8",
-    "private_sst2_lead_skewed_epsilon_8",
     "delta_entropy_efficiency language-model constant",
     "keyframe_efficiency language-model constant",
     "keyframe_efficiency letters constant",
