@@ -100,7 +100,7 @@ def plane_entropy_bytes(tensors: Iterable[Tensor]) -> float:
     return total
 
 
-# --- checkpoints on disk, within one run of the benchmark ----------------------------------------------------
+# --- checkpoints on disk -------------------------------------------------------------------------------------
 
 
 def save_checkpoint(path: Path, snapshot: Snapshot) -> None:

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import dataclass, field
-from multiprocessing import get_context
+from multiprocessing import active_children, get_context
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -148,12 +148,20 @@ def run_jobs(jobs: Sequence[tuple[Key, Callable[[], Any]]], what: str) -> dict[K
     started_s = time.monotonic()
     results: dict[Key, Any] = {}
     num_processes = min(len(jobs), os.cpu_count() or 1)
+    others = set(active_children())
     with ProcessPoolExecutor(num_processes, mp_context=get_context("spawn")) as pool:
         keys = {pool.submit(job): key for key, job in jobs}
-        for future in as_completed(keys):
-            results[keys[future]] = future.result()
-            label = keys[future]
-            label = ", ".join(map(str, label)) if isinstance(label, tuple) else str(label)
-            done = f"{what} {len(results)}/{len(jobs)} ({label})"
-            print(f"{done}, {time.monotonic() - started_s:.0f} s", file=sys.stderr, flush=True)
+        try:
+            for future in as_completed(keys):
+                results[keys[future]] = future.result()
+                label = keys[future]
+                label = ", ".join(map(str, label)) if isinstance(label, tuple) else str(label)
+                done = f"{what} {len(results)}/{len(jobs)} ({label})"
+                print(f"{done}, {time.monotonic() - started_s:.0f} s", file=sys.stderr, flush=True)
+        except BaseException:
+            for process in (
+                set(active_children()) - others
+            ):  # or else the pool would first run all jobs that wait
+                process.terminate()
+            raise
     return results

@@ -1,13 +1,17 @@
-"""An interrupted `codec_quality` goes on with the runs that it has kept."""
+"""`codec_quality` can be interrupted, and goes on with the runs that it has kept."""
 
+import os
+import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from benchmarks import quality_jobs
-from benchmarks.quality_jobs import TrainJob
+from benchmarks.quality_jobs import TrainJob, run_jobs
 from benchmarks.training import EXACT, Run, SiteResult
+from p2pcodistill.config.site import FramesConfig
 
 
 def test_only_a_finished_run_of_the_same_kind_is_not_trained_again(
@@ -30,6 +34,7 @@ def test_only_a_finished_run_of_the_same_kind_is_not_trained_again(
         {"seed": 1},
         {"num_steps": 50},
         {"frames": None},
+        {"frames": FramesConfig(delta="adaptive")},
     ]
     runs = [first, *(replace(first, **change) for change in changes)]
     with pytest.raises(KeyboardInterrupt):
@@ -37,3 +42,11 @@ def test_only_a_finished_run_of_the_same_kind_is_not_trained_again(
     for run in runs + runs:
         assert TrainJob(run, tmp_path)() == results
     assert trained == [first, *runs]
+
+
+def test_a_job_that_fails_ends_the_others(tmp_path: Path) -> None:
+    waiting = [partial(time.sleep, 20)] * (os.cpu_count() or 1)
+    jobs = [partial(int, "no number"), *waiting, (tmp_path / "last").touch]
+    with pytest.raises(ValueError, match="no number"):
+        run_jobs(list(enumerate(jobs)), "done")
+    assert not (tmp_path / "last").exists()
