@@ -82,5 +82,7 @@ def saved_module(task_name: str) -> SavedModule:
 
 def _functions(task_name: str, module: str, declared: type) -> dict[str, Any]:
     path = f"p2pcodistill.tasks.{task_name.replace('-', '_')}.{module}"
-    names = vars(importlib.import_module(path)) if importlib.util.find_spec(path) else {}
-    return {field.name: names[field.name] for field in fields(declared) if field.name in names}
+    found = importlib.import_module(path) if importlib.util.find_spec(path) else None
+    return {
+        field.name: getattr(found, field.name) for field in fields(declared) if hasattr(found, field.name)
+    }

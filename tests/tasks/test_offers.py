@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import importlib
 import inspect
 import re
 from pathlib import Path
@@ -44,9 +43,9 @@ def test_no_check_is_left_out_because_of_its_name() -> None:
     files = sorted(Path(folder.__file__).parent.glob("*/check.py"))
     assert files
     for file in files:
-        module = importlib.import_module(f"p2pcodistill.tasks.{file.parent.name}.check")
-        own = inspect.getmembers(module, lambda each: inspect.getmodule(each) is module)  # noqa: B023
-        assert {name for name, _ in own if not name.startswith("_")} <= declared, file
+        defined = re.findall(r"^(?:def )?([a-z]\w*)(?:\(| = )", file.read_text(), re.MULTILINE)
+        assert defined, file
+        assert set(defined) <= declared, file
 
 
 @pytest.mark.parametrize("name", wards.NAMES)
