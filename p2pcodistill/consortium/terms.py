@@ -38,7 +38,8 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
     if config.only_relays:
         yield (
             "does",
-            "trains nothing, and passes on what the members send each other; it can only read that of versions before 0.2.0",
+            "trains nothing, and passes on what the members send each other, which it cannot read unless one of them runs "
+            "a version before 0.2.0",
         )
         yield from _under("card", _on_its_card(config) if config.cards else ())
         return
