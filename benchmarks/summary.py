@@ -26,8 +26,6 @@ class Run:
     commit: str
     hardware: str
     figures: dict[str, dict[str, Any]]
-    is_carried_over: bool = False
-    """If so, no run wrote this: its rounded figures are those that `commit` put on a page."""
     note: str = ""
 
     def with_lines(self, lines: Iterable[Mapping[str, Any]]) -> Run:

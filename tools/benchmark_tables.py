@@ -90,11 +90,10 @@ def _flower_runs(summaries: Summaries) -> Iterator[list[str]]:
 
 
 def _origins(summaries: Summaries) -> Iterator[list[str]]:
-    yield ["benchmark", "origin", "commit", "hardware", "note"]
+    yield ["benchmark", "commit", "hardware", "note"]
     for run in (run for runs in summaries.values() for run in runs):
         yield [
             f"`{run.command.removeprefix('python -m benchmarks ')}`",
-            "carried over" if run.is_carried_over else "written by its run",
             blocks.commits_as_code(run.commit),
             run.hardware,
             run.note,

@@ -20,11 +20,6 @@ from tools import results
 ROWS = [row for table in rows.tables().values() for row in table]
 NO_BENCHMARKS = {"__main__", "codec_memory", "flower_peer", "hivemind_peer", "topologies"}
 """Programs that benchmarks start, and one that draws a picture."""
-NEVER_RECORDED = {
-    "delta_entropy_efficiency language-model constant",
-    "keyframe_efficiency language-model constant",
-    "keyframe_efficiency letters constant",
-}
 
 
 def shown() -> str:
@@ -61,10 +56,9 @@ def test_no_row_has_lost_its_figure() -> None:
     lines = {
         name: line for runs in page.stored().values() for run in runs for name, line in run.figures.items()
     }
-    assert {row.figure for row in ROWS} - lines.keys() <= NEVER_RECORDED
+    assert {row.figure for row in ROWS} - lines.keys() == set()
     for row in ROWS:
-        if row.figure in lines:
-            row.value_in(lines[row.figure])
+        row.value_in(lines[row.figure])
 
 
 @pytest.mark.parametrize(
@@ -115,7 +109,7 @@ def test_a_run_replaces_only_its_figures_and_a_miss_is_bold(
     assert runner.main(["--store", "faults", "flood", "--into", str(tmp_path)]) == 0
     assert sorted(name for run in summary.stored("faults") for name in run.figures) == sorted(before)
     assert "| the gain that is lost with `flood` | at most 25% | **25.1%** | `faults`, `aaaaaaa` |" in shown()
-    assert f"| `faults flood --into {tmp_path.name}` | written by its run | `aaaaaaa` | " in shown()
+    assert f"| `faults flood --into {tmp_path.name}` | `aaaaaaa` | " in shown()
 
 
 def test_a_figure_that_the_same_command_no_longer_prints_is_dropped(program: Callable[[str], None]) -> None:
