@@ -1,11 +1,13 @@
-"""Every function, class and method on the page `docs/reference/python.md` lists its arguments and its result."""
+"""Every function, class and method on the page `docs/reference/python.md` lists its arguments, result and errors."""
 
 from __future__ import annotations
 
+import ast
 import dataclasses
 import inspect
 import pkgutil
 import re
+import textwrap
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Protocol
@@ -50,3 +52,38 @@ def test_each_function_lists_its_arguments_and_its_result() -> None:
     found = {function.__qualname__: lacking(function) for function in shown()}
     assert found.keys() >= {"join", "Codistiller.loss", "Comparison.load", "Ranks.add_up", "OwnModel"}
     assert {name: what for name, what in found.items() if what} == {}
+
+
+def unlisted_errors(function: Callable[..., Any]) -> set[str]:
+    """Of those that its own body raises by name. What the functions that it calls raise is not found."""
+    body = inspect.getsource(function.__init__ if inspect.isclass(function) else function)
+    raised = {
+        node.exc.func.id
+        for node in ast.walk(ast.parse(textwrap.dedent(body)))
+        if isinstance(node, ast.Raise)
+        and isinstance(node.exc, ast.Call)
+        and isinstance(node.exc.func, ast.Name)
+    }
+    section = (inspect.getdoc(function) or "").partition("\nRaises:\n")[2]
+    return {name for name in raised if name[0].isupper()} - set(
+        re.findall(r"^    (\w+):", section, re.MULTILINE)
+    )
+
+
+def test_an_unlisted_error_is_found() -> None:
+    def refuse(is_key: bool) -> None:
+        """Refuse.
+
+        Raises:
+            KeyError: It is a key.
+        """
+        if is_key:
+            raise KeyError("a key")
+        raise ValueError("no key")
+
+    assert unlisted_errors(refuse) == {"ValueError"}
+
+
+def test_each_function_lists_the_errors_that_it_raises() -> None:
+    found = {function.__qualname__: unlisted_errors(function) for function in shown()}
+    assert {name: errors for name, errors in found.items() if errors} == {}

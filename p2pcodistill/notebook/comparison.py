@@ -109,7 +109,7 @@ class Comparison:
             A data frame with a column for each arm, a row for each site that has test rows, and the row `all sites`.
 
         Raises:
-            ConfigError: There is no such metric or seed.
+            ConfigError: There is no such metric or seed, or pandas is not installed.
         """
         tables = {self.metric: self._stored.values}
         if self._stored.log_losses:

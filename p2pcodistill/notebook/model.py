@@ -45,6 +45,9 @@ class Evaluation:
 
         Returns:
             A data frame with a row for each, and the columns `value`, and `low` and `high` of its 95 % interval.
+
+        Raises:
+            ConfigError: pandas is not installed.
         """
         return self._grid().to_frame()
 
@@ -172,7 +175,7 @@ class Model:
             p-values if `task.penalty` is 0.
 
         Raises:
-            ConfigError: The model was trained by steps.
+            ConfigError: The model was trained by steps, or pandas is not installed.
         """
         from p2pcodistill.tasks.table.exact_model import COEFFICIENTS_FILE
 

@@ -98,6 +98,9 @@ class SiteRun:
 
         Returns:
             A data frame with a row for each model, and a column for each metric.
+
+        Raises:
+            ConfigError: pandas is not installed.
         """
         return Grid("", "model", self._figures()).to_frame()
 
@@ -108,7 +111,7 @@ class SiteRun:
             A data frame of texts, as a paper prints them.
 
         Raises:
-            ConfigError: The run has none.
+            ConfigError: The run has none, or pandas is not installed.
         """
         from p2pcodistill.regression.table_one import TABLE_ONE_FILE
 
