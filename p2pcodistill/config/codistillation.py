@@ -52,8 +52,8 @@ class CodistillationConfig(StrictModel):
     teacher_precision: Literal["float32", "float16", "bfloat16", "int8"] = "float32"
     """How teachers' weights are kept in memory, however they were sent. `float32`: in the student's own dtypes."""
     teacher_batch_share: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """Teachers only run on this share of each batch, its first rows. With 0.5, they take half of the time, and the student
-    learns almost as much from them."""
+    """Teachers only run on this share of each batch, its first rows. With 0.5, they add about two thirds as much time
+    to a step, and the student learns almost as much from them."""
     published_average_decay: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """Publish a moving average of the student with this decay per step (0.98 averages about 50 steps); 0: publish the
     student itself."""
