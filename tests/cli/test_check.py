@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +45,17 @@ def test_all_mistakes_are_listed_and_peers_are_called_by_their_names(tmp_path: P
         "missing.txt",
     ):
         assert sum(words in line for line in lines) == 1, words
+
+
+def test_a_missing_extra_is_listed_beside_missing_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Identity.generate().save(tmp_path / "berlin.key")
+    monkeypatch.setitem(sys.modules, "transformers", None)
+    task = {"name": "text-classification", "pretrained": "a/b", "classes": ["x", "y"], "data": ["notes.csv"]}
+    with pytest.raises(ConfigError, match=r"(?s)2 things keep.*notes\.csv.*\[fine-tuning\]"):
+        require_all(site(task=task), tmp_path, source="berlin.toml")
+    assert require_all(site(), tmp_path, source="berlin.toml").name == "berlin"
 
 
 def test_a_mistake_is_listed_once_and_not_for_what_follows_from_it(tmp_path: Path) -> None:

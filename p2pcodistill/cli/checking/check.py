@@ -28,6 +28,7 @@ from p2pcodistill.node.workers.group_process import require_script
 from p2pcodistill.privacy.ledger import require_ledger
 from p2pcodistill.runfolder import CONFIG_FILE, RunPaths, is_locked, require_access
 from p2pcodistill.tasks.data_summary import ColumnOverview, overview_of, summarise_data
+from p2pcodistill.tasks.fine_tuning.hub import require_transformers
 from p2pcodistill.tasks.preflight import is_read_early, require_own_data
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.transport.base import check_address, split_address
@@ -128,6 +129,8 @@ def _checks(
             yield functools.partial(_require_free_port, listen)
     if config.uses_task and not {"task", "group", "job"}.intersection(doubtful):
         yield lambda: require_own_data(config, base_folder)
+        if pretrained_of(config.task) is not None:
+            yield require_transformers
     script = config.group.script and (base_folder / config.group.script).absolute()
     yield lambda: require_script(script, run_folder / "group.json")
     yield lambda: _require_folder(run_folder)

@@ -32,6 +32,12 @@ class MissingFileError(ConfigError):
     """A model lacks a file, unless the file could not be fetched."""
 
 
+def require_transformers() -> None:
+    """Raise ConfigError if the library is missing, without taking the time to import it."""
+    if importlib.util.find_spec("transformers") is None:
+        raise ConfigError(_NO_LIBRARIES)
+
+
 def import_transformers() -> Any:
     """The `transformers` library, told to keep its progress and reports to itself. Raises ConfigError if it is missing."""
     try:
