@@ -61,8 +61,8 @@ def _details(summary: Summary, *, with_time: bool) -> list[str]:
     """Sentences on the steps, the time and the bytes that the sites took."""
     sentences, losses = [], summary["final_val_loss"]
     if summary["steps_to_baseline_loss_ratio"] is not None:
-        steps = _with_spread(summary, "steps_to_baseline_loss_ratio", 1, 2)
-        sentences.append(f"The lone sites' best loss is reached after {steps} of their steps.")
+        steps = _with_spread(summary, "steps_to_baseline_loss_ratio", 100, 0)
+        sentences.append(f"Together, the sites reach the lone sites' best loss in {steps}% of the steps.")
     elif losses["codistilled"] is not None and losses["alone"] is not None and summary["has_steps"]:
         under = " under every seed" if len(summary["by_seed"]) > 1 else ""
         sentences.append(f"The lone sites' best loss is not reached{under}.")
@@ -128,7 +128,7 @@ def _gap_sentence(summary: Summary) -> str:
     if has_pooled_read_less(summary):
         passes = summary["data_passes"]
         told += (
-            f" That flatters {method}: the pooled site has read the data only {passes['pooled']:.3g} times, "
+            f" The comparison flatters {method}: the pooled site has read the data only {passes['pooled']:.3g} times, "
             f"the {sites} {passes['codistilled']:.3g} times."
         )
     return told

@@ -117,7 +117,7 @@ def test_steps_are_a_share_of_those_that_lone_sites_take_to_their_best_loss():
     for name in arms[1].sites:
         arms[1].sites[name] = site((200, 2.0), (400, 2.9))  # from step 200 on, they overfit
     assert summarise("pair", arms, 100)["steps_to_baseline_loss_ratio"] == pytest.approx(60 / 200)
-    assert "best loss is reached after 0.30 of their steps" in headline(summarise("pair", arms, 100))
+    assert "best loss in 30% of the steps" in headline(summarise("pair", arms, 100))
 
 
 def test_who_diverges_later_has_not_reached_the_lone_sites_loss():

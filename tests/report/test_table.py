@@ -18,8 +18,8 @@ def test_the_headline_of_a_good_run(make_arms):
         "The final held-out loss, in nats/byte, is 1.485 for codistilled sites, 1.601 for lone sites, 1.479 for one site "
         "with all data pooled. Pooling the data lowers the lone sites' loss by 0.122. Codistillation lowers it by 0.116, "
         "which is 95% of that. "
-        "The lone sites' best loss is reached after 0.63 of their steps. Training took 1.33 times as long as "
-        "alone. Checkpoints were as large as plain 16-bit weights."
+        "Together, the sites reach the lone sites' best loss in 63% of the steps. Training took 1.33 times "
+        "as long as alone. Checkpoints were as large as plain 16-bit weights."
     )
 
 

@@ -234,7 +234,7 @@ def test_without_a_step_the_global_model_is_the_pooled_one_and_fedavg_is_refused
     comparison, told = Comparison(file, [texts], Dealing(sizes=(200, 100))), io.StringIO()
     assert in_process(compare, comparison, run_root=tmp_path / "runs", stream=told) == 0
     page = next(tmp_path.glob("runs/compare-*/latest/report.html")).read_text()
-    for untrue in ("not reached", "never reached", "times as long", "of their steps", "0.0 steps/s"):
+    for untrue in ("not reached", "never reached", "times as long", "% of the steps", "0.0 steps/s"):
         assert untrue not in told.getvalue() and untrue not in page
     results = json.loads(next(tmp_path.glob("runs/compare-*/comparison.json")).read_text())
     accuracies, losses = results["values"]["all sites"], results["log_losses"]["all sites"]
