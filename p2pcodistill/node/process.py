@@ -205,10 +205,11 @@ class Node:
         return self._plan.burn_in_warning or self._plan.revocation_warning
 
     def successor(self) -> Node:
-        """The node that goes on after this one has ended with RESTARTING. Raises UserError."""
+        """The node that goes on after this one has ended with RESTARTING. Run it at once: signals wait for it.
+        Raises UserError."""
         config = self._trust.next_config()
         is_void = config.global_model is not None and config.withdrawals != self._config.withdrawals
-        return Node(
+        node = Node(
             config,
             base_folder=self._trust.base_folder,
             subscriber=self._subscriber,
@@ -216,6 +217,11 @@ class Node:
             # The reference loop finds that it has finished, and takes in what new members bring. A script might begin anew.
             has_trained=self._has_trained and config.has_own_training and not is_void,
         )
+        node._stop.take_over(self._stop)
+        node._trust.reload_requested = (
+            self._trust.reload_requested
+        )  # which may have come too late for this node
+        return node
 
     async def run(self) -> Outcome:
         """Train and exchange checkpoints until the run is finished or stopped.
@@ -262,6 +268,7 @@ class Node:
                 await asyncio.to_thread(self._store.close)  # it may wait for the disk
                 self._events.close()
                 self._folder.close()
+            self._stop.has_successor = outcome is RESTARTING
         return outcome
 
     async def _run_tasks(self) -> Outcome:

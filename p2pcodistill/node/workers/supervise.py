@@ -48,7 +48,17 @@ class StopSwitch:
         self.signal = signal.SIGTERM
         self.is_pressed = False
         """Whether a signal has come. The node may also set `requested` itself, to start again with other members."""
+        self.has_successor = False
+        """Whether another switch will `take_over`. The handlers then stay, and the loop keeps signals in between for it."""
         self._pressed_s = 0.0
+        self._had_terminal = _has_terminal()
+        self._outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+
+    def take_over(self, former: StopSwitch) -> None:
+        """Go on from the switch of the node that has just ended, which a signal may have pressed too late."""
+        self._had_terminal, self._outlives_terminal = former._had_terminal, former._outlives_terminal
+        if former.is_pressed:
+            self.press(former.signal)
 
     def press(self, number: signal.Signals) -> None:
         """Handle one signal."""
@@ -67,11 +77,11 @@ class StopSwitch:
         A SIGHUP that was ignored before, as under nohup, never presses it.
         """
         loop = asyncio.get_running_loop()
-        had_terminal = _has_terminal()
-        outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
 
         def hang_up() -> None:
-            if not outlives_terminal and (reload is None or (had_terminal and not _has_terminal())):
+            if not self._outlives_terminal and (
+                reload is None or (self._had_terminal and not _has_terminal())
+            ):
                 self.press(signal.SIGHUP)
             elif reload is not None:
                 reload()
@@ -85,7 +95,7 @@ class StopSwitch:
         try:
             yield
         finally:
-            for number in handled:
+            for number in () if self.has_successor else handled:
                 loop.remove_signal_handler(number)
 
 
