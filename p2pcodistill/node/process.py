@@ -98,9 +98,11 @@ class Node:
         subscriber: Callable[[Record], None] | None = None,
         reload: Callable[[], NodeConfig] | None = None,
         has_trained: bool = False,
+        stop: StopSwitch | None = None,
     ) -> None:
         """Relative paths in `config` start from `base_folder`. `subscriber` receives every event as a record. `reload` reads
-        the configuration again on SIGHUP; without it, SIGHUP stops the node. A site that `has_trained` launches nothing."""
+        the configuration again on SIGHUP; without it, SIGHUP stops the node. A site that `has_trained` launches nothing.
+        A successor gets the `stop` of the node before it."""
         last_day.require_not_over(config)
         standing = None if config.consortium is None else Standing(config, base_folder)
         config = config if standing is None else standing.among_members(config)
@@ -134,7 +136,8 @@ class Node:
             *([subscriber] if subscriber else []),
             recap=lambda: saved(self.state),
         )
-        self._stop = StopSwitch(self._events)
+        self._stop = stop or StopSwitch(self._events)
+        self._stop.serve(self._events)
         hooks = NodeHooks(self._begin_launch, self._welcome, self._hear)
         members = None if standing is None else MemberWatch(standing, self._events.write)
         self._awaited = None if standing is None else standing.awaited
@@ -207,17 +210,22 @@ class Node:
     def successor(self) -> Node:
         """The node that goes on after this one has ended with RESTARTING. Run it at once: signals wait for it.
         Raises UserError."""
-        config = self._trust.next_config()
-        is_void = config.global_model is not None and config.withdrawals != self._config.withdrawals
-        node = Node(
-            config,
-            base_folder=self._trust.base_folder,
-            subscriber=self._subscriber,
-            reload=self._trust.reload,
-            # The reference loop finds that it has finished, and takes in what new members bring. A script might begin anew.
-            has_trained=self._has_trained and config.has_own_training and not is_void,
-        )
-        node._stop.take_over(self._stop)
+        try:
+            config = self._trust.next_config()
+            is_void = config.global_model is not None and config.withdrawals != self._config.withdrawals
+            node = Node(
+                config,
+                base_folder=self._trust.base_folder,
+                subscriber=self._subscriber,
+                reload=self._trust.reload,
+                # The reference loop finds that it has finished, and takes in what new members bring. A script might begin
+                # anew.
+                has_trained=self._has_trained and config.has_own_training and not is_void,
+                stop=self._stop,
+            )
+        except BaseException:
+            self._stop.release()
+            raise
         node._trust.reload_requested = (
             self._trust.reload_requested
         )  # which may have come too late for this node
@@ -268,6 +276,8 @@ class Node:
                 await asyncio.to_thread(self._store.close)  # it may wait for the disk
                 self._events.close()
                 self._folder.close()
+            if outcome is RESTARTING and self._stop.is_pressed:
+                outcome = Outcome("stopped", 128 + self._stop.signal)
             self._stop.has_successor = outcome is RESTARTING
         return outcome
 

@@ -11,9 +11,13 @@ from patience import GENEROUS_S
 
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
+from p2pcodistill.errors import UserError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.process import RESTARTING, Node, Outcome
+from p2pcodistill.node.workers import launched, supervise
 from p2pcodistill.telemetry.records import Record
+
+STOPPED = Outcome("stopped", 128 + signal.SIGTERM)
 
 
 class Restart:
@@ -47,33 +51,63 @@ class Restart:
         elif record["event"] == "node-stopped" and record["reason"] == "restarting" and self.late:
             signal.raise_signal(self.late)
 
-    async def first(self) -> Node:
-        """Run the first node, and return its successor, which stops as soon as it reads the file."""
-        node = Node(self._config([]), base_folder=self._folder, subscriber=self._hear, reload=self._read)
-        assert await node.run() is RESTARTING
-        return node.successor()
+    def first(self) -> Node:
+        """The first node. Its successor stops as soon as it reads the file."""
+        return Node(self._config([]), base_folder=self._folder, subscriber=self._hear, reload=self._read)
 
 
 @pytest.fixture
-def restart(tmp_path: Path) -> Restart:
+def restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Restart:
+    # These would act on pytest's processes.
+    monkeypatch.setattr(launched, "adopt_orphans", lambda: None)
+    monkeypatch.setattr(supervise, "kill_descendants", lambda: None)
     return Restart(tmp_path)
 
 
-@pytest.mark.parametrize(("late", "num_reads"), [(signal.SIGHUP, 2), (signal.SIGTERM, 1)])
-async def test_a_signal_that_comes_while_the_node_closes(
-    restart: Restart, late: signal.Signals, num_reads: int
+async def run(node: Node) -> Outcome:
+    async with asyncio.timeout(GENEROUS_S):
+        return await node.run()
+
+
+async def test_a_reload_that_is_asked_for_while_the_node_closes_is_made_by_its_successor(
+    restart: Restart,
 ) -> None:
-    restart.late = late
-    async with asyncio.timeout(GENEROUS_S):
-        successor = await restart.first()
-        assert await successor.run() == Outcome("stopped", 128 + signal.SIGTERM)
-    assert restart.num_reads == num_reads
+    restart.late, node = signal.SIGHUP, restart.first()
+    assert await run(node) is RESTARTING
+    assert (await run(node.successor()), restart.num_reads) == (STOPPED, 2)
 
 
-async def test_a_signal_that_comes_between_two_nodes(restart: Restart) -> None:
-    async with asyncio.timeout(GENEROUS_S):
-        successor = await restart.first()
-        assert signal.getsignal(signal.SIGHUP) is not signal.SIG_DFL, "the signal would kill the process"
-        signal.raise_signal(signal.SIGHUP)
-        assert await successor.run() == Outcome("stopped", 128 + signal.SIGTERM)
-    assert restart.num_reads == 2
+async def test_a_node_that_is_stopped_while_it_closes_has_no_successor(restart: Restart) -> None:
+    restart.late = signal.SIGTERM
+    assert await run(restart.first()) == STOPPED
+
+
+@pytest.mark.parametrize(("number", "num_reads"), [(signal.SIGHUP, 2), (signal.SIGTERM, 1)])
+async def test_a_signal_between_two_nodes(restart: Restart, number: signal.Signals, num_reads: int) -> None:
+    node = restart.first()
+    assert await run(node) is RESTARTING
+    assert signal.getsignal(number) is not signal.SIG_DFL, "the signal would kill the process"
+    signal.raise_signal(number)
+    assert (await run(node.successor()), restart.num_reads) == (STOPPED, num_reads)
+
+
+async def test_under_nohup_a_successor_outlives_its_terminal(
+    restart: Restart, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(supervise, "_has_terminal", lambda: True)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    node = restart.first()
+    assert await run(node) is RESTARTING
+    successor = node.successor()
+    monkeypatch.setattr(supervise, "_has_terminal", lambda: False)
+    signal.raise_signal(signal.SIGHUP)
+    assert (await run(successor), restart.num_reads) == (STOPPED, 2)
+
+
+async def test_a_successor_that_cannot_start_leaves_no_handler(restart: Restart, tmp_path: Path) -> None:
+    node = restart.first()
+    assert await run(node) is RESTARTING
+    (tmp_path / "berlin.key").unlink()
+    with pytest.raises(UserError, match="no identity file"):
+        node.successor()
+    assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL

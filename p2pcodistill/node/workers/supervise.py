@@ -29,6 +29,7 @@ HANG_CHECK_INTERVAL_S = 1.0
 STALL_TOLD_S = 90.0
 """Say so when workers have made no step for this long, and again each time that this has doubled since their launch."""
 ECHO_S = 2.0
+_HANDLED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 STEADY_S = 3600.0
 """Workers that have run for this long may be restarted as often as at the start."""
 
@@ -49,16 +50,16 @@ class StopSwitch:
         self.is_pressed = False
         """Whether a signal has come. The node may also set `requested` itself, to start again with other members."""
         self.has_successor = False
-        """Whether another switch will `take_over`. The handlers then stay, and the loop keeps signals in between for it."""
+        """Whether the switch will `serve` another node. The handlers then stay, and the loop keeps signals until then."""
         self._pressed_s = 0.0
         self._had_terminal = _has_terminal()
         self._outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
 
-    def take_over(self, former: StopSwitch) -> None:
-        """Go on from the switch of the node that has just ended, which a signal may have pressed too late."""
-        self._had_terminal, self._outlives_terminal = former._had_terminal, former._outlives_terminal
-        if former.is_pressed:
-            self.press(former.signal)
+    def serve(self, events: EventLog) -> None:
+        """Begin with a node that has these `events`. Of a former node's stops, only one by a signal still holds."""
+        self._events, self.has_successor = events, False
+        if not self.is_pressed:
+            self.requested.clear()
 
     def press(self, number: signal.Signals) -> None:
         """Handle one signal."""
@@ -86,8 +87,7 @@ class StopSwitch:
             elif reload is not None:
                 reload()
 
-        handled = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-        for number in handled:
+        for number in _HANDLED:
             if number is signal.SIGHUP:
                 loop.add_signal_handler(number, hang_up)
             else:
@@ -95,8 +95,13 @@ class StopSwitch:
         try:
             yield
         finally:
-            for number in () if self.has_successor else handled:
-                loop.remove_signal_handler(number)
+            if not self.has_successor:
+                self.release()
+
+    def release(self) -> None:
+        """Give the signals their default effect again."""
+        for number in _HANDLED:
+            asyncio.get_running_loop().remove_signal_handler(number)
 
 
 def _has_terminal() -> bool:
