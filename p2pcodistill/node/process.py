@@ -226,9 +226,8 @@ class Node:
         except BaseException:
             self._stop.release()
             raise
-        node._trust.reload_requested = (
-            self._trust.reload_requested
-        )  # which may have come too late for this node
+        # A SIGHUP may have come too late for this node.
+        node._trust.reload_requested = self._trust.reload_requested
         return node
 
     async def run(self) -> Outcome:
