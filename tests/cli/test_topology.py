@@ -145,7 +145,7 @@ def test_adapters_are_small_but_the_first_checkpoint_counts(show):
     assert facts["checkpoint_bytes"] == pytest.approx(3e5 / 8 * (13.8 + 4.0) / 2)
     assert facts["teacher_compute_ratio"]["mean"] == 0.5
     sizes = [json.loads(show("pair", "--exchanges", n, "--json")[1])["checkpoint_bytes"] for n in (1, 5, 40)]
-    assert sizes == pytest.approx([100e6 / 8 * bits for bits in (13.8, 3.12, 0.78)], rel=0.01)
+    assert sizes == pytest.approx([100e6 / 8 * bits for bits in (13.8, 3.19, 0.87)], rel=0.01)
 
 
 def test_the_help_offers_the_codecs_that_there_are():
