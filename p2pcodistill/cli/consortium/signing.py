@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import fcntl
 import os
+import shlex
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -163,8 +164,8 @@ class Signing:
             tell(f"Sent {what} to {', '.join(told)}. The others get it from there.")
         else:
             tell(
-                f"No member could be reached, so none has {what} yet. Start this site's node, or send {self.run_path} to "
-                f"{' or '.join(wanted)}, to accept it there."
+                f"No member could be reached, so none has {what} yet. Start this site's node. Or send {self.run_path} to "
+                f"{' or '.join(wanted)}, who then runs: p2pcodistill accept {shlex.quote(self.run_path.name)} --name NAME"
             )
 
 
