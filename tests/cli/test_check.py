@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from p2pcodistill.cli.checking.check import require_all
-from p2pcodistill.errors import AddressError, ConfigError
+from p2pcodistill.errors import AddressError, ConfigError, UserError
 from p2pcodistill.identity import Identity
 
 
@@ -56,6 +56,28 @@ def test_a_missing_extra_is_listed_beside_missing_data(
     with pytest.raises(ConfigError, match=r"(?s)2 things keep.*notes\.csv.*\[fine-tuning\]"):
         require_all(site(task=task), tmp_path, source="berlin.toml")
     assert require_all(site(), tmp_path, source="berlin.toml").name == "berlin"
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_needed"),
+    [
+        ({"name": "text-classification", "pretrained": "a/b"}, True),
+        ({"name": "text-classification", "pretrained": "a/b", "adapter_rank": 0}, False),
+        ({"name": "images", "pretrained": "a/b"}, True),
+        ({"name": "images", "pretrained": "a/b", "head_only": True}, False),
+        ({"name": "images"}, False),
+    ],
+)
+def test_peft_is_asked_for_only_where_adapters_are_trained(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys: dict[str, object], is_needed: bool
+) -> None:
+    Identity.generate().save(tmp_path / "berlin.key")
+    monkeypatch.setitem(sys.modules, "peft", None)
+    with pytest.raises(UserError, match="no such file or folder") as raised:
+        require_all(
+            site(task=keys | {"classes": ["x", "y"], "data": ["gone"]}), tmp_path, source="berlin.toml"
+        )
+    assert ("[fine-tuning]" in str(raised.value)) == is_needed
 
 
 def test_a_mistake_is_listed_once_and_not_for_what_follows_from_it(tmp_path: Path) -> None:

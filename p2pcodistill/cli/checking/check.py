@@ -16,7 +16,7 @@ from typing import Any
 from p2pcodistill.cli.checking.host_memory import ModelSize, needed_bytes, require_memory
 from p2pcodistill.config.site import NodeConfig, PeerConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import parse_or_list
-from p2pcodistill.config.tasks.common_keys import pretrained_of
+from p2pcodistill.config.tasks.common_keys import pretrained_of, trains_adapters
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.standing import Standing, among_members
 from p2pcodistill.consortium.sum_terms import how_long, what_is_missed, what_is_summed
@@ -28,7 +28,7 @@ from p2pcodistill.node.workers.group_process import require_script
 from p2pcodistill.privacy.ledger import require_ledger
 from p2pcodistill.runfolder import CONFIG_FILE, RunPaths, is_locked, require_access
 from p2pcodistill.tasks.data_summary import ColumnOverview, overview_of, summarise_data
-from p2pcodistill.tasks.fine_tuning.hub import require_transformers
+from p2pcodistill.tasks.fine_tuning.hub import require_library
 from p2pcodistill.tasks.preflight import is_read_early, require_own_data
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.transport.base import check_address, split_address
@@ -130,7 +130,9 @@ def _checks(
     if config.uses_task and not {"task", "group", "job"}.intersection(doubtful):
         yield lambda: require_own_data(config, base_folder)
         if pretrained_of(config.task) is not None:
-            yield require_transformers
+            yield lambda: require_library("transformers")
+        if trains_adapters(config.task):
+            yield lambda: require_library("peft")
     script = config.group.script and (base_folder / config.group.script).absolute()
     yield lambda: require_script(script, run_folder / "group.json")
     yield lambda: _require_folder(run_folder)

@@ -22,6 +22,24 @@ class TakesPretrained(Protocol):
 
 
 @runtime_checkable
+class TakesAdapters(Protocol):
+    """A task that can train adapters beside the weights of its pretrained model."""
+
+    @property
+    def adapter_rank(self) -> int:
+        """Their rank; 0 for none."""
+
+
+@runtime_checkable
+class CanFreezeBody(Protocol):
+    """A task that can train the last layer of its pretrained model alone."""
+
+    @property
+    def head_only(self) -> bool:
+        """Whether it does."""
+
+
+@runtime_checkable
 class ReadsTables(Protocol):
     """A task whose examples can be the rows of tables."""
 
@@ -50,3 +68,10 @@ class HasLabels(Protocol):
 def pretrained_of(task: DataSource) -> str | None:
     """The model that `task` starts from; None if it is a new one."""
     return task.pretrained if isinstance(task, TakesPretrained) else None
+
+
+def trains_adapters(task: DataSource) -> bool:
+    """Whether `task` adds adapters to a pretrained model."""
+    if pretrained_of(task) is None or (isinstance(task, CanFreezeBody) and task.head_only):
+        return False
+    return isinstance(task, TakesAdapters) and task.adapter_rank > 0

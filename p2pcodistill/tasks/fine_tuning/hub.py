@@ -32,9 +32,9 @@ class MissingFileError(ConfigError):
     """A model lacks a file, unless the file could not be fetched."""
 
 
-def require_transformers() -> None:
-    """Raise ConfigError if the library is missing, without taking the time to import it."""
-    if importlib.util.find_spec("transformers") is None:
+def require_library(name: str) -> None:
+    """Raise ConfigError if this library of the extra `fine-tuning` is missing, without taking the time to import it."""
+    if importlib.util.find_spec(name) is None:
         raise ConfigError(_NO_LIBRARIES)
 
 
@@ -60,8 +60,7 @@ def commit_of(name: str, revision: str) -> str | None:
         )
     if ".." in revision or revision.startswith("/"):  # the hub's library makes a path of it
         raise ConfigError(f"the revision {revision!r} of {name} is a path: name a branch, a tag or a commit")
-    if importlib.util.find_spec("huggingface_hub") is None:
-        raise ConfigError(_NO_LIBRARIES)
+    require_library("huggingface_hub")
     try:
         commit = _download(name, CONFIG, revision).parent.name
     except Exception as error:  # the library passes on errors of everything that it uses
