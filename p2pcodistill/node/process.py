@@ -208,8 +208,8 @@ class Node:
         return self._plan.burn_in_warning or self._plan.revocation_warning
 
     def successor(self) -> Node:
-        """The node that goes on after this one has ended with RESTARTING. Run it at once: signals wait for it.
-        Raises UserError."""
+        """The node that goes on after this one has ended with RESTARTING. Make and run it at once, in the same event
+        loop: signals wait for it. Raises UserError."""
         try:
             config = self._trust.next_config()
             is_void = config.global_model is not None and config.withdrawals != self._config.withdrawals
@@ -265,6 +265,7 @@ class Node:
             except (OSError, BaseExceptionGroup) as error:
                 raise self._explain(_first_leaf(error)) from error
             finally:
+                self._stop.stop_logging()
                 # The error that ended the tasks already reports a full disk.
                 with contextlib.suppress(OSError):
                     self._site.flush()
@@ -273,10 +274,12 @@ class Node:
                     self._metrics.close()
                 await self._transport.close()
                 await asyncio.to_thread(self._store.close)  # it may wait for the disk
+                if outcome is RESTARTING and self._stop.is_pressed:  # the signal came while it closed
+                    outcome = Outcome("stopped", 128 + self._stop.signal)
+                    with contextlib.suppress(OSError):
+                        self._events.write(NodeStopped(site=self._config.name, reason=outcome.reason))
                 self._events.close()
                 self._folder.close()
-            if outcome is RESTARTING and self._stop.is_pressed:
-                outcome = Outcome("stopped", 128 + self._stop.signal)
             self._stop.has_successor = outcome is RESTARTING
         return outcome
 

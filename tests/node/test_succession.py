@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -34,6 +35,7 @@ class Restart:
         self._folder = folder
         self.late: signal.Signals | None = None
         self.num_reads = 0
+        self.events: list[str] = []
 
     def _config(self, revoked: list[str]) -> NodeConfig:
         more = {"group": {"script": "sleep.py"}, "global_model": {}, "revoked": revoked}
@@ -46,6 +48,7 @@ class Restart:
         return self._config(["lima"])
 
     def _hear(self, record: Record) -> None:
+        self.events.append(record["event"])
         if record["event"] == "node-started" and not self.num_reads:
             signal.raise_signal(signal.SIGHUP)
         elif record["event"] == "node-stopped" and record["reason"] == "restarting" and self.late:
@@ -57,11 +60,20 @@ class Restart:
 
 
 @pytest.fixture
-def restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Restart:
+def restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Restart]:
     # These would act on pytest's processes.
     monkeypatch.setattr(launched, "adopt_orphans", lambda: None)
     monkeypatch.setattr(supervise, "kill_descendants", lambda: None)
-    return Restart(tmp_path)
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)  # pytest itself may run under nohup
+    yield Restart(tmp_path)
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+
+
+def send(number: signal.Signals) -> None:
+    assert signal.getsignal(number) is not signal.SIG_DFL, "the signal would kill the process"
+    signal.raise_signal(number)
 
 
 async def run(node: Node) -> Outcome:
@@ -78,17 +90,30 @@ async def test_a_reload_that_is_asked_for_while_the_node_closes_is_made_by_its_s
 
 
 async def test_a_node_that_is_stopped_while_it_closes_has_no_successor(restart: Restart) -> None:
-    restart.late = signal.SIGTERM
-    assert await run(restart.first()) == STOPPED
+    restart.late, node = signal.SIGTERM, restart.first()
+    assert await run(node) == STOPPED
+    assert (node.state.state, restart.events.count("node-stopping")) == ("stopped", 0)
 
 
 @pytest.mark.parametrize(("number", "num_reads"), [(signal.SIGHUP, 2), (signal.SIGTERM, 1)])
 async def test_a_signal_between_two_nodes(restart: Restart, number: signal.Signals, num_reads: int) -> None:
     node = restart.first()
     assert await run(node) is RESTARTING
-    assert signal.getsignal(number) is not signal.SIG_DFL, "the signal would kill the process"
-    signal.raise_signal(number)
+    send(number)
     assert (await run(node.successor()), restart.num_reads) == (STOPPED, num_reads)
+    assert signal.getsignal(number) is signal.SIG_DFL
+
+
+async def test_a_stop_that_is_handled_before_there_is_a_successor_holds_for_it(
+    restart: Restart, caplog: pytest.LogCaptureFixture
+) -> None:
+    node = restart.first()
+    assert await run(node) is RESTARTING
+    node._stop.requested.clear()  # the restart has set it
+    send(signal.SIGTERM)
+    await asyncio.wait_for(node._stop.requested.wait(), GENEROUS_S)
+    assert (await run(node.successor()), restart.num_reads) == (STOPPED, 1)
+    assert not [record for record in caplog.records if record.name == "asyncio" and record.exc_info]
 
 
 async def test_under_nohup_a_successor_outlives_its_terminal(
@@ -100,8 +125,9 @@ async def test_under_nohup_a_successor_outlives_its_terminal(
     assert await run(node) is RESTARTING
     successor = node.successor()
     monkeypatch.setattr(supervise, "_has_terminal", lambda: False)
-    signal.raise_signal(signal.SIGHUP)
+    send(signal.SIGHUP)
     assert (await run(successor), restart.num_reads) == (STOPPED, 2)
+    assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
 
 
 async def test_a_successor_that_cannot_start_leaves_no_handler(restart: Restart, tmp_path: Path) -> None:
@@ -110,4 +136,19 @@ async def test_a_successor_that_cannot_start_leaves_no_handler(restart: Restart,
     (tmp_path / "berlin.key").unlink()
     with pytest.raises(UserError, match="no identity file"):
         node.successor()
+    assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+
+
+async def test_a_successor_that_fails_leaves_no_handler(
+    restart: Restart, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse() -> None:
+        raise UserError("the port is in use")
+
+    node = restart.first()
+    assert await run(node) is RESTARTING
+    successor = node.successor()
+    monkeypatch.setattr(successor._transport, "open", refuse)
+    with pytest.raises(UserError, match="in use"):
+        await run(successor)
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL

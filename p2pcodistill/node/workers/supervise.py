@@ -43,7 +43,7 @@ class StopSwitch:
     """
 
     def __init__(self, events: EventLog) -> None:
-        self._events = events
+        self._events: EventLog | None = events
         self.requested = asyncio.Event()
         self.at_once = asyncio.Event()
         self.signal = signal.SIGTERM
@@ -61,6 +61,10 @@ class StopSwitch:
         if not self.is_pressed:
             self.requested.clear()
 
+    def stop_logging(self) -> None:
+        """Write no more events for this node. It has logged its end, and would seem to be stopping for ever."""
+        self._events = None
+
     def press(self, number: signal.Signals) -> None:
         """Handle one signal."""
         if self.is_pressed:
@@ -69,7 +73,8 @@ class StopSwitch:
             return
         self.signal, self.is_pressed, self._pressed_s = number, True, time.monotonic()
         self.requested.set()
-        self._events.write(NodeStopping(number.name))
+        if self._events is not None:
+            self._events.write(NodeStopping(number.name))
 
     @contextlib.contextmanager
     def on_signals(self, reload: Callable[[], None] | None = None) -> Iterator[None]:
@@ -99,9 +104,11 @@ class StopSwitch:
                 self.release()
 
     def release(self) -> None:
-        """Give the signals their default effect again."""
+        """Give the signals their default effect again. A SIGHUP that was ignored before is ignored again."""
         for number in _HANDLED:
             asyncio.get_running_loop().remove_signal_handler(number)
+        if self._outlives_terminal:
+            signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
 
 def _has_terminal() -> bool:
