@@ -450,7 +450,9 @@ def test_teachers_run_on_the_first_rows_only(exchange: ScriptedExchange) -> None
         batch = {"inputs": inputs[:rows], "scale": torch.ones(1)}
         targets, mask = torch.zeros(rows, dtype=torch.int64), torch.ones(rows)
         losses.append(codistiller.loss(model(inputs[:rows]), batch, targets, mask=mask))
-    assert losses[0] > 0 and torch.equal(*losses)
+    assert losses[0] > 0
+    # On some processors, the last bit of a product depends on its number of rows.
+    torch.testing.assert_close(*losses, rtol=1e-5, atol=0)
     assert set(num_rows) == {3}
 
 
