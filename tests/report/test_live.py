@@ -187,6 +187,15 @@ def test_warnings_of_workers_are_shown_until_they_are_started_again(clock, strea
     assert stream.getvalue().splitlines()[0] == "pair berlin: warning: training on the CPU"
 
 
+@pytest.mark.parametrize("num_others", [0, 6])
+def test_the_last_screen_of_a_site_keeps_its_warnings(num_others: int) -> None:
+    warnings = ["the result lacks the rows of lima", *(f"column {n} differs" for n in range(num_others))]
+    berlin = site_progress(*map(WorkerWarned, warnings), NodeStopped("berlin", "finished"))
+    lines = plain(screen("title", {"pair": {"berlin": berlin}}, 100, 24))
+    assert lines.count("! berlin (pair) warns: the result lacks the rows of lima") == 1
+    assert ("! `p2pcodistill status` shows 3 more warning(s)" in lines) == bool(num_others)
+
+
 def test_workers_that_fail_while_stopping_are_told_of(clock, stream):
     view = PlainView("title", stream, clock, interval_s=10)
     for event in (NodeStopping("SIGTERM"), GroupExited(1, None)):

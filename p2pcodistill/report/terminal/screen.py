@@ -84,6 +84,7 @@ def screen(
             _result_lines,
             _fault_lines,
             _warning_lines,
+            _lasting_warning_lines,
             _peer_lines,
             _refusal_lines,
         )
@@ -390,6 +391,18 @@ def _warning_lines(groups: Groups) -> list[Text]:
         if progress.reloaded is not None and progress.state not in ENDED
     ]
     return [Text(printable(line), style="yellow") for line in lines[-MAX_WARNING_LINES:]]
+
+
+def _lasting_warning_lines(groups: Groups) -> list[Text]:
+    """Those of a single site that has ended. They may qualify its result, and this screen is the one that stays."""
+    sites = [(group, site, progress) for group, of in groups.items() for site, progress in of.items()]
+    if len(sites) != 1 or sites[0][2].state not in ENDED:
+        return []
+    ((group, site, progress),) = sites
+    lines = [f"! {site} ({group}) warns: {warning}" for warning in progress.warnings[:MAX_WARNING_LINES]]
+    if num_more := len(progress.warnings) - len(lines):
+        lines.append(f"! `p2pcodistill status` shows {num_more} more warning(s)")
+    return [Text(printable(line, max_characters=600), style="yellow") for line in lines]
 
 
 def _peer_lines(groups: Groups) -> list[Text]:
