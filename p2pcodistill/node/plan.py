@@ -156,14 +156,14 @@ class SitePlan:
 
     @property
     def out_of_reach(self) -> dict[str, str]:
-        """The neighbours with which this site can never connect, as far as the addresses show, and what to do."""
+        """The neighbours that cannot connect from another machine, as far as the addresses show, and what to do."""
         if not is_loopback(self._config.listen) or any(self.endpoints[name].address for name in self.relays):
             return {}
         _, port = split_address(self._config.listen)
         return {
-            name: f"this site and {name} can never connect: no address is given for {name}, and other machines cannot reach "
-            f"this site at {self._config.listen}. Listen on tcp://0.0.0.0:{port} (`listen`, or --listen), or add the "
-            f"address (unless {name} connects from this machine, or through a tunnel)"
+            name: f"{name} can only connect from this machine or through a tunnel: no address is given for {name}, and this "
+            f"site listens at {self._config.listen}. If {name} is elsewhere, listen on tcp://0.0.0.0:{port} (`listen`, or "
+            "--listen), or add its address"
             for name in self.neighbours
             if self.endpoints[name].address is None
         }

@@ -82,9 +82,10 @@ def _on_exchange(history: SiteHistory) -> Iterator[str]:
         yield f"gated its teacher {teacher} off {count} time(s); its events say why."
     for teacher, count in history.num_expiries.items():
         yield f"did not learn from {count} version(s) of {teacher}: they exceeded a limit on staleness or age."
-    if refusals := history.state.refusals.by_reason:
-        last = history.state.refusals.last
-        yield f"refused {refusals.total()} thing(s) ({reasons_in_words(refusals)}); the last: {last}."
+    refusals = history.state.refusals
+    if refusals.by_reason and not refusals.were_late_peers:
+        counts = refusals.by_reason
+        yield f"refused {counts.total()} thing(s) ({reasons_in_words(counts)}); the last: {refusals.last}."
     for peer, about in history.peers.items():
         if about.num_quarantines:
             yield f"ignored {peer} for a while, {about.num_quarantines} time(s): it kept sending what was refused."

@@ -239,7 +239,7 @@ def test_what_keeps_sites_apart_is_listed_in_order(
     told = io.StringIO()
     assert try_peers(muted, SitePlan(muted, base_folder=tmp_path), told) == 2
     first, second = told.getvalue().splitlines()[-2:]
-    assert "1. this site and tokyo can never connect: no address is given for tokyo" in first
+    assert "1. tokyo can only connect from this machine or through a tunnel: no address is given" in first
     assert "2. tokyo, which has no address here, has not connected" in second
 
 
@@ -254,7 +254,7 @@ def test_peers_are_not_tried_beside_the_sites_own_node(
 
 
 @pytest.mark.parametrize("has_connected", [True, False])
-async def test_a_running_node_tells_of_a_peer_with_which_it_can_never_connect(
+async def test_a_running_node_tells_of_a_peer_that_cannot_reach_it(
     configure: Callable[..., NodeConfig], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_connected: bool
 ) -> None:
     """Unless the peer has connected: through a tunnel, or from the same machine."""
@@ -272,7 +272,7 @@ async def test_a_running_node_tells_of_a_peer_with_which_it_can_never_connect(
     await Node._tell_who_is_out_of_reach(node)
 
     assert [event.why.partition(":")[0] for event in told] == (
-        [] if has_connected else ["this site and tokyo can never connect"]
+        [] if has_connected else ["tokyo can only connect from this machine or through a tunnel"]
     )
 
 

@@ -199,7 +199,7 @@ def test_a_check_starts_nothing_and_tells_what_sites_have_to_agree_on(folder, ca
         ]
         assert told[1].startswith("data: ")
         assert re.fullmatch(r"trains \d{3},\d{3} parameters on (the CPU|1 GPU)", told[3])
-        assert f"this site and {peer} can never connect: no address is given for {peer}" in told[6]
+        assert f"{peer} can only connect from this machine or through a tunnel: no address" in told[6]
         common.append(last)
     assert common[0] == common[1] and "run run, members and topology " in common[0]
     assert not (folder / "runs").exists()

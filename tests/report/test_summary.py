@@ -370,6 +370,17 @@ def test_refusals_are_noted():
     ]
 
 
+def test_a_peer_that_did_not_answer_is_not_noted_once_it_has_connected() -> None:
+    arms = simple_arms()
+    refusals = arms[0].sites["berlin"].state.refusals
+    refusals.note("tokyo", "unanswered", "unanswered: is tokyo running?")
+    assert "is tokyo running?" in summarise("pair", arms, 100)["notes"][0]
+    refusals.note_connected("tokyo", is_last=True)
+    assert summarise("pair", arms, 100)["notes"] == []
+    refusals.note("tokyo", "malformed", "malformed: tokyo sent x")
+    assert "(1 unanswered, 1 malformed)" in summarise("pair", arms, 100)["notes"][0]
+
+
 def test_teachers_that_were_kept_from_teaching_are_noted_and_counted():
     arms = simple_arms()
     arms[0].sites["berlin"].num_gatings["tokyo"] = 2

@@ -86,6 +86,11 @@ class Refusals:
         return next((refusal for refusal in reversed(self.open) if refusal.peer == peer), None)
 
     @property
+    def were_late_peers(self) -> bool:
+        """Whether there is nothing but peers that did not answer at first, and have connected since."""
+        return self.by_reason.keys() == {UnansweredError.reason} and not self.open
+
+    @property
     def open_by_reason(self) -> Counter[str]:
         """How many refusals still matter, by reason."""
         counts: Counter[str] = Counter()
