@@ -46,7 +46,7 @@ class Progress(_Part):
 
 
 class Waiting(_Part):
-    """For whom a site waits. `reason` is as in `MembersAwaited`."""
+    """For whom a site waits. `reason` is as in `MembersAwaited`, or `sum`."""
 
     members: Names
     reason: Word
@@ -133,6 +133,8 @@ def full_card(state: SiteState, now_unix_s: float) -> Card:
         waiting = {"members": tuple(awaited.members[:MAX_NAMES]), "reason": awaited.reason}
     elif state.mean_awaited is not None and state.mean_awaited.teachers:
         waiting = {"members": tuple(state.mean_awaited.teachers[:MAX_NAMES]), "reason": "end"}
+    elif state.awaited_sum is not None:
+        waiting = {"members": tuple(state.awaited_sum.members[:MAX_NAMES]), "reason": "sum"}
     parts: dict[str, Any] = {
         "progress": {
             "state": "finished" if is_over else state.state,

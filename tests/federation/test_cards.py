@@ -47,6 +47,7 @@ from p2pcodistill.report.terminal.screen import _lay_out, screen
 from p2pcodistill.telemetry.node_events import NodeStarted
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.state.scores import MAX_CURVE_POINTS
+from p2pcodistill.telemetry.sum_events import SumAwaited, SumTaken
 from p2pcodistill.telemetry.training_events import Evaluated, TaskDescribed, TeacherSwapped
 
 ALL = CardsConfig(fields=tuple(FIELDS))
@@ -180,6 +181,16 @@ def test_the_overview_says_who_gained_who_waits_and_whose_card_is_old() -> None:
     assert tokyo.waiting == "waits for lima to finish"
     assert tokyo.score.startswith("accuracy 0.864 (0.5") and tokyo.score.endswith("; only 12 rows)")
     assert overview.gains == "Against training alone, gained: tokyo; not known: lima, berlin."
+
+
+def test_a_card_says_for_whom_a_sum_waits_until_it_is_taken() -> None:
+    def shown_at_berlin(*events: Any) -> str:
+        cards = {"tokyo": full_card(state_of("tokyo", [*events]), 0.0)}
+        return Overview.of("run", ["tokyo"], state_of("berlin", []), cards, 0.0).members[0].waiting
+
+    awaited = SumAwaited("length", ["lima"], 600.0, [])
+    assert shown_at_berlin(awaited) == "waits for lima to add to a sum"
+    assert shown_at_berlin(awaited, SumTaken("length", 0, ["berlin", "tokyo"], ["lima"], 8)) == ""
 
 
 def test_a_curve_stays_short_keeps_its_ends_and_forgets_steps_that_are_repeated() -> None:

@@ -26,7 +26,7 @@ GLOBAL_MODEL_EVENTS = (
 )
 _MIN_KEPT_SHARE = 0.5
 """The cap shortens honest contributions a little, too."""
-_WAITS = {"start": "to start", "pace": "to catch up", "end": "to finish"}
+_WAITS = {"start": "to start", "pace": "to catch up", "end": "to finish", "sum": "to add to a sum"}
 
 
 @dataclass(slots=True)
@@ -54,7 +54,7 @@ class GlobalModelState:
 
 
 def wait_in_words(members: Sequence[str], reason: str) -> str:
-    """For whom a site waits and why, given the fields of `MembersAwaited`."""
+    """For whom a site waits and why, given the fields of `MembersAwaited` or of a card."""
     return f"waits for {_listed(members)} {_WAITS.get(reason, '')}".rstrip()
 
 

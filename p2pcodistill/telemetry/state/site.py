@@ -176,8 +176,8 @@ class SiteState:
     has_summed: bool = False
     is_exact: bool = False
     convergence: ConvergenceJudged | None = None
-    sum_awaited: str | None = None
-    """For whom a sum waits, in words; None if none does."""
+    awaited_sum: SumAwaited | None = None
+    """For whom a sum waits; None if none does."""
     num_published: int = 0
     """Checkpoints that this site has published."""
     published_s: float | None = None
@@ -323,7 +323,7 @@ class SiteState:
                 self.state = "starting"
                 self.has_finished = self.only_evaluates = False
                 self.warnings.clear()
-                self.sum_awaited = None
+                self.awaited_sum = None
             case GroupJoined():
                 self.has_joined = True
             case TaskDescribed():
@@ -333,9 +333,9 @@ class SiteState:
             case LengthChosen():
                 self.num_steps = event.num_steps
             case SumAwaited():
-                self.sum_awaited = printable(sum_in_words(event) or "")
+                self.awaited_sum = event
             case SumTaken():
-                self.has_summed, self.sum_awaited = True, None
+                self.has_summed, self.awaited_sum = True, None
             case WorkerWarned():
                 self.warnings.append(printable(event.why))
             case GroupExited():
@@ -412,6 +412,11 @@ class SiteState:
         """Whether this only says that a peer which has finished is no longer there."""
         is_absence = refused.reason in (UnansweredError.reason, UnresolvedError.reason)
         return is_absence and refused.peer in self.finished_peers
+
+    @property
+    def sum_awaited(self) -> str | None:
+        """`awaited_sum` in words."""
+        return self.awaited_sum and printable(sum_in_words(self.awaited_sum) or "")
 
     @property
     def has_global_model(self) -> bool:
