@@ -80,7 +80,7 @@ def write_report(
         has_level=not all(history.has_steps for arm in arms for history in arm.sites.values()),
         training=_site_table(summary, lambda values: _training_figures(values, summary)),
         exchange=_site_table(summary, lambda values: _exchange_figures(values, summary["has_global_model"])),
-        models=_models(summary),
+        models=_models(summary) if any(h.has_steps for arm in arms for h in arm.sites.values()) else "",
         pictures=_pictures(arms, summary)
         | {
             "steps_behind": Markup(figures.to_svg(steps_behind, "steps-behind") if steps_behind else ""),
