@@ -275,3 +275,9 @@ def test_a_file_that_was_refused_no_longer_matters_once_another_was_read() -> No
 def test_a_refusal_names_its_peer_once() -> None:
     refused = Refused("tokyo", "unanswered", "nobody answers: is tokyo running?")
     assert progress_of(refused).refusals.last == "unanswered: nobody answers: is tokyo running?"
+
+
+def test_a_node_that_is_stopped_while_it_closes_keeps_its_last_peers() -> None:
+    ends = NodeStopped("berlin", "restarting"), NodeStopped("berlin", "stopped")
+    progress = progress_of(PeerConnected("tokyo"), *ends)
+    assert (progress.state, progress.last_peers, progress.connected_peers) == ("stopped", {"tokyo"}, set())

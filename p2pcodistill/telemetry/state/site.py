@@ -286,7 +286,10 @@ class SiteState:
                 self.state = "stopping"
             case NodeStopped():
                 self.state = _ENDINGS.get(event.reason, "failed")
-                self.last_peers, self.connected_peers = self.connected_peers, set()
+                self.last_peers |= (
+                    self.connected_peers
+                )  # a node that is stopped while it closes says so again
+                self.connected_peers = set()
             case PeerConnected():
                 self.connected_peers.add(event.peer)
                 self.known_peers.add(event.peer)
