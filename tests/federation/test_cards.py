@@ -185,7 +185,7 @@ def test_the_overview_says_who_gained_who_waits_and_whose_card_is_old() -> None:
 
 def test_a_card_says_for_whom_a_sum_waits_until_it_is_taken() -> None:
     def shown_at_berlin(*events: Any) -> str:
-        cards = {"tokyo": full_card(state_of("tokyo", [*events]), 0.0)}
+        cards = {"tokyo": full_card(state_of("tokyo", [*training_events()[:2], *events]), 0.0)}
         return Overview.of("run", ["tokyo"], state_of("berlin", []), cards, 0.0).members[0].waiting
 
     awaited = SumAwaited("length", ["lima"], 600.0, [])
