@@ -189,7 +189,7 @@ def test_warnings_of_workers_are_shown_until_they_are_started_again(clock, strea
 
 @pytest.mark.parametrize("num_others", [0, 6])
 def test_the_last_screen_of_a_site_keeps_its_warnings(num_others: int) -> None:
-    warnings = ["the result lacks the rows of lima", *(f"column {n} differs" for n in range(num_others))]
+    warnings = [*(f"column {n} differs" for n in range(num_others)), "the result lacks the rows of lima"]
     berlin = site_progress(*map(WorkerWarned, warnings), NodeStopped("berlin", "finished"))
     lines = plain(screen("title", {"pair": {"berlin": berlin}}, 100, 24))
     assert lines.count("! berlin (pair) warns: the result lacks the rows of lima") == 1

@@ -399,7 +399,7 @@ def _lasting_warning_lines(groups: Groups) -> list[Text]:
     if len(sites) != 1 or sites[0][2].state not in ENDED:
         return []
     ((group, site, progress),) = sites
-    lines = [f"! {site} ({group}) warns: {warning}" for warning in progress.warnings[:MAX_WARNING_LINES]]
+    lines = [f"! {site} ({group}) warns: {warning}" for warning in progress.warnings[-MAX_WARNING_LINES:]]
     if num_more := len(progress.warnings) - len(lines):
         lines.append(f"! `p2pcodistill status` shows {num_more} more warning(s)")
     return [Text(printable(line, max_characters=600), style="yellow") for line in lines]

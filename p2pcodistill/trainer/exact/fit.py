@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 _POLL_S = 0.05
 """A fit has few sums, so it need not look for their totals often."""
 _REST = "the other sites"
+_WHY_LACKING = "it came too late, or its [sums] or [privacy] let it add nothing"
 
 
 class ExactFit:
@@ -90,10 +91,11 @@ class ExactFit:
                     [name for name in self._members if name != spec.site], len(rows.rows), False
                 )
             )
-        self._num_sums, left_out = summed.num_sums, self._note(summed)
+        self._num_sums, left_out = summed.num_sums, dict.fromkeys(self._lacking(summed), _WHY_LACKING)
         if self._training.is_lead:
             for _ in ExactEnding(self._training, rows, summed, left_out).save():
                 self._training.codistiller.hears_stop()  # a sign of life
+        self._warn_of_rows(summed)
         self._has_finished = True
         return True
 
@@ -101,8 +103,8 @@ class ExactFit:
         """Only write Table 1. Returns True. Raises UserError like `fit`."""
         self._report_start("describes the pooled cohort, and trains nothing")
         summed = yield from self._series("cohort", heeds_privacy=False).run(self._describe, is_repeated=True)
-        self._note(summed)
         self._tell_of(summed.result, has_added=summed.has_added)
+        self._warn_of_rows(summed)
         self._has_finished = True
         return True
 
@@ -130,15 +132,14 @@ class ExactFit:
             TrainingStarted(0, 0, len(rows.features.names), 1, "cpu", "float64", is_exact=True)
         )
 
-    def _note(self, summed: Summed[Any]) -> dict[str, str]:
-        """Tell whose rows are missing, and return why."""
-        spec = self._spec
-        lacking = [
-            name
-            for name in self._members
-            if name not in (*summed.members, *spec.former.revoked, *spec.former.retired)
+    def _lacking(self, summed: Summed[Any]) -> list[str]:
+        former = self._spec.former
+        return [
+            name for name in self._members if name not in (*summed.members, *former.revoked, *former.retired)
         ]
-        why = "it came too late, or its [sums] or [privacy] let it add nothing"
+
+    def _warn_of_rows(self, summed: Summed[Any]) -> None:
+        """Tell whose rows are missing. This comes last, since a screen only has room for the last warnings."""
         if summed.is_from_lost_disk:
             self._training.report(
                 WorkerWarned(
@@ -146,20 +147,19 @@ class ExactFit:
                     "since, see `p2pcodistill continue --help`"
                 )
             )
-        if lacking:
+        if lacking := self._lacking(summed):
             self._training.report(
                 WorkerWarned(
-                    f"the result lacks the rows of {', '.join(lacking)}: {why}. To sum anew once all can add, see "
+                    f"the result lacks the rows of {', '.join(lacking)}: {_WHY_LACKING}. To sum anew once all can add, see "
                     "`p2pcodistill continue --help`"
                 )
             )
-        if retired := [name for name in spec.former.retired if name not in summed.members]:
+        if retired := [name for name in self._spec.former.retired if name not in summed.members]:
             self._training.report(
                 WorkerWarned(
                     f"the result lacks the rows of {', '.join(retired)}: a member that has retired cannot add to new sums"
                 )
             )
-        return dict.fromkeys(lacking, why)
 
     def _tell_of(self, cohort: Cohort, *, has_added: bool) -> None:
         """Write Table 1, and warn of columns that seem to mean something else at the other sites."""
