@@ -20,7 +20,7 @@ from p2pcodistill.errors import OversizedError, RefusedError, SignatureError
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.sums import masks
 from p2pcodistill.sums.asking import NO_WAIT, UNTIL_ENOUGH, SumAnswered, SumAsked
-from p2pcodistill.sums.own_parts import OwnParts, changed_form, other_form
+from p2pcodistill.sums.own_parts import QUIET_S, OwnParts, changed_form, other_form
 from p2pcodistill.sums.records import (
     MAX_PART_BYTES,
     Body,
@@ -222,6 +222,8 @@ class Party:
         for sum_id, tally in list(self._open.items()):
             if tally.asked is not None and self._members == {self._name}:  # the last other one has just left
                 self._actions.append(self._own.answer_alone(sum_id, tally.asked))
+                if tally.told is not None:
+                    self._actions.append(SumTaken(sum_id.name, sum_id.number, [self._name], [], 0))
                 del self._open[sum_id]
             elif tally.asked is not None:
                 self._take_part(sum_id, tally, tally.asked, now_s)
@@ -361,8 +363,10 @@ class Party:
         wait = replace(
             wait, elsewhere=[name for name in wait.members if any(name in each for each in elsewhere)]
         )
-        if wait != tally.told and (tally.told is None or not tally.parts):
-            tally.told = wait
+        if wait == tally.told:
+            tally.as_told_s = now_s
+        elif tally.told is None or not tally.parts or now_s - tally.as_told_s >= QUIET_S:
+            tally.told, tally.as_told_s = wait, now_s
             self._actions.append(wait)
 
     def _take_total(self, sum_id: SumId, tally: Tally, now_s: float) -> None:

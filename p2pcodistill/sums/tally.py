@@ -31,6 +31,8 @@ class Tally:
     own: Own | None = None
     told: object = None
     """What the user has been told of the wait."""
+    as_told_s: float = 0.0
+    """When that last held. While parts arrive, another wait is only told if it lasts."""
 
     def is_news(self, record: Record) -> bool:
         """Whether it counts in place of what its signer has said before."""

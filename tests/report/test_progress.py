@@ -30,6 +30,7 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.state.site import MAX_SENTENCE_CHARACTERS, SiteState, printable
+from p2pcodistill.telemetry.sum_events import SumAwaited
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
     SnapshotSkipped,
@@ -281,3 +282,10 @@ def test_a_node_that_is_stopped_while_it_closes_keeps_its_last_peers() -> None:
     ends = NodeStopped("berlin", "restarting"), NodeStopped("berlin", "stopped")
     progress = progress_of(PeerConnected("tokyo"), *ends)
     assert (progress.state, progress.last_peers, progress.connected_peers) == ("stopped", {"tokyo"}, set())
+
+
+@pytest.mark.parametrize("end", [NodeStopped("berlin", "stopped"), GroupExited(1, 2.0), NODE_STARTED])
+def test_a_sum_is_no_longer_awaited_once_its_workers_are_gone(end: Event) -> None:
+    awaited = SumAwaited("length", ["lima"], 600.0, [])
+    assert progress_of(awaited).awaited_sum == awaited
+    assert progress_of(awaited, end).sum_awaited is None

@@ -15,7 +15,7 @@ from p2pcodistill.simulation.virtual.run import seeded_identity
 from p2pcodistill.sums import masks, numbers, records
 from p2pcodistill.sums.records import Entry, Part, Proposal, Seat, SumId, Total, Wanted
 from p2pcodistill.sums.shelf import FolderShelf
-from p2pcodistill.telemetry.sum_events import SCORES_SUM, SumAwaited, sum_in_words
+from p2pcodistill.telemetry.sum_events import SCORES_SUM, SumAwaited, SumTaken, sum_in_words
 
 PARTS = {name: torch.tensor([10**place]) for place, name in enumerate("abcde")}
 ONE = PARTS["a"]
@@ -142,6 +142,23 @@ def test_a_site_on_its_own_publishes_no_part_and_then_waits_for_all_who_come_tog
         net.ask(name, PARTS[name])
         net.run(10)
     assert totals(net, "abc") == [([111], "abc")] * 3
+
+
+def test_a_wait_is_told_again_once_another_member_is_missing():
+    net = asked("abcd", asking="abd")
+    net.run(10)
+    net.kill("d")
+    net.ask("c", PARTS["c"])
+    net.run(10)
+    assert [event.members for event in net.events["a"]] == [["c"], ["d"]]
+
+
+def test_a_wait_is_told_to_be_over_if_the_last_other_member_is_revoked():
+    net = asked("ab", asking="a")
+    net.run(10)
+    net.up["a"].trust("b", False)
+    net.run(5)
+    assert net.events["a"] == [SumAwaited("x", ["b"], None, []), SumTaken("x", 0, ["a"], [], 0)]
 
 
 def test_a_part_stays_as_it_was_published(tmp_path):

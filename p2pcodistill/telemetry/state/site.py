@@ -274,7 +274,7 @@ class SiteState:
                 self.suspected_peers.clear()
                 self.links.clear()
                 self._quarantines.clear()
-                self.last_crash = self.reloaded = None
+                self.last_crash = self.reloaded = self.awaited_sum = None
             case ConfigReloaded():
                 self.reloaded = event
                 self.refusals.note_reloaded()
@@ -286,10 +286,9 @@ class SiteState:
                 self.state = "stopping"
             case NodeStopped():
                 self.state = _ENDINGS.get(event.reason, "failed")
-                self.last_peers |= (
-                    self.connected_peers
-                )  # a node that is stopped while it closes says so again
-                self.connected_peers = set()
+                # A node that is stopped while it closes logs this event twice.
+                self.last_peers |= self.connected_peers
+                self.connected_peers, self.awaited_sum = set(), None
             case PeerConnected():
                 self.connected_peers.add(event.peer)
                 self.known_peers.add(event.peer)
@@ -342,6 +341,7 @@ class SiteState:
             case WorkerWarned():
                 self.warnings.append(printable(event.why))
             case GroupExited():
+                self.awaited_sum = None
                 if event.restart_in_s is not None:
                     self.state, self.last_crash = "restarting", event
                 elif event.exit_status != 0 and self.state != "stopping":
@@ -419,7 +419,7 @@ class SiteState:
     @property
     def sum_awaited(self) -> str | None:
         """`awaited_sum` in words."""
-        return self.awaited_sum and printable(sum_in_words(self.awaited_sum) or "")
+        return None if self.awaited_sum is None else printable(sum_in_words(self.awaited_sum) or "")
 
     @property
     def has_global_model(self) -> bool:
