@@ -28,6 +28,7 @@ from p2pcodistill.tasks.fine_tuning.hub import (
     has_file,
     import_transformers,
     load_from_hub,
+    missing_library,
 )
 from p2pcodistill.tasks.language_model.hugging_face import is_causal
 from p2pcodistill.tasks.model_card import model_card
@@ -289,7 +290,5 @@ def _import_peft() -> Any:
     try:
         import peft
     except ImportError:
-        raise ConfigError(
-            "adapters need the peft library: pip install '.[fine-tuning]' in the clone of p2pcodistill"
-        ) from None
+        raise missing_library("peft") from None
     return peft

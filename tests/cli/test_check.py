@@ -77,7 +77,7 @@ def test_peft_is_asked_for_only_where_adapters_are_trained(
         require_all(
             site(task=keys | {"classes": ["x", "y"], "data": ["gone"]}), tmp_path, source="berlin.toml"
         )
-    assert ("[fine-tuning]" in str(raised.value)) == is_needed
+    assert ("peft: pip install '.[fine-tuning]'" in str(raised.value)) == is_needed
 
 
 def test_a_mistake_is_listed_once_and_not_for_what_follows_from_it(tmp_path: Path) -> None:

@@ -22,9 +22,6 @@ COMMIT_FILE = "pretrained-commit.json"
 """Beside a run's training checkpoints: the commit of the model that they belong to."""
 WEIGHTS = ("model.safetensors", "model.safetensors.index.json")
 _COMMIT = re.compile("[0-9a-f]{40}")
-_NO_LIBRARIES = (
-    "pretrained models need more libraries: pip install '.[fine-tuning]' in the clone of p2pcodistill"
-)
 _Loaded = TypeVar("_Loaded")
 
 
@@ -32,10 +29,17 @@ class MissingFileError(ConfigError):
     """A model lacks a file, unless the file could not be fetched."""
 
 
+def missing_library(name: str) -> ConfigError:
+    """The error for a library of the extra `fine-tuning` that is not installed."""
+    return ConfigError(
+        f"this pretrained model needs the library {name}: pip install '.[fine-tuning]' in the clone of p2pcodistill"
+    )
+
+
 def require_library(name: str) -> None:
     """Raise ConfigError if this library of the extra `fine-tuning` is missing, without taking the time to import it."""
     if importlib.util.find_spec(name) is None:
-        raise ConfigError(_NO_LIBRARIES)
+        raise missing_library(name)
 
 
 def import_transformers() -> Any:
@@ -43,7 +47,7 @@ def import_transformers() -> Any:
     try:
         import transformers
     except ImportError:
-        raise ConfigError(_NO_LIBRARIES) from None
+        raise missing_library("transformers") from None
     transformers.utils.logging.set_verbosity_error()
     transformers.utils.logging.disable_progress_bar()
     return transformers
