@@ -35,6 +35,7 @@ from p2pcodistill.telemetry.training_events import (
     Evaluated,
     SnapshotSkipped,
     StepMeasured,
+    TaskDescribed,
     TeacherExpired,
     TeacherGated,
     TeacherReadmitted,
@@ -194,6 +195,16 @@ def test_the_last_screen_of_a_site_keeps_its_warnings(num_others: int) -> None:
     lines = plain(screen("title", {"pair": {"berlin": berlin}}, 100, 24))
     assert lines.count("! berlin (pair) warns: the result lacks the rows of lima") == 1
     assert ("! `p2pcodistill status` shows 3 more warning(s)" in lines) == bool(num_others)
+
+
+def test_long_facts_do_not_cut_the_advice_off_a_warning_on_the_last_screen() -> None:
+    warning = WorkerWarned("the result lacks some rows, " * 6 + "so sum anew")
+    berlin = site_progress(
+        TaskDescribed(["a long fact " * 20] * 6), warning, NodeStopped("berlin", "finished")
+    )
+    lines = plain(screen("title", {"pair": {"berlin": berlin}}, 80, 24))
+    assert lines[-1].endswith("so sum anew") and len(lines) < 24
+    assert any(line.startswith("  berlin") for line in lines)
 
 
 def test_workers_that_fail_while_stopping_are_told_of(clock, stream):

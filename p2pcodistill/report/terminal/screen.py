@@ -84,13 +84,14 @@ def screen(
             _result_lines,
             _fault_lines,
             _warning_lines,
-            _lasting_warning_lines,
             _peer_lines,
             _refusal_lines,
         )
         for line in lines_of(groups)
     ]
-    notices = _wrap(notices, num_columns, num_rows // 2)
+    # These have room of their own: what to do comes at their end, and no later screen shows it.
+    lasting = _wrap(_lasting_warning_lines(groups), num_columns, num_rows // 4)
+    notices = _wrap(notices, num_columns, num_rows // 2) + lasting
     max_body_lines = num_rows - 1 - len(lines) - NUM_HEADING_LINES - len(notices)
     folded = _groups_to_fold(groups, max_body_lines)
     shown = [(site, p) for group, sites in groups.items() if group not in folded for site, p in sites.items()]
