@@ -115,11 +115,12 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     endings = [
         told for site, history in run.results[0].sites.items() for told in tell_endings(site, history.state)
     ]
+    warnings = [f"{overview.site} warns: {warning}" for warning in history.state.warnings]
     if len(overview.members) > 1 or overview.outcome:
         print(*overview_lines(overview), sep="\n", end="\n\n", file=stream)
     tell(
         [table(summary)],
-        [*run.unfinished, *endings, *convergence_of_arms(run.results, is_simulated=False)],
+        [*run.unfinished, *endings, *convergence_of_arms(run.results, is_simulated=False), *warnings],
         out,
         stream,
     )

@@ -29,6 +29,7 @@ from p2pcodistill.simulation.reporting import report_runs
 from p2pcodistill.simulation.scenario.file import scenario_digest
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import TrafficMeasured
+from p2pcodistill.telemetry.training_events import WorkerWarned
 
 NUM_STEPS = 20
 SCENARIO: dict[str, Any] = {
@@ -234,6 +235,14 @@ def test_the_run_of_a_single_site_is_reported(runs: dict[str, Path], tmp_path: P
     record = json.loads((tmp_path / "out" / "summary.json").read_text())
     assert len(record["groups"]) == 1
     assert any("No seed is common to run-berlin-1 and run-berlin-0" in note for note in record["notes"])
+
+
+def test_the_warnings_of_a_site_are_printed_with_its_figures(runs: dict[str, Path], tmp_path: Path) -> None:
+    folder = site_run(runs["both"], tmp_path)
+    events = EventLog(folder / "events.jsonl")
+    events.write(WorkerWarned("the result lacks the rows of lima"))
+    events.close()
+    assert "warns: the result lacks the rows of lima" in told(folder)
 
 
 def test_a_script_that_still_runs_is_not_finished(runs: dict[str, Path], tmp_path: Path) -> None:
