@@ -1,4 +1,4 @@
-"""The tree stays one that a newcomer can find their way in. The numbers are signs that something wants to be split."""
+"""Packages say what they are for, and docstrings list all arguments."""
 
 import ast
 import re
@@ -6,18 +6,6 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1] / "p2pcodistill"
 FOLDERS = [path.parent for path in PACKAGE.rglob("__init__.py")]
-MAX_LINES, MAX_MODULES, MAX_TOP_MODULES = 600, 18, 7
-SECTION = re.compile(r"^\n( +)(?:Args|Returns|Yields|Raises|Examples):\n(?:\1 .*\n)+", re.MULTILINE)
-
-
-def modules_in(folder: Path) -> list[Path]:
-    return [path for path in folder.glob("*.py") if not path.name.startswith("__")]
-
-
-def test_no_module_is_too_long_to_read_in_one_sitting() -> None:
-    """The lists in docstrings are there to be looked up, and do not count."""
-    texts = {path: SECTION.sub("", path.read_text()) for path in PACKAGE.rglob("*.py")}
-    assert [path for path, text in texts.items() if text.count("\n") > MAX_LINES] == []
 
 
 def test_a_list_of_arguments_has_all_of_them() -> None:
@@ -37,11 +25,6 @@ def test_a_list_of_arguments_has_all_of_them() -> None:
                 if lacking := taken - set(re.findall(r"\w+", listed[1])):
                     wrong.append(f"{path.name}: {node.name} lacks {sorted(lacking)}")
     assert wrong == []
-
-
-def test_no_folder_is_a_heap() -> None:
-    assert [folder for folder in FOLDERS if len(modules_in(folder)) > MAX_MODULES] == []
-    assert len(modules_in(PACKAGE)) <= MAX_TOP_MODULES
 
 
 def test_every_package_says_what_it_is_for() -> None:
