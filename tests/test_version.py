@@ -18,7 +18,7 @@ def read(name: str) -> str:
 def test_the_version_is_the_same_everywhere() -> None:
     version = p2pcodistill.__version__
     assert re.findall(r"^version: (.*)", read("CITATION.cff"), re.M) == [version]
-    assert re.findall(r"^## (.*)", read("CHANGELOG.md"), re.M)[0] == version
+    assert re.findall(r"^## (\d.*)", read("CHANGELOG.md"), re.M)[0] == version
     assert f"\n| {version} |" in read("CONTRIBUTING.md").partition("## Versions")[2]
 
 
