@@ -109,7 +109,7 @@ def privacy_spec_of(config: NodeConfig, identity_file: Path) -> PrivacySpec | No
         return None
     plan = PrivacyPlan(
         **table.model_dump(exclude={"unit", "max_rows_at_once"}),
-        batch_size=config.training.batch_size,
+        batch_size=config.training.step_batch_size,
         num_steps=config.training.num_steps,
     )
     ledger = ledger_of(identity_file, config.name, config.run)
@@ -138,7 +138,7 @@ def fit_to_privacy(config: NodeConfig) -> NodeConfig:
         )
     training = {
         "num_steps": 100,
-        "batch_size": max(1, round(privacy.num_units / 10)),
+        "batch_size": max(1, round(privacy.num_units / 10 / config.training.gradient_accumulation_steps)),
         "learning_rate": _learning_rate_of(config),
         "warmup_steps": 0,
         "checkpoint_interval_steps": 10,
@@ -172,7 +172,7 @@ def _uncovered(config: NodeConfig, privacy: PrivacyConfig) -> Iterator[str]:
         yield "a job cannot be charged to the ledger: remove [job], and let the node launch group.script"
     if config.group.num_ranks > 1:
         yield "a site has one rank: remove group.num_ranks"
-    if training.batch_size > privacy.num_units:
+    if training.step_batch_size > privacy.num_units:
         yield f"a batch is drawn from {privacy.num_units} units: lower training.batch_size, or remove it"
     if training.num_steps > MAX_STEPS:
         yield f"training.num_steps can be at most {MAX_STEPS}: make fewer steps with larger batches"

@@ -17,6 +17,7 @@ from p2pcodistill.config.strict import (
 from p2pcodistill.errors import ConfigError
 
 MAX_PASSES = 10_000
+_DECAY_SHARE = 0.2
 
 
 class TrainingConfig(StrictModel):
@@ -30,9 +31,13 @@ class TrainingConfig(StrictModel):
     is 5 for pretrained classifiers and entities, 3 for chats, 1 for a pretrained language model, and 10 for new networks on
     pictures or tables."""
     batch_size: PositiveInt = 32
-    """Examples (documents, for the language model) per step and rank."""
-    optimizer: Literal["adam", "sgd", "adagrad"] = "adam"
-    """The optimizer. With weight decay, `adam` is AdamW."""
+    """Examples (documents, for the language model) per batch and rank."""
+    gradient_accumulation_steps: PositiveInt = 1
+    """Batches of `batch_size` that each rank reads one after another for a step. Their gradients are averaged, like those of
+    the ranks. With `[privacy]`, they are drawn as one batch, which gets noise once."""
+    optimizer: Literal["adam", "muon", "sgd", "adagrad"] = "adam"
+    """The optimizer. With weight decay, `adam` is AdamW. `muon` is Muon for the hidden matrices and AdamW for embeddings,
+    the head and all else; its updates are scaled so that AdamW's learning rates fit."""
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """Momentum of `sgd`."""
     nesterov: bool = False
@@ -42,16 +47,18 @@ class TrainingConfig(StrictModel):
     reference_batch_size: PositiveInt | None = None
     """Linear scaling rule (Goyal et al. 2017): `learning_rate` is meant for this many examples per step, and is scaled to
     the batch of all ranks together; none: no scaling."""
-    learning_rate_schedule: Literal["cosine", "linear", "constant"] = "cosine"
-    """`cosine` and `linear` decay to zero over the run. With a constant rate, codistillation seems to gain
-    more than it does."""
+    learning_rate_schedule: Literal["cosine", "linear", "wsd", "constant"] = "cosine"
+    """`cosine` and `linear` decay to zero over the run. `wsd` (warm-up, stable, decay) holds the rate after `warmup_steps`,
+    and decays at the end. With a constant rate, codistillation seems to gain more than it does."""
+    decay_share: Annotated[float, Field(gt=0, le=1)] = _DECAY_SHARE
+    """With `wsd`: the last part of the run, in which the rate falls linearly to zero."""
     learning_rate_drops: tuple[tuple[PositiveInt, PositiveFloat], ...] = ()
     """`[[step, factor], ...]`: from each of these steps on, also multiply the rate by the factor. Factors accumulate, on top
     of the schedule."""
     warmup_steps: NonNegativeInt = 0
     """Steps of linear warm-up at the start: from 0 or, with `reference_batch_size`, from `learning_rate`."""
     weight_decay: NonNegativeFloat = 0.0
-    """Weight decay: part of the gradient, or decoupled from it with `adam` (AdamW)."""
+    """Weight decay: part of the gradient, or decoupled from it with `adam` (AdamW) and `muon`."""
     weight_decay_changes: tuple[tuple[PositiveInt, NonNegativeFloat], ...] = ()
     """`[[step, value], ...]`: weight decay from each of these steps on (Sodhani et al. 2020: 1e-4, then 1e-5, then 0)."""
     decay_norms_and_biases: bool = True
@@ -93,6 +100,10 @@ class TrainingConfig(StrictModel):
             raise ConfigError(
                 f'momentum and nesterov need optimizer = "sgd", not {self.optimizer!r}: remove them, or change it'
             )
+        if self.learning_rate_schedule != "wsd" and self.decay_share != _DECAY_SHARE:
+            raise ConfigError(
+                'decay_share needs learning_rate_schedule = "wsd": set that, or remove decay_share'
+            )
         if self.nesterov and not self.momentum:
             raise ConfigError("nesterov needs momentum: set momentum, or remove nesterov")
         if (self.kept_checkpoint_interval_steps or 0) % self.checkpoint_interval_steps:
@@ -105,6 +116,11 @@ class TrainingConfig(StrictModel):
             if steps != sorted(set(steps)):
                 raise ConfigError(f"{key} must list each step once, in ascending order, not {steps}")
         return self
+
+    @property
+    def step_batch_size(self) -> int:
+        """The examples that one rank reads for a step, in all accumulated batches."""
+        return self.batch_size * self.gradient_accumulation_steps
 
     def of_site(self, name: str, *, starts_alike: bool = False) -> TrainingConfig:
         """This configuration for one site. Seeds that sites do not share are derived from the run's and the site's name.

@@ -27,7 +27,8 @@ _FILES_OF_THE_MODEL = ("pretrained", "architecture", "vocabulary", "chat_templat
 """Keys of `[task]` that decide the model, and may name a file or folder."""
 _OWN = {
     "training": {
-        *("batch_size", "precision", "evaluation_interval_steps", "report_interval_steps"),
+        *("batch_size", "gradient_accumulation_steps", "precision"),
+        *("evaluation_interval_steps", "report_interval_steps"),
         *("checkpoint_interval_steps", "kept_checkpoint_interval_steps"),
     },
     "codistillation": {"teacher_precision", "gate_margin", "final_average_wait_s"},

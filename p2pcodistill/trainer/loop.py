@@ -44,6 +44,7 @@ from p2pcodistill.telemetry.training_events import (
     TrainingEnded,
     TrainingStarted,
 )
+from p2pcodistill.trainer.accumulation import accumulate_gradient
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 from p2pcodistill.trainer.corrected_data import load_fitting
 from p2pcodistill.trainer.ending import Ending
@@ -466,27 +467,36 @@ class Training:
         )
 
     def compute_gradient(self) -> Tensor:
-        """Compute the gradient of the next batch's loss (Anil et al. 2018, Algorithm 1), and leave it in the parameters.
+        """Compute the gradient of the next step's batches (Anil et al. 2018, Algorithm 1), and leave it in the parameters.
 
-        Returns that loss, a scalar, without smoothing and distillation.
+        Returns their mean loss, a scalar, without smoothing and distillation.
         """
-        if self._private is not None:
+        if self._private is not None:  # its batch is as large as all accumulated batches
             loss = self._private.backward()
             self._meter.add(loss, None)
             return loss
-        inputs, targets = self._task.next_batch()
-        with self.learner.autocast():
-            logits, state = self._task.forward(self.student, inputs, self._state)
-            corrected = self._codistiller.correct(logits)
-            loss = self._task.loss(corrected, targets)
-            distillation = self._codistiller.loss(logits, inputs, targets)
-        smoothed = self._smoothing.smooth(loss, corrected, targets)
+        losses: list[Tensor] = []
+        distillation_losses: list[Tensor] = []
+
+        def next_loss() -> Tensor:
+            inputs, targets = self._task.next_batch()
+            with self.learner.autocast():
+                logits, state = self._task.forward(self.student, inputs, self._state)
+                corrected = self._codistiller.correct(logits)
+                loss = self._task.loss(corrected, targets)
+                distillation = self._codistiller.loss(logits, inputs, targets)
+            self._state = map_tensors(Tensor.detach, state)
+            losses.append(loss.detach())
+            if (distillation_loss := self._codistiller.last_distillation_loss) is not None:
+                distillation_losses.append(distillation_loss)
+            return self._smoothing.smooth(loss, corrected, targets) + distillation
+
         self._optimizer.zero_grad()
-        (smoothed + distillation).backward()  # type: ignore[no-untyped-call]
-        self._state = map_tensors(Tensor.detach, state)
+        accumulate_gradient(self.student, self._config.gradient_accumulation_steps, next_loss)
+        loss = torch.stack(losses).mean()
         if self._rank == 0:  # only rank 0 measures, which empties the meter
-            self._meter.add(loss.detach(), self._codistiller.last_distillation_loss)
-        return loss.detach()
+            self._meter.add(loss, torch.stack(distillation_losses).mean() if distillation_losses else None)
+        return loss
 
     def update(self) -> None:
         """Update the parameters, using their present gradient."""

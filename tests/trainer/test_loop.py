@@ -352,6 +352,21 @@ def test_a_resumed_run_publishes_the_average_of_the_one_that_never_stopped(
     assert_same_model(last_published(), average)
 
 
+def test_a_run_with_muon_and_accumulated_batches_resumes_exactly(
+    spec: GroupSpec, run: Any, stub_node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spec = with_training(spec, optimizer="muon", gradient_accumulation_steps=3, learning_rate_schedule="wsd")
+    straight = run(in_folder(spec, tmp_path / "straight"))
+    crashed = in_folder(spec, tmp_path / "crashed")
+    with monkeypatch.context() as patch:
+        crashes = crash_at(patch, 3 * 8 + 1)
+        with pytest.raises(Crash):
+            run(crashed)
+    assert crashes == [25]
+    assert_same_model(run(crashed), straight)
+    assert [event.start_step for event in stub_node.events if isinstance(event, TrainingStarted)] == [6]
+
+
 def test_a_resume_passes_over_a_torn_checkpoint(
     spec: GroupSpec, run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 from typing import Any
 
@@ -31,6 +32,39 @@ def test_a_linear_schedule_falls_by_the_same_amount_in_every_step() -> None:
     rates = [learning_rate(config, step) for step in range(101)]
     assert (rates[0], rates[-1]) == (2.0, 0.0)
     assert [a - b for a, b in itertools.pairwise(rates)] == pytest.approx([0.02] * 100)
+
+
+def test_wsd_warms_up_by_steps_and_decays_by_the_progress_of_the_run() -> None:
+    config = TrainingConfig(num_steps=100, learning_rate=2.0, learning_rate_schedule="wsd", warmup_steps=4)
+    rates = [learning_rate(config, step) for step in (0, 3, 50, 80, 90, 100)]
+    assert rates == pytest.approx([0.5, 2.0, 2.0, 2.0, 1.0, 0.0])
+    assert learning_rate(config, 10, progress=0.9) == pytest.approx(1.0)
+    assert learning_rate(config, 10, progress=1.1) == 0.0
+    with pytest.raises(ConfigError, match="decay_share"):
+        TrainingConfig(decay_share=0.5)
+
+
+def test_muon_updates_hidden_matrices_and_adamw_the_rest() -> None:
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Embedding(9, 4), nn.Linear(4, 6), nn.LayerNorm(6), nn.Linear(6, 9))
+    twin = copy.deepcopy(model)
+    config = TrainingConfig(optimizer="muon", weight_decay=0.1, learning_rate_schedule="constant")
+    optimizer = make_optimizer(config, model)
+    hidden, keys = twin[1].weight, {"lr": config.learning_rate, "weight_decay": 0.1}
+    references = [
+        torch.optim.Muon([hidden], adjust_lr_fn="match_rms_adamw", **keys),
+        torch.optim.AdamW([each for each in twin.parameters() if each is not hidden], fused=True, **keys),
+    ]
+    for step in range(3):
+        for each in (model, twin):
+            each.zero_grad()
+            each(torch.arange(9)).square().mean().backward()
+        set_step(optimizer, config, step)
+        for each in (optimizer, *references):
+            each.step()
+    assert all(map(torch.equal, model.parameters(), twin.parameters()))
+    with pytest.raises(ConfigError, match=r"training\.optimizer"):
+        make_optimizer(config, nn.Linear(3, 2))
 
 
 def test_warm_up_and_constant_rate() -> None:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 _CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 _CGROUP_LINE = re.compile(r"^\d+:([^:\n]*):(.*)$", re.MULTILINE)
-_NUM_MOMENTS = {"adam": 2, "adagrad": 1, "sgd": 0}
+_NUM_MOMENTS = {"adam": 2, "muon": 1, "adagrad": 1, "sgd": 0}
 # For each trained parameter.
 _GLOBAL_MODEL_BYTES, _MEMBER_BYTES = 15, 3
 _PUBLISHING_BYTES, _REFERENCE_BYTES = 6, 2

@@ -55,7 +55,7 @@ class SequenceTask:
         )
         self.num_examples, self.num_held_out = len(train), len(held_out)
         self.lengths_N = torch.from_numpy(train.lengths_N)
-        num_passes = training.num_steps * training.batch_size * num_ranks / len(train)
+        num_passes = training.num_steps * training.step_batch_size * num_ranks / len(train)
         passes = f"{steps_in_words(training)} read each {num_passes:.1f} times"
         base = describe_base(spec.task.pretrained, spec.task.revision)
         self.description_lines = (*description, passes, base)

@@ -110,7 +110,7 @@ class ImagesTask:
     def _prepare_fine_tuning(self, name: str, training: TrainingConfig, num_ranks: int) -> SiteImages:
         preprocessing = Preprocessing(name, self._config)
         images = load_site_images(self._config, preprocessing.format)
-        num_passes = training.num_steps * training.batch_size * num_ranks / len(images.train.labels_N)
+        num_passes = training.num_steps * training.step_batch_size * num_ranks / len(images.train.labels_N)
         size = f"the model sees {images.format.width} x {images.format.height} pixels"
         passes = f"{steps_in_words(training)} read each image {num_passes:.1f} times"
         base = describe_base(name, self._config.revision)

@@ -218,7 +218,9 @@ class TableTask:
                 "other sites see the mean, standard deviation and share of gaps of each column of numbers, and hashes of "
                 "frequent categories, unless task.scales and task.categories list the column"
             )
-        num_passes = training.num_steps * batch_size / self.num_examples
+        num_passes = (
+            training.num_steps * training.gradient_accumulation_steps * batch_size / self.num_examples
+        )
         is_short = num_passes < 1 and not training.num_passes
         hint = ": raise training.num_steps or training.batch_size to use all" * is_short
         yield f"{steps_in_words(training)} read each row {num_passes:.3g} times{hint}"

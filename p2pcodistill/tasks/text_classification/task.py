@@ -95,7 +95,7 @@ class TextClassificationTask:
             rank=rank,
             num_ranks=num_ranks,
         )
-        num_read = spec.training.num_steps * spec.training.batch_size * num_ranks
+        num_read = spec.training.num_steps * spec.training.step_batch_size * num_ranks
         passes = (
             f"{steps_in_words(spec.training)} read each text {num_read / len(self._data.train):.1f} times"
         )

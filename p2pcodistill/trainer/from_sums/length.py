@@ -17,7 +17,7 @@ _SUM = "length"
 def rows_and_batch(spec: GroupSpec, num_rows: float | None, num_workers: int) -> tuple[int, int]:
     """A site's part: its training rows, and how many of them a step reads. Both are 0 if its task does not count them."""
     rows = round(num_rows or 0)
-    return rows, min(rows, spec.training.batch_size * num_workers)
+    return rows, min(rows, spec.training.step_batch_size * num_workers)
 
 
 def offer_rows(codistiller: Codistiller, part: tuple[int, int]) -> None:

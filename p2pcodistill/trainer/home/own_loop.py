@@ -18,6 +18,7 @@ from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.runfolder import OWN_MODEL_FILE
 from p2pcodistill.teachers.bank import State, map_tensors
+from p2pcodistill.trainer.accumulation import accumulate_gradient
 from p2pcodistill.trainer.home.verdict import PRIVATE_NOTICE, PRIVATE_NOTICE_FILE, measure
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.learner import Learner
@@ -92,17 +93,20 @@ class OwnLoop:
 
     def update(self, step: int) -> None:
         """See `Loop`."""
+        self._optimizer.zero_grad()
+        accumulate_gradient(self._student, self._config.gradient_accumulation_steps, self._next_loss)
+        if self._config.max_gradient_norm:
+            nn.utils.clip_grad_norm_(self._learner.model.parameters(), self._config.max_gradient_norm)
+        self._optimizer.step()
+
+    def _next_loss(self) -> Tensor:
         task = self._learner.task
         inputs, targets = task.next_batch()
         with self._learner.autocast():
             logits, state = task.forward(self._student, inputs, self._state)
             loss, distillation = task.loss(logits, targets), self._own.loss(logits, inputs)
-        self._optimizer.zero_grad()
-        (self._smoothing.smooth(loss, logits, targets) + distillation).backward()  # type: ignore[no-untyped-call]
         self._state = map_tensors(Tensor.detach, state)
-        if self._config.max_gradient_norm:
-            nn.utils.clip_grad_norm_(self._learner.model.parameters(), self._config.max_gradient_norm)
-        self._optimizer.step()
+        return self._smoothing.smooth(loss, logits, targets) + distillation
 
     def state_dict(self) -> dict[str, Any]:
         """See `Loop`."""
