@@ -11,10 +11,13 @@ from p2pcodistill.errors import MalformedError
 from p2pcodistill.sums.records import MAX_PART_BYTES
 
 SLICE_BYTES = 512 << 10
-UNTIL_ENOUGH, UNTIL_OVERDUE, BRIEFLY, NO_WAIT = PATIENCES = "", "overdue", "brief", "none"
+UNTIL_ENOUGH, UNTIL_OVERDUE, BRIEFLY, NO_WAIT, FOR_ALL = PATIENCES = "", "overdue", "brief", "none", "all"
 """How long the ranks wait if too few members are there for a total: without limit; as long as for a missing member; the
 same, but neither wait is longer than `rules.BRIEF_WAIT_S`; and not even for a total. Then they get an answer without
-members. The node goes on taking part, for the sake of those who come later."""
+members. The node goes on taking part, for the sake of those who come later.
+
+With `FOR_ALL`, the site only adds together with all of `among`, and waits for them without limit. If one of them retires or
+may not add, the total has no members. This is for parts whose thresholds were checked for exactly these members."""
 
 
 @dataclass(frozen=True, slots=True)

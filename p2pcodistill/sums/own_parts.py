@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 from p2pcodistill.identity import KEY_BYTES
 from p2pcodistill.sums import masks
-from p2pcodistill.sums.asking import BRIEFLY, SumAnswered, SumAsked
+from p2pcodistill.sums.asking import BRIEFLY, FOR_ALL, SumAnswered, SumAsked
 from p2pcodistill.sums.records import MAX_NUMBER, Entry, Part, Proposal, Record, Seat, SumId, Total, pieces_of
 from p2pcodistill.sums.rules import BRIEF_WAIT_S, Rules
 from p2pcodistill.sums.shelf import Own, Shelf
@@ -53,7 +53,10 @@ class OwnParts:
         """Publish the site's entry. Its numbers may change until it has published a part, and then never."""
         own, held = tally.own, tally.entries.get(self.name)
         adds = bool(asked.data) and self.name in self._among(asked)
-        terms = asked.form, self.rules.min_members if adds else 0, asked.is_private
+        min_members = self.rules.min_members
+        if asked.patience == FOR_ALL:
+            min_members = max(min_members, len(asked.among.split()))
+        terms = asked.form, min_members if adds else 0, asked.is_private
         seats = [entry.seat for entry in (None if own is None else own.says, held) if entry is not None]
         is_published = own is not None and own.published is not None
         if (

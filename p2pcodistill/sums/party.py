@@ -19,7 +19,7 @@ from blake3 import blake3
 from p2pcodistill.errors import OversizedError, RefusedError, SignatureError
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.sums import masks
-from p2pcodistill.sums.asking import NO_WAIT, UNTIL_ENOUGH, SumAnswered, SumAsked
+from p2pcodistill.sums.asking import FOR_ALL, NO_WAIT, UNTIL_ENOUGH, SumAnswered, SumAsked
 from p2pcodistill.sums.own_parts import QUIET_S, OwnParts, changed_form, other_form
 from p2pcodistill.sums.records import (
     MAX_PART_BYTES,
@@ -347,7 +347,7 @@ class Party:
 
     def _wait(self, sum_id: SumId, tally: Tally, asked: SumAsked, wait: SumAwaited, now_s: float) -> None:
         """Tell the user of a wait, or end it for the ranks if their patience is at its end."""
-        if wait.wait_s is None and asked.patience != UNTIL_ENOUGH:
+        if wait.wait_s is None and asked.patience not in (UNTIL_ENOUGH, FOR_ALL):
             wait_s = self._own.wait_s(tally)
             if now_s - tally.asked_s >= wait_s or self._given_up.issuperset(wait.members):
                 tally.is_answered = True
