@@ -56,6 +56,14 @@ def is_exact(task: DataSource, sums: SumsConfig | None) -> bool:
     return sums is not None and is_regression(task)
 
 
+def fits_exactly(config: NodeConfig) -> bool:
+    """Whether this site sets out to fit its task exactly, instead of training by steps."""
+    codistils = config.global_model is None and bool(config.peers or config.consortium)
+    return (
+        config.uses_task and is_exact(config.task, config.sums) and config.privacy is None and not codistils
+    )
+
+
 def has_head(config: NodeConfig) -> bool:
     """Whether the reference loop computes a head from sums at this site."""
     return config.sums is not None and config.uses_task and takes_head(config.task)

@@ -6,7 +6,7 @@ Axes of arrays are those of `likelihood`.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -17,6 +17,9 @@ from p2pcodistill.regression.newton import Problem, fit_regression, minimise
 from p2pcodistill.regression.pooling import Pooling
 from p2pcodistill.regression.study import LONE_PRECISION, Study, null_intercepts
 from p2pcodistill.regression.summing import Array, alone
+
+_LOOSE = 1e-6
+"""A precision that only keeps a parameter finite."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,11 +42,16 @@ class OtherSites:
         ridge_PP, dispersion = design.ridge(sample.num_outputs), _dispersion(design, sample)
         return cls(parameters_P, None, Pooling.around(parameters_P, ridge_PP, sample, dispersion))
 
-    def fit_pooled(self, sample: Sample) -> Array:
-        """The parameters_P that the pooled fit would have had, if the rows that this site has added had been `sample`."""
-        if self.loss is None:
+    def fit_pooled(self, sample: Sample, *, has_site_intercepts: bool = False) -> Array:
+        """The parameters_P that the pooled fit would have had at this site, if the rows that the site has added had been
+        `sample`."""
+        if (loss := self.loss) is None:
             return self.parameters_P
-        return minimise(sample.expand, self.loss, self.parameters_P).point_P
+        if has_site_intercepts:  # the other sites' rows say nothing of this site's intercept
+            loss, is_own_P = loss.at(self.parameters_P), sample.is_intercept_P
+            hessian_PP = loss.hessian_PP * np.outer(~is_own_P, ~is_own_P) + np.diag(_LOOSE * is_own_P)
+            loss = replace(loss, gradient_P=loss.gradient_P * ~is_own_P, hessian_PP=hessian_PP)
+        return minimise(sample.expand, loss, self.parameters_P).point_P
 
     def to_arrays(self) -> dict[str, Array]:
         """For `from_arrays`, at a member."""
@@ -86,7 +94,8 @@ def fit_alone(design: Design, sample: Sample) -> Array:
     has_classes = sample.family in ("binomial", "multinomial")
     counts = np.bincount(labels_N.astype(int), minlength=1 + num_outputs) if has_classes else ()
     start_KD = np.zeros((num_outputs, len(design.terms)))
-    start_KD[:, 0] = null_intercepts(sample.family, np.add(counts, 0.5), float(labels_N.mean()))
+    exposure = 1.0 if sample.times_N is None else float(sample.times_N.mean())
+    start_KD[:, 0] = null_intercepts(sample.family, np.add(counts, 0.5), float(labels_N.mean()), exposure)
     is_used_P = np.tile([term.unit > 0 for term in design.terms], num_outputs)
     lone = Problem(
         start_KD.ravel(),

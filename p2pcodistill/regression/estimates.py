@@ -13,6 +13,13 @@ from p2pcodistill.regression.design import Design, Term, shown
 from p2pcodistill.regression.study import Study
 from p2pcodistill.regression.summing import Array
 
+MODEL_NAMES = {
+    "gaussian": "linear regression",
+    "binomial": "logistic regression",
+    "multinomial": "multinomial regression",
+    "poisson": "Poisson regression",
+    "cox": "Cox regression",
+}
 RATIOS = {
     "binomial": "odds ratio",
     "multinomial": "odds ratio",

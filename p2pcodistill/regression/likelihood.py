@@ -6,6 +6,7 @@ parameters.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -58,13 +59,15 @@ class Quadratic:
 @dataclass(frozen=True, slots=True)
 class Sample:
     """Rows, of which there may be none. The first term is the intercept, except in Cox's model. A label is a number, the
-    index of a class, or whether the event happened at the row's time."""
+    index of a class, or whether the event happened at the row's time. The time of a count is its exposure, whose
+    logarithm is an offset, as `offset_NK` is."""
 
     family: str
     terms_ND: Array
     labels_N: Array
     times_N: Array | None = None
     num_outputs: int = 1
+    offset_NK: Array | None = None
 
     def __len__(self) -> int:
         return len(self.labels_N)
@@ -76,13 +79,23 @@ class Sample:
 
     def take(self, chosen: Array | slice) -> Sample:
         """The `chosen` rows."""
-        times_N = None if self.times_N is None else self.times_N[chosen]
-        return replace(self, terms_ND=self.terms_ND[chosen], labels_N=self.labels_N[chosen], times_N=times_N)
+        times_N, offset_NK = (
+            None if each is None else each[chosen] for each in (self.times_N, self.offset_NK)
+        )
+        terms_ND, labels_N = self.terms_ND[chosen], self.labels_N[chosen]
+        return replace(self, terms_ND=terms_ND, labels_N=labels_N, times_N=times_N, offset_NK=offset_NK)
+
+    def with_slopes_fixed(self, parameters_P: Array) -> Sample:
+        """These rows with the intercept as their only term, and the other terms at `parameters_P` as an offset."""
+        offset_NK = self.linear(np.where(self.is_intercept_P, 0.0, parameters_P))
+        return replace(self, terms_ND=self.terms_ND[:, :1], times_N=None, offset_NK=offset_NK)
 
     def linear(self, parameters_P: Array) -> Array:
         """The linear predictors_NK."""
         linear_NK: Array = self.terms_ND @ parameters_P.reshape(self.num_outputs, -1).T
-        return linear_NK
+        if self.family == "poisson" and self.times_N is not None:
+            linear_NK += np.log(self.times_N)[:, None]
+        return linear_NK if self.offset_NK is None else linear_NK + self.offset_NK
 
     def losses(self, linear_NK: Array) -> Array:
         """The loss of each row. Of a number, it is half the squared error; of a censored row, 0."""
@@ -102,27 +115,45 @@ class Sample:
                 losses_N = _RiskSets(self, linear_N).losses_N
         return losses_N
 
-    def expand(self, parameters_P: Array, offset_NK: Array | float = 0.0) -> Quadratic:
+    def expand(self, parameters_P: Array) -> Quadratic:
         """The loss of all rows at `parameters_P`, which is not finite if they are far off."""
         size, terms_ND = len(parameters_P), self.terms_ND
         if not len(self):
             return Quadratic.around(parameters_P, np.zeros((size, size)))
         with np.errstate(all="ignore"):
-            linear_NK = self.linear(parameters_P) + offset_NK
+            linear_NK = self.linear(parameters_P)
             if self.family == "cox":
                 return _RiskSets(self, linear_NK[:, 0]).expand(parameters_P)
             means_NK = means_of(self.family, linear_NK)
             if self.family == "multinomial":
-                means_NK = means_NK[:, 1:]
-                residuals_NK = means_NK - (self.labels_N[:, None] == 1 + np.arange(self.num_outputs))
-                hessian_PP = _multinomial_hessian(terms_ND, means_NK)
+                hessian_PP = _multinomial_hessian(terms_ND, means_NK[:, 1:])
             else:
                 means_N = means_NK[:, -1]
-                residuals_NK = (means_N - self.labels_N)[:, None]
                 variances = {"gaussian": np.ones(len(self)), "poisson": means_N}
                 hessian_PP = _gram(terms_ND, variances.get(self.family, means_N * means_NK[:, 0]))
             value = float(self.losses(linear_NK).sum())
-            return Quadratic(parameters_P, value, (residuals_NK.T @ terms_ND).ravel(), hessian_PP)
+            return Quadratic(
+                parameters_P, value, (self._residuals(means_NK).T @ terms_ND).ravel(), hessian_PP
+            )
+
+    def gradients_by_group(self, parameters_P: Array, group_N: Array) -> Array:
+        """The gradients_GP of the loss of each of G groups, given the index of each row's group."""
+        linear_NK = self.linear(parameters_P)
+        if self.family == "cox":
+            shares = _RiskSets(self, linear_NK[:, 0]).gradients_by_row()
+        else:
+            residuals_NK = self._residuals(means_of(self.family, linear_NK))
+            shares = (residual_N * term_N for residual_N in residuals_NK.T for term_N in self.terms_ND.T)
+        return np.column_stack([np.bincount(group_N, share_N) for share_N in shares])
+
+    def _residuals(self, means_NK: Array) -> Array:
+        """The derivatives_NK of each row's loss by its linear predictors."""
+        residuals_NK: Array
+        if self.family == "multinomial":
+            residuals_NK = means_NK[:, 1:] - (self.labels_N[:, None] == 1 + np.arange(self.num_outputs))
+        else:
+            residuals_NK = means_NK[:, -1:] - self.labels_N[:, None]
+        return residuals_NK
 
 
 def means_of(family: str, linear_NK: Array) -> Array:
@@ -186,10 +217,26 @@ class _RiskSets:
         sums_E: Array = later_T[self._time_E] - self._share_E * tied_T[self._time_E]
         return sums_E
 
+    def _while_at_risk(self, values_E: Array) -> Array:
+        """For each row, the sum of `values_E` over the events, weighted by the row's share of their risk sets."""
+        shares_E = values_E / self._totals_E
+        earlier_T = np.bincount(self._time_E, shares_E, self._num_times).cumsum()
+        tied_T = np.bincount(self._time_E, self._share_E * shares_E, self._num_times)
+        sums_N: Array = self._hazards_N * (earlier_T[self._time_N] - self._is_event_N * tied_T[self._time_N])
+        return sums_N
+
+    def gradients_by_row(self) -> Iterator[Array]:
+        """For each term, minus the score residuals of the rows (Therneau and Grambsch 2000, section 4.5)."""
+        expected_N = self._while_at_risk(np.ones(len(self._time_E)))
+        num_tied_T = np.bincount(self._time_E, minlength=self._num_times).clip(1)
+        for term_N in self._terms_ND.T:
+            means_E = self._at_risk(self._hazards_N * term_N) / self._totals_E
+            means_T = np.bincount(self._time_E, means_E, self._num_times) / num_tied_T
+            observed_N = self._is_event_N * (term_N - means_T[self._time_N])
+            yield expected_N * term_N - self._while_at_risk(means_E) - observed_N
+
     def expand(self, parameters_P: Array) -> Quadratic:
-        earlier_T = np.bincount(self._time_E, 1 / self._totals_E, self._num_times).cumsum()
-        tied_T = np.bincount(self._time_E, self._share_E / self._totals_E, self._num_times)
-        expected_N = self._hazards_N * (earlier_T[self._time_N] - self._is_event_N * tied_T[self._time_N])
+        expected_N = self._while_at_risk(np.ones(len(self._time_E)))
         means_DE = np.array([self._at_risk(self._hazards_N * term_N) for term_N in self._terms_ND.T])
         means_DE /= self._totals_E
         hessian_PP = _gram(self._terms_ND, expected_N) - means_DE @ means_DE.T

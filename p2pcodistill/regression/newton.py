@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -181,9 +181,7 @@ class _Summed:
 def _sum_at(name: str, sample: Sample, point_P: Array, has_site_intercepts: bool) -> Summing[_Summed]:
     """One sum. If the loss of a site overflows, that of the total is infinite."""
     is_own_P = sample.is_intercept_P & has_site_intercepts
-    own_P = point_P.copy()
-    if has_site_intercepts:
-        own_P[is_own_P] = _own_intercepts(sample, point_P)
+    own_P = with_own_intercepts(sample, point_P) if has_site_intercepts else point_P
     own, pearson = sample.expand(own_P), 0.0
     with np.errstate(all="ignore"):
         if sample.family == "poisson":
@@ -211,16 +209,15 @@ def _sum_at(name: str, sample: Sample, point_P: Array, has_site_intercepts: bool
     return _Summed(own, total, pearson, intercepts_K)
 
 
-def _own_intercepts(sample: Sample, point_P: Array) -> Array:
-    """The best ones for the slopes in `point_P`. Where a site lacks a class, they are as far out as to make no
-    difference."""
+def with_own_intercepts(sample: Sample, point_P: Array) -> Array:
+    """`point_P` with the intercepts that suit its slopes best on the rows of `sample`. Where those lack a class, the
+    intercepts are as far out as to make no difference."""
+    own_P, ones = point_P.copy(), sample.with_slopes_fixed(point_P)
     start_K = point_P[sample.is_intercept_P]
-    offset_NK = sample.linear(point_P) - start_K
-    ones = replace(sample, terms_ND=sample.terms_ND[:, :1])
-    prior = Quadratic.around(start_K, _LOOSE * np.eye(len(start_K)))
-    if not fits(ones.expand(start_K, offset_NK).hessian_PP):
-        return start_K
-    return minimise(lambda point_K: ones.expand(point_K, offset_NK), prior, start_K, tolerance=1e-7).point_P
+    if fits(ones.expand(start_K).hessian_PP):
+        prior = Quadratic.around(start_K, _LOOSE * np.eye(len(start_K)))
+        own_P[sample.is_intercept_P] = minimise(ones.expand, prior, start_K, tolerance=1e-7).point_P
+    return own_P
 
 
 def _restricted(whole: Quadratic, is_free_P: Array) -> Quadratic:

@@ -75,7 +75,8 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
     _require_size(design, cohort, question, int(is_used_P.sum()))
     start_KD = np.zeros((question.num_outputs, len(design.terms)))
     mean = 0.0 if question.family != "poisson" else cohort.numbers[question.label].mean_and_deviation()[0][0]
-    start_KD[:, 0] = null_intercepts(question.family, cohort.count_G[1:].clip(0.5), mean)
+    exposure = 1.0 if question.time is None else cohort.numbers[question.time].mean_and_deviation()[0][0]
+    start_KD[:, 0] = null_intercepts(question.family, cohort.count_G[1:].clip(0.5), mean, exposure)
     problem = Problem(
         start_KD.ravel(),
         design.ridge(question.num_outputs),
@@ -92,12 +93,12 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
     return Study(question, design, problem, replace(fit, parameters_P=parameters_P), pooling, notes)
 
 
-def null_intercepts(family: str, class_counts: Array, mean: float) -> Array | float:
-    """Those of a model without any other term."""
+def null_intercepts(family: str, class_counts: Array, mean: float, exposure: float) -> Array | float:
+    """Those of a model without any other term. The mean `exposure` of counts is NaN if nearly all rows have 1."""
     if family in ("binomial", "multinomial"):
         intercepts_K: Array = np.log(class_counts[1:] / class_counts[0])
         return intercepts_K
-    return math.log(max(mean, 1e-3)) if family == "poisson" else 0.0
+    return math.log(max(mean, 1e-3) / (exposure if exposure > 0 else 1.0)) if family == "poisson" else 0.0
 
 
 def _require_outcomes(cohort: Cohort, question: Question) -> None:

@@ -1,4 +1,4 @@
-"""Finds problems with a task's data before anything starts, without reading much of it."""
+"""Finds problems with a task's data before anything starts, without reading much of it; only `rehearse` reads all."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from p2pcodistill.config.tasks import (
     is_hub_source,
 )
 from p2pcodistill.config.tasks.base import DATA_FRAME
+from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.data.entries import have_overlap
 from p2pcodistill.data.folders import linked_folders
 from p2pcodistill.errors import DataError
@@ -34,6 +35,16 @@ def require_own_data(config: NodeConfig, base_folder: Path) -> None:
             from p2pcodistill.tasks.guesses import refuse_guesses  # late: few nodes need the readers
 
             refuse_guesses(task, [path for path in task.data if not is_hub_source(path)])
+
+
+def rehearse(config: NodeConfig, task: TaskConfig) -> list[str]:
+    """For the commands that prepare a site: read all rows of a table as its workers will, and say what they will fit; no
+    lines for other tasks. `task` is the site's, with absolute paths. Raises DataError for what the workers would refuse."""
+    if not isinstance(task, TableConfig):
+        return []
+    from p2pcodistill.tasks.table import rehearsal  # late: it needs numpy and torch, which nodes do without
+
+    return rehearsal.rehearse(config, task)
 
 
 def require_data(

@@ -16,6 +16,7 @@ from typing import Any
 from p2pcodistill.cli.checking.host_memory import ModelSize, needed_bytes, require_memory
 from p2pcodistill.config.site import NodeConfig, PeerConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import parse_or_list
+from p2pcodistill.config.sums import fits_exactly
 from p2pcodistill.config.tasks.common_keys import pretrained_of, trains_adapters
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.standing import Standing, among_members
@@ -29,7 +30,7 @@ from p2pcodistill.privacy.ledger import require_ledger
 from p2pcodistill.runfolder import CONFIG_FILE, RunPaths, is_locked, require_access
 from p2pcodistill.tasks.data_summary import ColumnOverview, overview_of, summarise_data
 from p2pcodistill.tasks.fine_tuning.hub import require_library
-from p2pcodistill.tasks.preflight import is_read_early, require_own_data
+from p2pcodistill.tasks.preflight import is_read_early, rehearse, require_own_data
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.transport.base import check_address, split_address
 from p2pcodistill.transport.sockets import explain_bind_error
@@ -255,8 +256,11 @@ def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> t
     from p2pcodistill.tasks.base import make_model
     from p2pcodistill.tasks.offers import Offers
 
-    task = _load_whole_task(config, plan) if config.task.starts_alike else None
-    if task is None:
+    is_exact = fits_exactly(config)
+    task = _load_whole_task(config, plan) if config.task.starts_alike and not is_exact else None
+    if is_exact:
+        data = rehearse(config, plan.task)
+    elif task is None:
         sizes = {"batch_size": config.training.batch_size, "num_ranks": config.group.num_ranks}
         data = summarise_data(plan.task, **sizes)
     else:
@@ -265,6 +269,8 @@ def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> t
         return data, ""
     device = choose_device(config.group, num_local_ranks=config.group.num_ranks, local_rank=0)
     choose_precision(config.training, device)
+    if is_exact:
+        return data, ""
     num_ranks = config.group.num_ranks
     where = "the CPU" if device.type == "cpu" else f"{num_ranks} GPU{'s' if num_ranks > 1 else ''}"
     model = make_model(plan.task) if task is None else task.make_model()

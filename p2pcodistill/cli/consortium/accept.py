@@ -34,7 +34,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.identity import Identity, check_site_name
 from p2pcodistill.runfolder import is_locked
 from p2pcodistill.tasks.data_summary import overview_of
-from p2pcodistill.tasks.preflight import require_own_data
+from p2pcodistill.tasks.preflight import rehearse, require_own_data
 from p2pcodistill.transport.base import check_address
 
 OWN_FLAGS = (
@@ -104,8 +104,9 @@ def check_new_site(
         raise ConfigError(f"no such script: {folder / config.group.script}")
     if config.uses_task and DATA_FRAME not in config.task.data:
         require_own_data(config, folder)
-        columns = overview_of(config.task.located_in(folder))
-        for line in (*columns.lines, *columns.warnings):
+        task = config.task.located_in(folder)
+        columns = overview_of(task)
+        for line in (*columns.lines, *columns.warnings, *(rehearse(config, task) if task.data else ())):
             tell(line)
     return config
 

@@ -25,6 +25,7 @@ from p2pcodistill.config.site import NodeConfig, identity_file_of
 from p2pcodistill.config.strict import override, parse_model
 from p2pcodistill.config.sums import is_of_use
 from p2pcodistill.config.tasks import TASKS
+from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import MemberList, fingerprint, short_digest
 from p2pcodistill.consortium.run_file import SUFFIX, RunFile
@@ -120,6 +121,8 @@ def _write_run(options: argparse.Namespace) -> None:
     is_table = isinstance(table.get("task"), dict) and table["task"].get("name") == "table"
     config = parse_model(NodeConfig, ({"sums": {}} if is_table else {}) | table, source=source)
     require_not_over(config)
+    if isinstance(config.task, TableConfig) and config.task.penalty == 0:
+        table["task"].setdefault("complete_cases", True)  # a fit for a paper is compared with that of R
     is_suited = "task" in table and config.task.starts_alike and not config.task.exchanges_predictions
     if is_suited and not options.no_global_model:
         table.setdefault("global_model", {})

@@ -31,8 +31,8 @@ class TableConfig(DataSource):
 
     local_keys = frozenset(
         {
-            *("label_column", "time_column", "features", "ignored_columns", "group_column", "format"),
-            *("shard_by", "max_examples", "max_held_out_examples"),
+            *("label_column", "time_column", "exposure_column", "features", "ignored_columns"),
+            *("group_column", "format", "shard_by", "max_examples", "max_held_out_examples"),
         }
     )
 
@@ -44,7 +44,7 @@ class TableConfig(DataSource):
     classes: tuple[Value, ...] = ()
     """The labels, in the same order at all sites; of two, the second is the positive one. Empty: the label is a number."""
     features: tuple[str, ...] = ()
-    """The columns to predict from; empty: all but the label, `time_column`, `group_column` and `ignored_columns`."""
+    """The columns to predict from; empty: all but `ignored_columns` and those that other keys name, such as the label."""
     ignored_columns: tuple[str, ...] = ()
     """Columns not to predict from, such as ids, dates and notes. A table may lack them."""
     categories: dict[str, tuple[Value, ...]] = Field(default_factory=dict)
@@ -60,6 +60,12 @@ class TableConfig(DataSource):
     `[sums]`."""
     time_column: str | None = None
     """For Cox's model, which needs `[sums]`: the time until the event or censoring. The second of `classes` is the event."""
+    exposure_column: str | None = None
+    """For counts, which need `[sums]`: what each was counted over, such as person-years. Its logarithm is the offset of a
+    Poisson regression, whose coefficients are then those of the rate."""
+    complete_cases: bool = False
+    """With `[sums]`: leave out every row with a gap in a column of the model, as R does; false: fill gaps in. `p2pcodistill
+    new` writes true if `penalty` is 0."""
     penalty: NonNegativeFloat | None = None
     """With `[sums]`: the ridge penalty on standardised columns (scikit-learn's `alpha`, or 1/`C`); none: it is chosen from
     the data. 0 gives maximum likelihood, with confidence intervals and p-values."""
@@ -68,7 +74,8 @@ class TableConfig(DataSource):
     num_buckets: Annotated[int, Field(ge=2, le=MAX_CATEGORIES)] = 4096
     """Categories that are not listed are hashed into this many buckets, so sites need not tell each other theirs."""
     group_column: str | None = None
-    """A column such as the patient's id: rows that agree in it are all held out, or none of them."""
+    """A column such as the patient's id: rows that agree in it are all held out, or none of them. With `penalty = 0`,
+    standard errors allow for these clusters."""
     shard_by: Literal["hash", "label", "mostly-label"] = "hash"
     """How rows are split into shards: at random (`hash`), by label (`label`), or nine tenths by label (`mostly-label`)."""
     max_examples: PositiveInt | None = None
@@ -90,16 +97,23 @@ class TableConfig(DataSource):
             return "cox"
         if self.classes:
             return "binomial" if len(self.classes) == 2 else "multinomial"
-        return "poisson" if self.family == "poisson" else "gaussian"
+        return "poisson" if self.family == "poisson" or self.exposure_column else "gaussian"
+
+    @property
+    def follow_up_column(self) -> str | None:
+        """The column that says for how long a row was observed: `time_column` or `exposure_column`, if there is one."""
+        return self.time_column or self.exposure_column
 
     @property
     def exact_keys(self) -> list[str]:
         """See `DataSource`."""
         is_used = {
             "time_column": self.time_column is not None,
+            "exposure_column": self.exposure_column is not None,
             "family": self.family == "poisson",
             "penalty": self.penalty is not None,
             "site_intercepts": self.site_intercepts,
+            "complete_cases": self.complete_cases,
         }
         return [f"task.{key}" for key in is_used if is_used[key]]
 
@@ -112,6 +126,8 @@ class TableConfig(DataSource):
 
     def require_fitting(self, tables: Any) -> None:
         """See `DataSource`."""
+        if tables.training.label_smoothing and not self.classes:
+            raise ConfigError("training.label_smoothing is for classes, but the label is a number: remove it")
         if getattr(tables, "privacy", None) is not None:
             self.refuse_exact_keys("a site with [privacy] trains by steps")
         if getattr(tables, "sums", True) is None:
@@ -155,6 +171,16 @@ class TableConfig(DataSource):
             raise ConfigError(
                 "time_column is also the label_column: name the column of the event in label_column"
             )
+        if self.exposure_column is not None and self.classes:
+            raise ConfigError("exposure_column is for a label that is a count: remove it, or classes")
+        if self.exposure_column is not None and simplified(self.exposure_column) == simplified(
+            self.label_column
+        ):
+            raise ConfigError(
+                "exposure_column is also the label_column: name the column of the counts in label_column"
+            )
+        if self.family == "gaussian" and self.exposure_column is not None:
+            raise ConfigError("exposure_column is for the family 'poisson': remove it, or family")
         if self.family not in (None, self.chosen_family):
             needs = {
                 "binomial": "two classes",
@@ -190,6 +216,7 @@ class TableConfig(DataSource):
         others = {simplified(name): "in ignored_columns" for name in self.ignored_columns}
         others |= {simplified(self.group_column): "the group_column"} if self.group_column else {}
         others |= {simplified(self.time_column): "the time_column"} if self.time_column else {}
+        others |= {simplified(self.exposure_column): "the exposure_column"} if self.exposure_column else {}
         others |= {simplified(self.label_column): "the label_column"}
         for key in ("features", "categories", "scales"):
             for name in getattr(self, key):

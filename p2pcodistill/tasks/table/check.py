@@ -11,7 +11,7 @@ from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.data_summary import noted_warnings
 from p2pcodistill.tasks.table.features import find_features
 from p2pcodistill.tasks.table.overview import describe_columns
-from p2pcodistill.tasks.table.sources import labelled_tables
+from p2pcodistill.tasks.table.sources import follow_up_key, labelled_tables
 
 __all__ = ["check_data", "describe_columns"]
 
@@ -25,6 +25,8 @@ def check_data(config: TableConfig, *, batch_size: int, num_ranks: int) -> None:
         for table in labelled_tables([*config.data, *config.held_out], config):
             table.is_quiet = True
             features.require_in(table)
+            if config.follow_up_column:
+                table.find(config.follow_up_column, follow_up_key(config))
             if config.group_column:
                 _require_groups(table, table.find(config.group_column, "task.group_column"), config)
 

@@ -71,9 +71,9 @@ class Comparison:
     def add(
         self,
         source: object,
-        numbers_BD: NDArray[np.float32],
+        numbers_BD: NDArray[np.floating],
         codes_BC: NDArray[np.int32],
-        labels_B: NDArray[np.float32] | None,
+        labels_B: NDArray[np.floating] | None,
     ) -> None:
         """Count encoded rows of the table `source`."""
         if source not in self._sources[-1:]:

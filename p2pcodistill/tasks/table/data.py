@@ -1,4 +1,5 @@
-"""One site's rows in memory: which it trains on, and which it is evaluated on. A cell takes four bytes, and is never copied.
+"""One site's rows in memory: which it trains on, and which it is evaluated on. A cell takes four bytes, or for an exact
+fit a number eight, and is never copied.
 
 Axes of arrays: N rows, D columns of numbers, C columns of categories.
 """
@@ -16,8 +17,9 @@ from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.data.examples import split_examples, spread_evenly
 from p2pcodistill.data.validation import VALIDATION_SHARE, split_validation, warn_of_overlap
 from p2pcodistill.errors import DataError
-from p2pcodistill.tasks.table.encoding import Encoder, LabelledRows
+from p2pcodistill.tasks.table.encoding import Encoder, Floats, LabelledRows
 from p2pcodistill.tasks.table.features import Features
+from p2pcodistill.tasks.table.screening import LeftOut
 from p2pcodistill.tasks.table.sources import labelled_tables
 
 _MIXED_SHARE = 10
@@ -31,16 +33,19 @@ _MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 class Rows:
     """Encoded rows; see `encoding`. Labels are the indices of classes, or numbers."""
 
-    numbers_ND: NDArray[np.float32]
+    numbers_ND: Floats
     codes_NC: NDArray[np.int32]
-    labels_N: NDArray[np.float32]
+    labels_N: Floats
+    times_N: Floats | None = None
+    """The time or the exposure of each row, with a `follow_up_column`."""
 
     def __len__(self) -> int:
         return len(self.labels_N)
 
     def take(self, indices: NDArray[np.integer]) -> Rows:
         """A copy of the rows with these indices."""
-        return Rows(self.numbers_ND[indices], self.codes_NC[indices], self.labels_N[indices])
+        times_N = None if self.times_N is None else self.times_N[indices]
+        return Rows(self.numbers_ND[indices], self.codes_NC[indices], self.labels_N[indices], times_N)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,15 +61,18 @@ class SiteRows:
     all_groups: NDArray[np.uint64] | None = None
     """The keys of all `rows`."""
     held_out_groups: NDArray[np.uint64] | None = None
+    left_out: LeftOut = field(default_factory=LeftOut)
+    """What of the site's data is not in `rows`."""
 
 
-def load_site_rows(config: TableConfig, features: Features) -> SiteRows:
+def load_site_rows(config: TableConfig, features: Features, *, is_exact: bool = False) -> SiteRows:
     """Read and split the rows. Without `held_out`, one in eight is held out, from each class, and with all its copies or the
-    rest of its group. Raises DataError, which names the file and the fix."""
-    encoder = Encoder(features, config)
-    rows, keys_N = _read(config.data, config, features, encoder)
+    rest of its group. With `is_exact`, numbers are in float64. Raises DataError, which names the file and the fix."""
+    encoder = Encoder(features, config, is_exact=is_exact)
+    (rows, keys_N), left_out = _read(config.data, config, features, encoder), encoder.left_out
     source = ", ".join(map(str, config.data)) or "the example"
-    if not config.classes and config.measured_columns != () and _has_two_values(rows.labels_N):
+    is_declared = bool(config.classes or config.exposure_column) or config.measured_columns == ()
+    if not is_declared and _has_two_values(rows.labels_N):
         raise DataError(
             f"{source}: {config.label_column!r} has only one or two values, so it is a class: list them in task.classes"
         )
@@ -89,8 +97,10 @@ def load_site_rows(config: TableConfig, features: Features) -> SiteRows:
     if config.num_shards > 1 or config.max_examples:
         train = train[_choose_shards(rows.labels_N[train], keys_N[train], config)]
     if not config.group_column:
-        return SiteRows(rows, train, held_out, categories=encoder.categories)
-    return SiteRows(rows, train, held_out, keys_N[train], encoder.categories, keys_N, held_out_keys_N)
+        return SiteRows(rows, train, held_out, categories=encoder.categories, left_out=left_out)
+    return SiteRows(
+        rows, train, held_out, keys_N[train], encoder.categories, keys_N, held_out_keys_N, left_out
+    )
 
 
 def _read(
@@ -98,24 +108,27 @@ def _read(
 ) -> tuple[Rows, NDArray[np.uint64]]:
     """The rows, and the key of each one's group or content."""
     # These grow in place, where joining arrays at the end would need twice the memory.
-    numbers, codes, labels, keys = (bytearray() for _ in range(4))
+    numbers, codes, labels, times, keys = (bytearray() for _ in range(5))
     for part in encoder.labelled(labelled_tables(paths, config), config.group_column):
         numbers += part.numbers_BD.tobytes()
         codes += part.codes_BC.tobytes()
         labels += part.labels_B.tobytes()
+        times += part.times_B.tobytes()
         keys += (part.groups_B if config.group_column else _content_keys(part)).tobytes()
-    labels_N = np.frombuffer(labels, np.float32)
+    labels_N = np.frombuffer(labels, encoder.dtype)
     if not len(labels_N):
         raise DataError(f"{', '.join(map(str, paths))}: there are no rows: add some, or name other files")
-    numbers_ND = np.frombuffer(numbers, np.float32).reshape(len(labels_N), len(features.numbers))
+    numbers_ND = np.frombuffer(numbers, encoder.dtype).reshape(len(labels_N), len(features.numbers))
     codes_NC = np.frombuffer(codes, np.int32).reshape(len(labels_N), len(features.categories))
-    return Rows(numbers_ND, codes_NC, labels_N), np.frombuffer(keys, np.uint64)
+    times_N = np.frombuffer(times, encoder.dtype) if config.follow_up_column else None
+    return Rows(numbers_ND, codes_NC, labels_N, times_N), np.frombuffer(keys, np.uint64)
 
 
 def _content_keys(part: LabelledRows) -> NDArray[np.uint64]:
-    words_BW = np.hstack([(part.numbers_BD + 0).view(np.uint32), part.codes_BC.view(np.uint32)]).astype(
-        np.uint64
-    )
+    """They are of the numbers in float32, so that the same rows are held out whatever the precision."""
+    numbers_BD = np.column_stack([part.numbers_BD, part.times_B]) if len(part.times_B) else part.numbers_BD
+    words_BW = np.hstack([(numbers_BD.astype(np.float32) + 0).view(np.uint32), part.codes_BC.view(np.uint32)])
+    words_BW = words_BW.astype(np.uint64)
     places_W = np.arange(1, words_BW.shape[1] + 1, dtype=np.uint64) << np.uint64(32)
     return _mixed(_mixed(words_BW + places_W).sum(axis=1))
 
@@ -128,7 +141,7 @@ def _mixed(numbers: NDArray[np.uint64]) -> NDArray[np.uint64]:
     return numbers
 
 
-def _has_two_values(labels_N: NDArray[np.float32]) -> bool:
+def _has_two_values(labels_N: Floats) -> bool:
     return bool(((labels_N == labels_N.min()) | (labels_N == labels_N.max())).all())
 
 
@@ -142,9 +155,7 @@ def _choose_held_out(rows: Rows, keys_N: NDArray[np.uint64], config: TableConfig
     return candidates[split_validation(keys_N[candidates], labels, max_rows=config.max_held_out_examples)[1]]
 
 
-def _choose_shards(
-    labels_N: NDArray[np.float32], keys_N: NDArray[np.uint64], config: TableConfig
-) -> NDArray[np.int64]:
+def _choose_shards(labels_N: Floats, keys_N: NDArray[np.uint64], config: TableConfig) -> NDArray[np.int64]:
     return split_examples(
         len(labels_N),
         shards=config.shards,

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,14 +23,17 @@ from p2pcodistill.data.batches import RowBatch, row_batches
 from p2pcodistill.data.formats.base import Table
 from p2pcodistill.data.formats.blocks import Block
 from p2pcodistill.data.labels import ClassFinder
-from p2pcodistill.data.left_out import LeftOutRows
 from p2pcodistill.data.validation import group_key, key_of
 from p2pcodistill.data.values import Labelled, split_unit
-from p2pcodistill.errors import DataError
+from p2pcodistill.errors import DataError, escaped
 from p2pcodistill.tasks.table.categories import ListedCategories, unlisted_category
 from p2pcodistill.tasks.table.comparison import Comparison, Trained
 from p2pcodistill.tasks.table.features import Features
+from p2pcodistill.tasks.table.screening import LeftOut, Screening
+from p2pcodistill.tasks.table.sources import follow_up_key
 
+Floats: TypeAlias = NDArray[np.floating[Any]]
+"""In float32 for a network, and in float64 for an exact fit."""
 ROW_BITS = 16
 AMBIGUOUS = "(Ambiguous)"
 """Stands for categories that were hashed to the same code."""
@@ -53,21 +56,40 @@ def num_embeddings(features: Features, num_buckets: int) -> int:
 class LabelledRows:
     """Rows that have a label: the index of its class, or a number. NaN is a gap."""
 
-    numbers_BD: NDArray[np.float32]
+    numbers_BD: Floats
     codes_BC: NDArray[np.int32]
-    labels_B: NDArray[np.float32]
+    labels_B: Floats
     groups_B: NDArray[np.uint64]
     """The key of each row's group; empty if none was asked for."""
+    times_B: Floats
+    """The time or the exposure of each row; empty without a `follow_up_column`."""
+
+    def take(self, is_kept_B: NDArray[np.bool_]) -> LabelledRows:
+        """A copy of the rows that are kept."""
+        groups_B, times_B = (each[is_kept_B] if len(each) else each for each in (self.groups_B, self.times_B))
+        return LabelledRows(
+            self.numbers_BD[is_kept_B], self.codes_BC[is_kept_B], self.labels_B[is_kept_B], groups_B, times_B
+        )
 
 
 class Encoder:
     """Every method raises DataError, which names the row and column of a cell that it cannot use, but not the cell.
 
     For a model that is `trained`, it finds categories in the spelling that the model knows, and holds the rows against
-    training: call `warn` after the last.
+    training: call `warn` after the last. With `is_exact`, numbers keep all their digits.
     """
 
-    def __init__(self, features: Features, config: TableConfig, trained: Trained | None = None) -> None:
+    def __init__(
+        self,
+        features: Features,
+        config: TableConfig,
+        trained: Trained | None = None,
+        *,
+        is_exact: bool = False,
+    ) -> None:
+        self.dtype = np.float64 if is_exact else np.float32
+        self.left_out = LeftOut()
+        """The rows that the last call of `labelled` has left out."""
         self._features, self._config = features, config
         self._classes = ClassFinder(config.classes)
         self._listed: dict[str, dict[str, int]] = {}
@@ -93,39 +115,62 @@ class Encoder:
         """The code of a gap in each column of categories."""
         return [self._pack(name, "") for name in self._features.categories]
 
-    def inputs(self, batch: RowBatch) -> tuple[NDArray[np.float32], NDArray[np.int32]]:
+    def inputs(self, batch: RowBatch) -> tuple[Floats, NDArray[np.int32]]:
         """(numbers_BD, codes_BC) of the rows."""
         numbers_BD, codes_BC = self._inputs(batch)
         self._compare(batch.table, numbers_BD, codes_BC)
         return numbers_BD, codes_BC
 
-    def is_blank(self, numbers_BD: NDArray[np.float32], codes_BC: NDArray[np.int32]) -> NDArray[np.bool_]:
+    def is_gap(self, numbers_BD: Floats, codes_BC: NDArray[np.int32]) -> NDArray[np.bool_]:
+        """Which cells of the rows are gaps, in the order of the features' names."""
+        return np.hstack([np.isnan(numbers_BD), codes_BC == self._gap_codes_C])
+
+    def is_blank(self, numbers_BD: Floats, codes_BC: NDArray[np.int32]) -> NDArray[np.bool_]:
         """Which rows have no value at all, as those of other forms in a REDCap export."""
-        is_gap_BM = np.hstack([np.isnan(numbers_BD), codes_BC == self._gap_codes_C])[:, self._is_counted_M]
+        return self._is_blank(self.is_gap(numbers_BD, codes_BC))
+
+    def _is_blank(self, is_gap_BM: NDArray[np.bool_]) -> NDArray[np.bool_]:
+        is_gap_BM = is_gap_BM[:, self._is_counted_M]
         is_blank_B: NDArray[np.bool_] = np.logical_and(
             is_gap_BM.all(axis=1), is_gap_BM.shape[1] >= _MIN_COLUMNS_OF_BLANKS
         )
         return is_blank_B
 
+    def exposures(self, batch: RowBatch) -> Floats:
+        """Those of rows that need no label; NaN is a gap."""
+        assert self._config.exposure_column is not None
+        exposures_B = _numbers(batch, self._config.exposure_column, "")
+        if (exposures_B < 0).any():
+            place = batch.table.place(batch.rows[int((exposures_B < 0).argmax())])
+            raise DataError(
+                f"{place}: the exposure in {self._config.exposure_column!r} is negative: correct it"
+            )
+        return exposures_B
+
     def labelled(self, tables: Iterable[Table], group_column: str | None = None) -> Iterator[LabelledRows]:
-        """Yield the rows of all `tables` that have a label. The others are left out, and counted in a warning."""
-        label_column, left_out, num_kept = self._config.label_column, LeftOutRows(self._config.format), 0
+        """Yield the rows of all `tables` that pass a `Screening`. The others are counted in a warning. Rows with
+        impossible labels or times are refused together, after the last."""
+        config, sources = self._config, []
+        requires_counts = config.chosen_family == "poisson" and self._comparison is None
+        screening = Screening(self._features.names, config, requires_counts=requires_counts)
+        self.left_out = screening.left_out
         for table in tables:
             self._features.require_in(table)
+            sources.append(str(table.source))
+            if config.follow_up_column:
+                table.find(config.follow_up_column, follow_up_key(config))
             group = table.find(group_column, "task.group_column") if group_column else None
             for rows, part in self._parts(table, group):
-                if (is_left_out_B := np.isnan(part.labels_B)).any():
-                    is_blank_B = self.is_blank(part.numbers_BD, part.codes_BC)
-                    for place in np.flatnonzero(is_left_out_B).tolist():
-                        left_out.add(table, rows[place], label_column, is_example=not is_blank_B[place])
-                    kept_B = ~is_left_out_B
-                    part = LabelledRows(
-                        part.numbers_BD[kept_B], part.codes_BC[kept_B], part.labels_B[kept_B], part.groups_B
-                    )
-                num_kept += len(part.labels_B)
+                is_gap_BM = self.is_gap(part.numbers_BD, part.codes_BC)
+                times_B = part.times_B if config.follow_up_column else None
+                is_kept_B = screening.keep(
+                    table, rows, part.labels_B, times_B, is_gap_BM, self._is_blank(is_gap_BM)
+                )
+                if not is_kept_B.all():
+                    part = part.take(is_kept_B)
                 self._compare(table, part.numbers_BD, part.codes_BC, part.labels_B)
                 yield part
-        left_out.finish(num_kept)
+        screening.finish(escaped(", ".join(sources)))
 
     def warn(self) -> None:
         """Log in what the rows since the last call were unlike those of training."""
@@ -136,9 +181,9 @@ class Encoder:
     def _compare(
         self,
         table: Table,
-        numbers_BD: NDArray[np.float32],
+        numbers_BD: Floats,
         codes_BC: NDArray[np.int32],
-        labels_B: NDArray[np.float32] | None = None,
+        labels_B: Floats | None = None,
     ) -> None:
         if self._comparison is not None:
             kept_B = ~self.is_blank(numbers_BD, codes_BC)
@@ -150,10 +195,10 @@ class Encoder:
             )
 
     def _parts(self, table: Table, group: str | None) -> Iterator[tuple[Sequence[int], LabelledRows]]:
-        """All rows with their numbers, also those without a label; only the others have a group."""
-        features, label = self._features, self._config.label_column
+        """All rows with their numbers, also those without a label, whose group is 0."""
+        features, label, time = self._features, self._config.label_column, self._config.follow_up_column
         texts = [*features.categories, *([label] if self._config.classes else []), *filter(None, [group])]
-        numbers = [*features.numbers, *([] if self._config.classes else [label])]
+        numbers = [*features.numbers, *([] if self._config.classes else [label]), *filter(None, [time])]
         done = range(0)
         with closing(table.blocks(numbers, texts)) as blocks:
             for block in blocks:
@@ -166,7 +211,20 @@ class Encoder:
         for batch in row_batches(table, [*numbers, *texts], after=done):
             (numbers_BD, codes_BC), labels_B = self._inputs(batch), self._labels(batch)
             groups_B = _groups(batch, group, ~np.isnan(labels_B)) if group else np.empty(0, np.uint64)
-            yield batch.rows, LabelledRows(numbers_BD, codes_BC, labels_B, groups_B)
+            times_B = _numbers(batch, time, "") if time else np.empty(0)
+            yield batch.rows, self._part(numbers_BD, codes_BC, labels_B, groups_B, times_B)
+
+    def _part(
+        self,
+        numbers_BD: Floats,
+        codes_BC: NDArray[np.int32],
+        labels_B: Floats,
+        groups_B: NDArray[np.uint64],
+        times_B: Floats,
+    ) -> LabelledRows:
+        return LabelledRows(
+            numbers_BD, codes_BC, labels_B.astype(self.dtype), groups_B, times_B.astype(self.dtype)
+        )
 
     def _of_block(self, table: Table, block: Block, group: str | None) -> LabelledRows:
         """Texts go the way of all others, but each distinct one only once."""
@@ -186,18 +244,20 @@ class Encoder:
         groups_B = np.empty(0, np.uint64)
         if group:
             keys_B = column(group, lambda batch, name: _groups(batch, name, np.ones(len(batch.rows), bool)))
-            groups_B = keys_B[~np.isnan(labels_B)]
-        return LabelledRows(numbers_BD, codes_BC, labels_B, groups_B)
+            groups_B = keys_B * ~np.isnan(labels_B)
+        time = self._config.follow_up_column
+        times_B = column(time, partial(_numbers, other_fix="")) if time else np.empty(0)
+        return self._part(numbers_BD, codes_BC, labels_B, groups_B, times_B)
 
-    def _inputs(self, batch: RowBatch) -> tuple[NDArray[np.float32], NDArray[np.int32]]:
+    def _inputs(self, batch: RowBatch) -> tuple[Floats, NDArray[np.int32]]:
         return self._stacked(len(batch.rows), lambda name, encode: encode(batch, name))
 
     def _stacked(
         self, num_rows: int, column: Callable[[str, Callable[[RowBatch, str], Any]], Any]
-    ) -> tuple[NDArray[np.float32], NDArray[np.int32]]:
+    ) -> tuple[Floats, NDArray[np.int32]]:
         """(numbers_BD, codes_BC), given what applies an encoding to a `column`."""
         features = self._features
-        numbers_BD = np.empty((num_rows, len(features.numbers)), np.float32)
+        numbers_BD = np.empty((num_rows, len(features.numbers)), self.dtype)
         for place, name in enumerate(features.numbers):
             numbers_BD[:, place] = column(name, _numbers)
         codes_BC = np.empty((num_rows, len(features.categories)), np.int32)
@@ -205,7 +265,7 @@ class Encoder:
             codes_BC[:, place] = column(name, self._codes)
         return numbers_BD, codes_BC
 
-    def _labels(self, batch: RowBatch) -> NDArray[np.float32]:
+    def _labels(self, batch: RowBatch) -> Floats:
         column = self._config.label_column
         if not self._config.classes:
             return _numbers(batch, column, "if the labels are classes, list them in task.classes")
@@ -213,7 +273,7 @@ class Encoder:
         found = [
             find(table, cell, row, column) for row, cell in zip(batch.rows, batch.cells(column), strict=True)
         ]
-        return np.array(found, np.float32)  # None becomes NaN
+        return np.array(found, np.float64)  # None becomes NaN
 
     def _codes(self, batch: RowBatch, column: str) -> list[int]:
         codes, remembered = [], self._remembered
@@ -265,7 +325,7 @@ def _numbers(
     batch: RowBatch,
     column: str,
     other_fix: str = "if the model is yet to be trained, task.categories can list the column",
-) -> NDArray[np.float32]:
+) -> Floats:
     numbers = batch.table.as_numbers(batch.cells(column), batch.rows, column)
     if None in numbers:
         place = numbers.index(None)
@@ -274,29 +334,28 @@ def _numbers(
         if isinstance(cell, str) and split_unit(cell):
             fix = "or name its unit in task.format.units"
         raise DataError(
-            f"{batch.table.place(batch.rows[place])}: the value in {column!r} is no number: correct it, {fix}; {other_fix}"
+            f"{batch.table.place(batch.rows[place])}: the value in {column!r} is no number: correct it, {fix}"
+            + (f"; {other_fix}" if other_fix else "")
         )
     return _in_range(np.array(numbers, np.float64), batch.table, batch.rows, column)
 
 
-def _in_range(
-    numbers_B: NDArray[np.float64], table: Table, rows: Sequence[int], column: str
-) -> NDArray[np.float32]:
+def _in_range(numbers_B: NDArray[np.float64], table: Table, rows: Sequence[int], column: str) -> Floats:
     if (is_huge_B := np.abs(numbers_B) > _MAX_NUMBER).any():
         place = table.place(rows[int(is_huge_B.argmax())])
         raise DataError(
             f"{place}: the number in {column!r} is beyond {_MAX_NUMBER:g}: correct it, or leave the cell empty"
         )
-    return numbers_B.astype(np.float32)
+    return numbers_B
 
 
 def _groups(batch: RowBatch, column: str, is_kept_B: NDArray[np.bool_]) -> NDArray[np.uint64]:
-    keys = []
-    for row, cell, is_kept in zip(batch.rows, batch.cells(column), is_kept_B.tolist(), strict=True):
-        if is_kept:
+    keys = np.zeros(len(batch.rows), np.uint64)
+    for place, (row, cell) in enumerate(zip(batch.rows, batch.cells(column), strict=True)):
+        if is_kept_B[place]:
             if not (text := batch.table.as_text(cell, row, column)):
                 raise DataError(
                     f"{batch.table.place(row)} has no {column!r}: fill it in, or remove task.group_column"
                 )
-            keys.append(group_key(text))
-    return np.array(keys, np.uint64)
+            keys[place] = group_key(text)
+    return keys

@@ -5,11 +5,13 @@ Axes of arrays: B rows, D terms, K outputs, P = K x D parameters, M columns of n
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from pydantic import FiniteFloat
 from safetensors import SafetensorError
 from safetensors.numpy import load_file, save_file
 
@@ -17,9 +19,11 @@ from p2pcodistill.config.strict import StrictModel, parse_model
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.data.writing import write_table
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.regression.cohort import Cohort
 from p2pcodistill.regression.design import Design, shown
 from p2pcodistill.regression.estimates import (
+    MODEL_NAMES,
     RATIOS,
     Coefficient,
     cautions_of,
@@ -30,20 +34,16 @@ from p2pcodistill.regression.estimates import (
 from p2pcodistill.regression.likelihood import means_of
 from p2pcodistill.regression.study import Study
 from p2pcodistill.regression.summing import Array
+from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.tasks.model_folder import read_json
 from p2pcodistill.tasks.table.exact_rows import LABEL, columns_of
 from p2pcodistill.tasks.table.features import Features
 
 REGRESSION_FILE, COEFFICIENTS_FILE, FOREST_FILE = "regression.json", "coefficients.csv", "forest.png"
 WEIGHTS_FILE = "model.safetensors"
+SITE_INTERCEPTS_FILE = "site-intercepts.json"
+"""Beside the model's folder, which is the same at all sites and may be passed on."""
 _VERSION = 1
-_NAMES = {
-    "gaussian": "linear regression",
-    "binomial": "logistic regression",
-    "multinomial": "multinomial regression",
-    "poisson": "Poisson regression",
-    "cox": "Cox regression",
-}
 
 
 class _Described(StrictModel):
@@ -51,6 +51,14 @@ class _Described(StrictModel):
     design: Design
     summary: str
     cautions: tuple[str, ...] = ()
+
+
+class _SiteIntercepts(StrictModel):
+    """One site's intercepts of the average row, for the `model` whose parameters have this hash."""
+
+    version: int
+    model: str
+    intercepts: tuple[FiniteFloat, ...]
 
 
 def summary_of(study: Study, cohort: Cohort, config: TableConfig) -> str:
@@ -67,7 +75,9 @@ def summary_of(study: Study, cohort: Cohort, config: TableConfig) -> str:
     )
     how = f"ridge penalty {fit.penalty:g}" if fit.penalty else "maximum likelihood"
     chosen = ", chosen from the data" * (config.penalty is None)
-    return f"{_NAMES[family]} of {cohort.num_rows:,} rows{outcome} at {sites}{each}; {how}{chosen}"
+    if config.exposure_column:
+        outcome = f", with the offset log({config.exposure_column}),"
+    return f"{MODEL_NAMES[family]} of {cohort.num_rows:,} rows{outcome} at {sites}{each}; {how}{chosen}"
 
 
 def save_regression(study: Study, cohort: Cohort, summary: str, folder: Path) -> None:
@@ -154,8 +164,38 @@ class Regression:
                 f"{folder / WEIGHTS_FILE} is missing, corrupted or of another model: copy the whole folder again"
             )
         self.parameters_KD, self.moments_3M = tensors["parameters"], tensors["moments"]
-        self._features = features
+        self._features, self._folder = features, folder
+        self._digest = hashlib.sha256(self.parameters_KD.tobytes()).hexdigest()[:16]
+        self._used_KD = self.parameters_KD
+        """The parameters that it predicts with."""
         self._levels = {name: {level for level, _ in levels} for name, levels in design.categories.items()}
+
+    def keep_site_intercepts(self, intercepts_K: Array) -> None:
+        """Write those of this site beside the model's folder, for `use_site_intercepts`. Raises OSError."""
+        kept = _SiteIntercepts(version=_VERSION, model=self._digest, intercepts=tuple(intercepts_K.tolist()))
+        write_durably(
+            self._folder.resolve().with_name(SITE_INTERCEPTS_FILE),
+            kept.model_dump_json(indent=2).encode() + b"\n",
+        )
+
+    def use_site_intercepts(self) -> bool:
+        """In a model with an intercept for each site: predict with those of the site in whose run folder the model lies.
+        Returns False if the model is left with the mean of all sites' intercepts. Raises ConfigError."""
+        if not (
+            self._folder / GLOBAL_MODEL_FILE
+        ).is_file():  # the model of one site has that site's intercepts
+            return True
+        if not (path := self._folder.resolve().with_name(SITE_INTERCEPTS_FILE)).is_file():
+            return False
+        kept = parse_model(_SiteIntercepts, read_json(path), source=str(path))
+        if (kept.version, kept.model, len(kept.intercepts)) != (
+            _VERSION,
+            self._digest,
+            len(self.parameters_KD),
+        ):
+            return False
+        self._used_KD = np.column_stack([kept.intercepts, self.parameters_KD[:, 1:]])
+        return True
 
     def save_with(self, parameters_P: Array, summary: str, folder: Path) -> None:
         """Write a model with the same terms and other `parameters_P` into `folder`, without intervals. Raises OSError."""
@@ -168,16 +208,16 @@ class Regression:
         return category in self._levels[column]
 
     def outputs(self, numbers_BM: Array, codes_BC: Array, names: Mapping[str, Mapping[int, str]]) -> Array:
-        """For each row: the probabilities of the classes; or a number, a count, or the hazard relative to the average
-        row."""
+        """For each row: the probabilities of the classes; or a number, a count at an exposure of 1, or the hazard
+        relative to the average row."""
         design, rows = self.design, columns_of(numbers_BM, codes_BC, self._features, names)
-        means = means_of(design.family, design.matrix(rows) @ self.parameters_KD.T)
+        means = means_of(design.family, design.matrix(rows) @ self._used_KD.T)
         return means * design.label.deviation + design.label.mean
 
     def coefficients(self) -> tuple[list[str], Array, Array]:
         """The names of the terms, their coefficients in the columns' own units, and the intercepts, by output."""
         coefficients_KD, first = (
-            self.design.coefficients(self.parameters_KD),
+            self.design.coefficients(self._used_KD),
             int(self.design.family != "cox"),
         )
         intercepts_K = coefficients_KD[:, 0] * first

@@ -14,7 +14,7 @@ import numpy as np
 from p2pcodistill.config.table_format import simplified
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.regression.cohort import Coded, Columns
+from p2pcodistill.regression.cohort import GAP, Coded, Columns
 from p2pcodistill.regression.study import Question
 from p2pcodistill.regression.summing import Array
 from p2pcodistill.tasks.table.categories import listed_categories
@@ -23,7 +23,9 @@ from p2pcodistill.tasks.table.encoding import AMBIGUOUS
 from p2pcodistill.tasks.table.features import Features
 
 LABEL, TIME = "(Label)", "(Time)"
-"""Stand for columns that sites may call differently. The names of features are in lower case."""
+"""Stand for columns that sites may call differently. The names of features are in lower case. `TIME` is the time
+of Cox's model, or the exposure of a count."""
+_NEGLIGIBLE_DEVIATIONS = 1e-4
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,24 +38,30 @@ class ExactRows:
     rows: Columns
     groups_N: Array | None
     held_out: Columns | None
+    num_left_out: int = 0
+    """The rows that a gap keeps out of the fit."""
 
     @classmethod
-    def of(cls, config: TableConfig, features: Features, site: SiteRows) -> ExactRows:
-        """From the rows that the task has read. Raises DataError for labels or times that the model cannot have."""
-        read = with_time(features, config)
-        if read is not features:
-            site = load_site_rows(config, read)
+    def of(cls, config: TableConfig, features: Features, site: SiteRows | None = None) -> ExactRows:
+        """From the rows of the `site` if they were read with all their digits, or else from its files. Raises DataError for
+        rows that the model cannot have."""
+        if site is None or site.rows.numbers_ND.dtype != np.float64:
+            site = load_site_rows(config, features, is_exact=True)
         uses_all = not config.held_out and config.num_shards == 1 and not config.max_examples
         rows = site.rows if uses_all else site.rows.take(site.train)
         source = ", ".join(map(str, config.data)) or "the example"
+        # Rows that are left out belong to no shard. They are dealt in turn, so that all shards together count each once.
+        left_out = range(site.left_out.num_unlabelled + site.left_out.num_incomplete)
+        shards = config.shards or range(config.num_shards)
         return cls(
             config,
             features,
-            labelled_columns(rows, read, site.categories, config, source),
+            labelled_columns(rows, features, site.categories, config, source),
             site.all_groups if uses_all else site.held_out_groups,
             None
             if uses_all
-            else labelled_columns(site.held_out, read, site.categories, config, "task.held_out"),
+            else labelled_columns(site.held_out, features, site.categories, config, "task.held_out"),
+            num_left_out=sum(len(left_out[shard :: config.num_shards]) for shard in shards),
         )
 
     def question(self, *, is_shared: bool) -> Question:
@@ -64,7 +72,7 @@ class ExactRows:
             self.features.numbers,
             LABEL,
             config.classes,
-            TIME if config.time_column else None,
+            TIME if config.follow_up_column else None,
             {
                 simplified(name): listed_categories(values[:1])[0]
                 for name, values in config.categories.items()
@@ -76,6 +84,16 @@ class ExactRows:
         )
 
     @property
+    def num_filled(self) -> int:
+        """How many of the `rows` have a gap."""
+        has_gap_N = np.zeros(len(self.rows), bool)
+        for values_N in self.rows.numbers.values():
+            has_gap_N |= np.isnan(values_N)
+        for coded in self.rows.categories.values():
+            has_gap_N |= np.array([name == GAP for name in coded.names], bool)[coded.index_N]
+        return int(has_gap_N.sum())
+
+    @property
     def settings(self) -> list[str]:
         """A phrase for all that has to be the same at every site."""
         config, references = self.config, self.question(is_shared=True).references
@@ -84,6 +102,8 @@ class ExactRows:
             f"the classes {[*map(simplified, config.classes)]}",
             f"task.penalty = {config.penalty}" if config.penalty is not None else "no task.penalty",
             f"task.site_intercepts = {str(config.site_intercepts).lower()}",
+            *(["a task.exposure_column"] if config.exposure_column else []),
+            *(["task.complete_cases = true"] if config.complete_cases else []),
             *(f"the column {name!r} with numbers" for name in self.features.numbers),
             *(
                 f"the column {name!r} with categories"
@@ -104,14 +124,7 @@ class ExactRows:
 
     def name_of(self, column: str) -> str:
         """What this site calls a column of `rows`."""
-        return {LABEL: self.config.label_column, TIME: self.config.time_column}.get(column) or column
-
-
-def with_time(features: Features, config: TableConfig) -> Features:
-    """The columns to read: `features`, and any `time_column` as the last one of numbers."""
-    if config.time_column is None:
-        return features
-    return features.model_copy(update={"numbers": (*features.numbers, simplified(config.time_column))})
+        return {LABEL: self.config.label_column, TIME: self.config.follow_up_column}.get(column) or column
 
 
 def columns_of(
@@ -127,38 +140,21 @@ def columns_of(
 
 
 def labelled_columns(
-    rows: Rows, read: Features, names: Mapping[str, Mapping[int, str]], config: TableConfig, source: str
+    rows: Rows, features: Features, names: Mapping[str, Mapping[int, str]], config: TableConfig, source: str
 ) -> Columns:
-    """Encoded rows with the columns `with_time`. Raises DataError for labels or times that the model cannot have."""
-    found = columns_of(rows.numbers_ND, rows.codes_NC, read, names)
+    """Encoded rows with their labels and times. Raises DataError if categories cannot be told apart."""
+    found = columns_of(rows.numbers_ND, rows.codes_NC, features, names)
     numbers = dict(found.numbers)
     if ambiguous := [name for name, coded in found.categories.items() if AMBIGUOUS in coded.names]:
         raise DataError(
             f"{source}: {ambiguous[0]!r} has too many categories to tell them apart: raise task.num_buckets at all sites, "
             "list them in task.categories, or leave the column out"
         )
-    if config.time_column is not None:
-        numbers[TIME] = require_times(numbers.pop(read.numbers[-1]), config, source)
+    if rows.times_N is not None:
+        numbers[TIME] = rows.times_N
     if config.classes:
         return Columns(numbers, found.categories, rows.labels_N.astype(np.int64), len(config.classes))
-    if config.family == "poisson" and (
-        num_wrong := int(((rows.labels_N < 0) | (rows.labels_N % 1 != 0)).sum())
-    ):
-        raise DataError(
-            f"{source}: {num_wrong} row(s) have a negative or broken number in {config.label_column!r}, which is no count: "
-            'correct them, or remove task.family = "poisson"'
-        )
     return Columns(numbers | {LABEL: rows.labels_N}, found.categories, found.class_N)
-
-
-def require_times(times_N: Array, config: TableConfig, source: str) -> Array:
-    """`times_N`. Raises DataError if some are missing or negative."""
-    if num_wrong := int((~(times_N >= 0)).sum()):
-        raise DataError(
-            f"{source}: {num_wrong} row(s) have no time or a negative one in {config.time_column!r}: fill it in, or "
-            "remove them"
-        )
-    return times_N
 
 
 def _digest_of(rows: Columns) -> str:
@@ -166,8 +162,17 @@ def _digest_of(rows: Columns) -> str:
     digest = hashlib.sha256(repr(names).encode())
     for values_N in (
         rows.class_N,
-        *rows.numbers.values(),
+        *map(_in_needed_precision, rows.numbers.values()),
         *(each.index_N for each in rows.categories.values()),
     ):
         digest.update(np.ascontiguousarray(values_N).data)
     return digest.hexdigest()[:32]
+
+
+def _in_needed_precision(values_N: Array) -> Array:
+    """In float32 unless that would change a fit. Stored runs have digests of such numbers, and go on with them."""
+    rounded_N, known_N = values_N.astype(np.float32), values_N[~np.isnan(values_N)]
+    deviation = known_N.std() if len(known_N) and np.ptp(known_N) else np.inf
+    return (
+        values_N if (np.abs(rounded_N - values_N) > _NEGLIGIBLE_DEVIATIONS * deviation).any() else rounded_N
+    )

@@ -98,7 +98,7 @@ def _other_columns(config: TableConfig) -> set[str]:
     names |= {*map(simplified, [*config.categories, *config.scales])}
     others = [
         config.label_column,
-        config.time_column or "",
+        config.follow_up_column or "",
         config.group_column or "",
         *config.ignored_columns,
     ]

@@ -75,6 +75,7 @@ def describe_columns(config: TableConfig) -> ColumnOverview:
     ]
     roles = {simplified(config.group_column or ""): "the group of each row"}
     roles[simplified(config.time_column or "")] = "the time of each row"
+    roles[simplified(config.exposure_column or "")] = "the exposure of each row"
     roles[simplified(config.label_column)] = f"the label: {_describe_label(first.labels, config)}"
     width, lines = min(30, max(map(len, spelt.values()))), []
     for name, shown in spelt.items():

@@ -6,6 +6,7 @@ Axes of arrays: B rows of a batch, N all rows, C columns of categories, K classe
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -19,9 +20,10 @@ from safetensors.torch import load_file, save_file
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.config.table_format import simplified
 from p2pcodistill.config.tasks.table import TableConfig
-from p2pcodistill.data.batches import row_batches
+from p2pcodistill.data.batches import RowBatch, row_batches
+from p2pcodistill.data.formats.base import Table
 from p2pcodistill.data.formats.data_frames import columns_of, index_advice, index_names
-from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.errors import ConfigError, DataError, escaped
 from p2pcodistill.metrics.classification import score_classes
 from p2pcodistill.metrics.intervals import Array
 from p2pcodistill.metrics.regression import score_counts, score_numbers
@@ -33,7 +35,6 @@ from p2pcodistill.tasks.saved import PREDICTION, Predicted, class_columns, with_
 from p2pcodistill.tasks.table.comparison import Trained
 from p2pcodistill.tasks.table.encoding import Encoder
 from p2pcodistill.tasks.table.exact_model import REGRESSION_FILE, WEIGHTS_FILE, Regression
-from p2pcodistill.tasks.table.exact_rows import require_times, with_time
 from p2pcodistill.tasks.table.features import Features
 from p2pcodistill.tasks.table.model import TableNetwork, embedding_rows
 from p2pcodistill.tasks.table.sources import FrameTable, labelled_tables, tables_in
@@ -41,6 +42,11 @@ from p2pcodistill.tasks.table.statistics import Statistics
 
 _FEATURES_FILE = "features.json"
 _FRAME = "the data frame"
+_BLANK = "have no value in any column of the model"
+_INCOMPLETE = (
+    "have gaps, but the model was fitted to complete cases: their predictions rest on filled-in values"
+)
+_UNEXPOSED = "have no exposure, and get no prediction"
 _CARD = """# A model of a table
 
 Trained by p2pcodistill. `features.json` lists the columns that it needs. To use it:
@@ -136,7 +142,15 @@ class SavedTableModel:
         self.model = (
             Regression(features, config, folder) if is_exact else _Network(features, config, folder, device)
         )
-        self._encoder = Encoder(features, config, Trained(self.model.moments_3M, self.model.has_category))
+        trained = Trained(self.model.moments_3M, self.model.has_category)
+        self._encoder = Encoder(features, config, trained, is_exact=is_exact)
+        self._lacks_intercept = (
+            isinstance(self.model, Regression)
+            and config.site_intercepts
+            and not self.model.use_site_intercepts()
+        )
+        self._num_rows: Counter[str] = Counter()
+        """Of the rows since the last warnings, how many each warning is about."""
         self.classes = () if config.time_column else config.classes
         """Those whose probabilities it predicts."""
         self.threshold: float | None = None
@@ -144,81 +158,103 @@ class SavedTableModel:
 
     def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
         """See `SavedModel`."""
-        num_blank = 0
-        # One column is enough to find the header. `require_in` then names all that are lacking.
+        # One column is enough to find the header. `_require_in` then names all that are lacking.
         for table in tables_in(data, self.config, {"": self.features.names[0]}):
-            self.features.require_in(table)
+            self._require_in(table)
             for batch in row_batches(table):
-                inputs = self._encoder.inputs(batch)
-                has_values_B = ~self._encoder.is_blank(*inputs)
-                num_blank += int((~has_values_B).sum())
-                outputs_BK = self._outputs(*inputs)[has_values_B]
+                outputs_BK, is_blank_B = self._outputs(batch)
+                self._num_rows[_BLANK + ", and get no prediction"] += int(is_blank_B.sum())
+                has_values_B = ~is_blank_B
+                if self.config.exposure_column:
+                    has_values_B &= ~np.isnan(outputs_BK[:, 0])
+                outputs_BK = outputs_BK[has_values_B]
                 if self.classes:
                     added = class_columns(outputs_BK, self.classes, self.threshold)
                 else:  # with the digits that its type has
                     added = {PREDICTION: [float(str(number)) for number in outputs_BK[:, 0]]}
                 yield Predicted(batch.columns, with_gaps(added, has_values_B.tolist()))
-        if num_blank:
-            _logger.warning(
-                "%d row(s) have no value in any column of the model, and get no prediction", num_blank
-            )
-        self._encoder.warn()
+        self._warn()
 
     def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:
         """See `SavedModel`."""
         outputs_NK, labels_N, times_N = self.labelled_outputs(data, advance)
         if self.config.time_column:
-            times_N = require_times(times_N, self.config, ", ".join(map(str, data)))
             return score_survival(outputs_NK[:, 0], times_N, labels_N > 0)
         if self.classes:
             return score_classes(outputs_NK, labels_N, self.classes, self.threshold)
-        return (score_counts if self.config.family == "poisson" else score_numbers)(
+        return (score_counts if self.config.chosen_family == "poisson" else score_numbers)(
             outputs_NK[:, 0], labels_N
         )
 
     def labelled_outputs(
         self, data: Sequence[Path], advance: Callable[[int], None]
     ) -> tuple[Array, Array, Array]:
-        """The outputs_NK for the rows of `data` that have a label, these labels, and any times. Raises DataError."""
-        config, encoder, num_numbers = self.config, self._encoder, len(self.features.numbers)
-        if config.time_column:  # which is read as one more column, of which training says nothing
-            trained = Trained(np.pad(self.model.moments_3M, ((0, 0), (0, 1))), self.model.has_category)
-            encoder = Encoder(with_time(self.features, config), config, trained)
+        """The outputs_NK for the rows of `data` that a fit would use, their labels, and any times. Raises DataError."""
+        config, encoder = self.config, self._encoder
         outputs = [np.empty((0, len(self.classes) or 1), np.float32)]
-        labels, times = [np.empty(0, np.float32)], [np.empty(0, np.float32)]
+        labels: list[Array] = [np.empty(0, np.float32)]
+        times: list[Array] = [np.empty(0, np.float32)]
         for part in encoder.labelled(labelled_tables(data, config)):
-            outputs.append(
-                self.model.outputs(part.numbers_BD[:, :num_numbers], part.codes_BC, encoder.categories)
-            )
+            outputs_BK = self.model.outputs(part.numbers_BD, part.codes_BC, encoder.categories)
+            outputs.append(outputs_BK * part.times_B[:, None] if config.exposure_column else outputs_BK)
             labels.append(part.labels_B)
-            times.append(part.numbers_BD[:, num_numbers:].flatten())
+            times.append(part.times_B)
             advance(len(part.labels_B))
-        encoder.warn()
+        self._warn()
         return np.concatenate(outputs), np.concatenate(labels), np.concatenate(times)
 
     def outputs_for(self, frame: Any) -> Array:
         """The outputs_NK for a data frame of pandas, or for a mapping from names of columns to their cells."""
-        columns = columns_of(frame, _FRAME, lambda name: simplified(name) in self.features.names)
-        table = FrameTable(_FRAME, columns, self.config.format)
+        names = [*self.features.names, *map(simplified, filter(None, [self.config.exposure_column]))]
+        table = FrameTable(
+            _FRAME, columns_of(frame, _FRAME, lambda name: simplified(name) in names), self.config.format
+        )
         try:
-            self.features.require_in(table)
+            self._require_in(table)
         except DataError as error:
             raise DataError(index_advice(str(error), _FRAME, index_names(frame)) or str(error)) from None
-        outputs, num_blank = [], 0
-        for batch in row_batches(table, self.features.names):
-            inputs = self._encoder.inputs(batch)
-            num_blank += int(self._encoder.is_blank(*inputs).sum())
-            outputs.append(self._outputs(*inputs))
-        if num_blank:
-            _logger.warning(
-                "%d row(s) have no value in any column of the model: disregard their predictions", num_blank
-            )
-        self._encoder.warn()
-        return np.concatenate([np.empty((0, len(self.classes) or 1), np.float32), *outputs])
+        outputs = [np.empty((0, len(self.classes) or 1), np.float32)]
+        for batch in row_batches(table, names):
+            outputs_BK, is_blank_B = self._outputs(batch)
+            self._num_rows[_BLANK + ": disregard their predictions"] += int(is_blank_B.sum())
+            outputs.append(outputs_BK)
+        self._warn()
+        return np.concatenate(outputs)
 
-    def _outputs(self, numbers_BD: Array, codes_BC: Array) -> Array:
-        """The probabilities of the classes, or the number."""
-        return self.model.outputs(numbers_BD, codes_BC, self._encoder.categories)
+    def _require_in(self, table: Table) -> None:
+        self.features.require_in(table)
+        if (column := self.config.exposure_column) and not table.has(column):
+            raise DataError(
+                f"{table.source} has no column {column!r}, the exposure for which a count is predicted: add it, with 1 in "
+                "every row for the rate"
+            )
+
+    def _outputs(self, batch: RowBatch) -> tuple[Array, Array]:
+        """The probabilities of the classes, or the number; and which rows have no value at all."""
+        encoder, config = self._encoder, self.config
+        inputs = encoder.inputs(batch)
+        outputs_BK, is_blank_B = self.model.outputs(*inputs, encoder.categories), encoder.is_blank(*inputs)
+        if config.complete_cases:
+            self._num_rows[_INCOMPLETE] += int((encoder.is_gap(*inputs).any(axis=1) & ~is_blank_B).sum())
+        if config.exposure_column:
+            exposures_B = encoder.exposures(batch)
+            self._num_rows[_UNEXPOSED] += int((np.isnan(exposures_B) & ~is_blank_B).sum())
+            outputs_BK = outputs_BK * exposures_B[:, None]
+        return outputs_BK, is_blank_B
+
+    def _warn(self) -> None:
+        """Log what there is to know of the outputs since the last call."""
+        if self._lacks_intercept:
+            _logger.warning(
+                "each site has an intercept of its own in this model, but none lies beside %s, so predictions use the mean "
+                "of all sites' intercepts and can be far off: use the run folder of a site that has added its rows, or fit "
+                "this site's intercept with `p2pcodistill own-model`",
+                escaped(str(self.folder)),
+            )
+        for what, count in (+self._num_rows).items():
+            _logger.warning("%d row(s) %s", count, what)
+        self._num_rows.clear()
+        self._encoder.warn()
 
 
 load = SavedTableModel

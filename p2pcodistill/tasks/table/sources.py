@@ -42,6 +42,11 @@ def labelled_tables(paths: Sequence[Path], config: TableConfig) -> Iterator[Tabl
     return tables_in(paths, config, {"task.label_column": config.label_column})
 
 
+def follow_up_key(config: TableConfig) -> str:
+    """The key that names the `follow_up_column`, for messages."""
+    return "task.time_column" if config.time_column else "task.exposure_column"
+
+
 def tables_in(paths: Sequence[Path], config: TableConfig, wanted: Columns) -> Iterator[Table]:
     """Open the tables in `paths`, one at a time. Raises DataError."""
     return (open_table(path, config.format, wanted) for path in table_files(paths))

@@ -19,6 +19,7 @@ from torch.nn import functional
 
 from p2pcodistill.config.length import steps_in_words
 from p2pcodistill.config.site import GroupSpec, TrainingConfig
+from p2pcodistill.config.sums import is_exact
 from p2pcodistill.config.table_format import simplified
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.data.columns import listed
@@ -53,10 +54,9 @@ class TableTask:
         assert isinstance(spec.task, TableConfig)
         self._config = config = spec.task
         self._device, self._has_others = device, spec.global_model is not None
-        if spec.training.label_smoothing and not config.classes:
-            raise ConfigError("training.label_smoothing is for classes, but the label is a number: remove it")
         self._features = find_features(config)
-        self._site = site = load_site_rows(config, self._features)
+        self._is_exact = is_exact(config, spec.sums) and spec.privacy is None
+        self._site = site = load_site_rows(config, self._features, is_exact=self._is_exact)
         self._statistics = measure(site, self._features, config, Encoder(self._features, config).gap_codes)
         self.num_examples, self.groups = len(site.train), site.groups
         self.num_held_out = len(site.held_out)
@@ -121,7 +121,9 @@ class TableTask:
         logits_NK, targets = self._logits(model, chosen), self._targets(chosen)
         if not self._config.classes:
             logits_NK, targets = functional.pad(logits_NK, (1, 0)), (targets[:, 0] > 0).long()
-        digest = hashlib.sha256(chosen.numbers_ND.tobytes() + chosen.codes_NC.tobytes()).hexdigest()
+        digest = hashlib.sha256(
+            chosen.numbers_ND.astype(np.float32).tobytes() + chosen.codes_NC.tobytes()
+        ).hexdigest()
         return Predictions(logits_NK.softmax(1), targets, f"{self._features.digest[:16]}:{digest}")
 
     def exact_rows(self) -> ExactRows:
@@ -174,7 +176,7 @@ class TableTask:
         """Read the categories as weights that were trained with this `spelling` know them."""
         if spelling != self._features.spelling:
             self._features = self._features.model_copy(update={"spelling": spelling})
-            self._site = load_site_rows(self._config, self._features)
+            self._site = load_site_rows(self._config, self._features, is_exact=self._is_exact)
             self.num_examples, self.groups = len(self._site.train), self._site.groups
             self._order = self._make_order(self.num_examples)
 
@@ -186,13 +188,11 @@ class TableTask:
         return float(labels_N.mean()), float(labels_N.std() or self._site.rows.labels_N.std())
 
     def _inputs(self, rows: Rows) -> tuple[Tensor, Tensor]:
-        numbers_BD, codes_BC = (
-            to_device(torch.from_numpy(part), self._device) for part in (rows.numbers_ND, rows.codes_NC)
-        )
-        return numbers_BD, codes_BC
+        numbers_BD, codes_BC = torch.from_numpy(rows.numbers_ND).float(), torch.from_numpy(rows.codes_NC)
+        return to_device(numbers_BD, self._device), to_device(codes_BC, self._device)
 
     def _targets(self, rows: Rows) -> Tensor:
-        labels_B = torch.from_numpy(rows.labels_N)
+        labels_B = torch.from_numpy(rows.labels_N).float()
         return labels_B.long() if self._config.classes else (labels_B[:, None] - self._centre) / self._unit
 
     @torch.no_grad()

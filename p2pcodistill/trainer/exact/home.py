@@ -19,6 +19,7 @@ from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN, compare_models
 from p2pcodistill.metrics.survival import estimate_concordance
 from p2pcodistill.regression.at_home import OtherSites, fit_alone
 from p2pcodistill.regression.likelihood import Sample, means_of
+from p2pcodistill.regression.newton import with_own_intercepts
 from p2pcodistill.regression.summing import Array
 from p2pcodistill.regression.validation import LOSS_NAMES, NUM_FOLDS, cross_validate, folds_of, losses_of
 from p2pcodistill.runfolder import BASELINE_FOLDER, OWN_MODEL_FILE, PREDICTIONS_FILE, RunPaths
@@ -100,13 +101,18 @@ class ExactHome:
             save_folder(
                 self._paths[name], rows, summary, partial(self._pooled.save_with, parameters_P, summary)
             )
+        fitted[GLOBAL], has_intercept = others.parameters_P, rows.config.site_intercepts
+        if has_intercept and others.loss is not None:
+            fitted[GLOBAL] = with_own_intercepts(sample, others.parameters_P)
+            self._pooled.keep_site_intercepts(fitted[GLOBAL][sample.is_intercept_P])
         if rows.held_out is not None:
-            held_out, fitted[GLOBAL] = self._question.sample(self._design, rows.held_out), others.parameters_P
+            held_out = self._question.sample(self._design, rows.held_out)
             self._compare(
                 held_out, {name: held_out.linear(of) for name, of in fitted.items()}, rows.groups_N, 0
             )
             return
-        fitters = {GLOBAL: others.fit_pooled} | {name: known[name] for name in models}
+        fitters = {name: known[name] for name in models}
+        fitters = {GLOBAL: partial(others.fit_pooled, has_site_intercepts=has_intercept), **fitters}
         fold_N = folds_of(sample, rows.groups_N, has_classes=bool(rows.config.classes))
         folds = []
         for fold in cross_validate(sample, fold_N, fitters, rows.config.max_held_out_examples):
@@ -131,11 +137,13 @@ class ExactHome:
                 inputs = f"exact-{rows.features.digest[:16]}:{rows.validation_digest}"
                 path = self._paths[name].with_name(f"{'own-' * (name == OWN)}{PREDICTIONS_FILE}")
                 save_predictions(Predictions(torch.from_numpy(means_NK), labels_N, inputs), path)
-            elif sample.times_N is None:
+            elif family != "cox":
                 errors_N = (means_NK[:, 0] - sample.labels_N) * unit
                 metrics[name]["rmse"] = float(np.sqrt(np.mean(errors_N**2)))
                 metrics[name]["mae"] = float(np.abs(errors_N).mean())
-            elif index := estimate_concordance(linear_NK[:, 0], sample.times_N, sample.labels_N > 0):
+            elif sample.times_N is not None and (
+                index := estimate_concordance(linear_NK[:, 0], sample.times_N, sample.labels_N > 0)
+            ):
                 metrics[name]["c_index"] = index.value
         losses = {name: losses_of(sample, linear_NK, unit, groups_N) for name, linear_NK in linear.items()}
         loss_name = LOSS_NAMES.get(family, "log loss")

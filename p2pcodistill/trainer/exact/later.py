@@ -13,7 +13,6 @@ from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN, compare_models
 from p2pcodistill.regression.at_home import OtherSites
-from p2pcodistill.tasks.table.data import load_site_rows
 from p2pcodistill.tasks.table.exact_model import Regression
 from p2pcodistill.tasks.table.exact_rows import ExactRows
 from p2pcodistill.tasks.table.saved import SavedTableModel
@@ -33,7 +32,7 @@ def pool_saved(spec: GroupSpec, model: Path, report: Callable[[Event], None], *,
         raise ConfigError(f"{model} has a regression, but names the task {config.name}: copy all of it again")
     saved = SavedTableModel(config, model, torch.device("cpu"))
     assert isinstance(saved.model, Regression)
-    rows = ExactRows.of(config, saved.features, load_site_rows(config, saved.features))
+    rows = ExactRows.of(config, saved.features)
     home, digest = ExactHome(rows, saved.model, folder), digest_in(model) if is_run else ""
     if not is_run:
         others = OtherSites.received(saved.model.parameters_KD.ravel(), saved.model.design, home.sample)

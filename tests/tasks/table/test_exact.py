@@ -228,7 +228,7 @@ def test_survival(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["evaluate", str(tmp_path / "lima"), str(tmp_path / "berlin.csv"), "--json"]) == 0
     assert 0.6 < json.loads(capsys.readouterr().out)["c_index"] < 0.8
     frame.loc[3, "days"] = np.nan
-    with pytest.raises(DataError, match=r"1 row\(s\) have no time"):
+    with pytest.raises(DataError, match=r"no time .*berlin.csv, row 5"):
         fit(tmp_path / "again", frame, LOGISTIC | {"time_column": "days"})
 
 
