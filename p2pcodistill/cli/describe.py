@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import csv
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +10,7 @@ from pathlib import Path
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.tasks.table import DESCRIBE_VARIABLE, TableConfig
 from p2pcodistill.errors import ConfigError, escaped
+from p2pcodistill.regression.paper_table import TABLE_ONE_FILE, TABLE_ONE_PAGE, footnotes_of, read_table_one
 
 
 def require_describable(config: NodeConfig) -> None:
@@ -37,17 +37,14 @@ def describing(is_wanted: bool) -> Iterator[None]:
 
 def print_table_one(run_folder: Path) -> None:
     """Print the table that the ranks have written. Raises OSError."""
-    from p2pcodistill.regression.table_one import TABLE_ONE_FILE, WITHHELD
-
-    with (run_folder / TABLE_ONE_FILE).open(encoding="utf-8-sig", newline="") as file:
-        rows = [[*map(escaped, row)] for row in csv.reader(file)]
+    rows = [[*map(escaped, row)] for row in read_table_one(run_folder / TABLE_ONE_FILE)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     print()
     for row in rows:
         print("  ".join([*map(str.ljust, row[:2], widths), *map(str.rjust, row[2:], widths[2:])]).rstrip())
     print("\nSMD: the standardised mean difference between this site and the rest.")
-    if any(WITHHELD in row for row in rows):
-        print(
-            f"{WITHHELD} is withheld: too few rows have it (sums.min_rows), or it would give such a figure away."
-        )
-    print(f"This table is in the run folder, as {TABLE_ONE_FILE}.")
+    for footnote in footnotes_of(rows):
+        print(footnote)
+    print(
+        f"This table is in the run folder, as {TABLE_ONE_FILE} and, laid out for a paper, as {TABLE_ONE_PAGE}."
+    )

@@ -26,6 +26,8 @@ _SIGN = r'[\s"]*[=+\-@＝＋－＠]'
 _FORMULA = re.compile(rf"[\t\r]|{_SIGN}")
 _HAS_FORMULA = re.compile(rf"\0(?:{_FORMULA.pattern})")
 _BEFORE_SIGN = re.compile(r'([;\t\r\n,][\s",;]*)([=+\-@＝＋－＠])?')
+_FIGURES = re.compile(r"-\d[\d,.]* \(\d[\d,.]*\)")
+"""A negative mean with its deviation. Digits alone call nothing, and name no cell."""
 _CALL = re.compile(r"[(|]")
 _NOT_IN_XML = re.compile("[\0-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
 _MAX_SHEET_ROWS, _MAX_SHEET_COLUMNS, _MAX_SHEET_CHARS = 1 << 20, 1 << 14, 32_767
@@ -99,6 +101,10 @@ def _plain(cell: Any) -> Any:
     return _text_of(cell)
 
 
+def _may_run(text: str) -> bool:
+    return bool(_FORMULA.match(text)) and text != "-" and not is_number(text) and not _FIGURES.fullmatch(text)
+
+
 def _harmless(cells: Iterable[Any], splits: str) -> list[str]:
     """The cells as texts, with an apostrophe before all that a spreadsheet would run. Negative numbers stay numbers.
 
@@ -113,10 +119,7 @@ def _harmless(cells: Iterable[Any], splits: str) -> list[str]:
     texts = [cell if type(cell) is str else _text_of(cell) for cell in cells]
     joined = "\0" + "\0".join(texts)
     if _HAS_FORMULA.search(joined):
-        texts = [
-            f"'{text}" if _FORMULA.match(text) and text != "-" and not is_number(text) else text
-            for text in texts
-        ]
+        texts = [f"'{text}" if _may_run(text) else text for text in texts]
     if any(split in joined for split in splits):
         texts = [_BEFORE_SIGN.sub(defused, text) for text in texts]
     return texts

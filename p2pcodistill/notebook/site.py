@@ -113,7 +113,7 @@ class SiteRun:
         Raises:
             ConfigError: The run has none, or pandas is not installed.
         """
-        from p2pcodistill.regression.table_one import TABLE_ONE_FILE
+        from p2pcodistill.regression.paper_table import TABLE_ONE_FILE
 
         if not (file := self.folder / TABLE_ONE_FILE).is_file():
             raise ConfigError(

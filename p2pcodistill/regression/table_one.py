@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 import numpy as np
 
-from p2pcodistill.regression.cohort import GAP, Cohort, Numbers
-from p2pcodistill.regression.design import shown
+from p2pcodistill.regression.cohort import GAP, OTHER, Cohort, Numbers
+from p2pcodistill.regression.labels import Labels
+from p2pcodistill.regression.paper_table import (
+    COUNT,
+    MEAN,
+    MERGED,
+    WITHHELD,
+)
 from p2pcodistill.regression.summing import Array
 
-TABLE_ONE_FILE = "table1.csv"
-WITHHELD = "*"
+_UNPRINTED = "0"
+"""Among the levels of a column of numbers, the rows that are left after those that the table counts."""
+_MAX_DISTANCE = 9.99
 
 
 def without(cohort: Cohort, own: Cohort) -> Cohort:
@@ -35,11 +42,11 @@ def without(cohort: Cohort, own: Cohort) -> Cohort:
 
 
 def table_one(
-    cohort: Cohort, own: Cohort, rest: Cohort, label: str, classes: Sequence[str]
+    cohort: Cohort, own: Cohort, rest: Cohort, label: str, classes: Sequence[str], labels: Labels
 ) -> list[list[str]]:
     """The header and the rows. `own` are this site's rows, and `rest` those of the others; the last column has their
     standardised mean difference. A figure is `WITHHELD` if fewer than `min_rows` rows have it, or if it would give such a
-    one away."""
+    figure away."""
     table = [["column", "figure", "all", *(f"{label} = {name}" for name in classes), "this site", "SMD"]]
     shown_G = _shown(cohort.count_G[None], cohort.min_rows)[0]
     counts = [
@@ -47,52 +54,69 @@ def table_one(
         for count, is_shown in zip(cohort.count_G, shown_G, strict=True)
     ]
     table.append(["rows", "n", *counts, f"{own.num_rows:,}", ""])
-    for name in sorted([*cohort.numbers, *cohort.categories]):
-        column = cohort.numbers.get(name)
-        is_binary = column is not None and column.is_binary and not column.is_thin(cohort.min_rows)
-        if column is not None and not is_binary:
-            table.append(
-                [
-                    name,
-                    "mean (SD)",
-                    *_of_numbers(column, own.numbers[name], rest.numbers[name], cohort.min_rows),
-                ]
-            )
-        levels, own_levels, rest_levels = (_levels_of(each, name, is_binary) for each in (cohort, own, rest))
-        levels = {level: count_G for level, count_G in levels.items() if count_G[0]}
-        shown_LG = _shown(np.array([*levels.values()]), cohort.min_rows) & shown_G
-        for (level, count_G), is_shown_G in zip(levels.items(), shown_LG, strict=True):
-            if column is not None and level == "0":  # it is the rest
-                continue
-            cells = [
-                _count(count, whole) if is_shown else WITHHELD
-                for count, whole, is_shown in zip(count_G, cohort.count_G, is_shown_G, strict=True)
-            ]
-            here, there = own_levels[level][0], rest_levels[level][0]
-            distance = ""
-            if is_shown_G[0] and own.num_rows and rest.num_rows and not 0 < there < cohort.min_rows:
-                shares = here / own.num_rows, there / rest.num_rows
-                distance = _distance(*((share, math.sqrt(share * (1 - share))) for share in shares))
-            is_few = 0 < here < cohort.min_rows or not is_shown_G[0]
-            table.append(
-                [
-                    name,
-                    f"{shown(level)}: n (%)",
-                    *cells,
-                    WITHHELD if is_few else _count(here, own.num_rows),
-                    distance,
-                ]
-            )
+    for name in labels.ordered_columns([*cohort.numbers, *cohort.categories]):
+        table += [[labels.column(name), *row] for row in _of_column(name, cohort, own, rest, shown_G, labels)]
     return table
 
 
-def _levels_of(cohort: Cohort, name: str, is_binary: bool) -> Mapping[str, Array]:
-    """The count_G of each category; of numbers, that of gaps, of ones if `is_binary`, and of the other values as "0"."""
+def _of_column(
+    name: str, cohort: Cohort, own: Cohort, rest: Cohort, shown_G: Array, labels: Labels
+) -> Iterator[list[str]]:
+    """The rows of one column, from their `figure` on. `shown_G` says which groups have their size shown."""
+    column, min_rows = cohort.numbers.get(name), cohort.min_rows
+    lower = None if column is None else _lower_code(column, min_rows)
+    if column is not None and lower is None:
+        yield [MEAN, *_of_numbers(column, own.numbers[name], rest.numbers[name], min_rows)]
+    levels, own_levels, rest_levels = (_levels_of(each, name, lower) for each in (cohort, own, rest))
+    unprinted = _UNPRINTED if column is not None and _UNPRINTED in levels else None
+    remainder, host = OTHER if column is None else GAP, None
+    if remainder in levels and 0 < levels[remainder][0] < min_rows <= cohort.num_rows - levels[remainder][0]:
+        # Withholding the few rows would take a large category with them, from which they would follow.
+        host = unprinted or max(levels, key=lambda level: levels[level][0])
+        for each in (levels, own_levels, rest_levels):
+            each[host] = each[host] + each.pop(remainder)
+    order = [level for level in labels.ordered_categories(name, levels) if levels[level][0]]
+    shown_LG = _shown(np.array([levels[level] for level in order]), min_rows) & shown_G
+    for level, is_shown_G in zip(order, shown_LG, strict=True):
+        if level == unprinted:
+            continue
+        cells = [
+            _count(count, whole) if is_shown else WITHHELD
+            for count, whole, is_shown in zip(levels[level], cohort.count_G, is_shown_G, strict=True)
+        ]
+        here, there, distance = own_levels[level][0], rest_levels[level][0], ""
+        if is_shown_G[0] and own.num_rows and rest.num_rows and not 0 < there < min_rows:
+            shares = here / own.num_rows, there / rest.num_rows
+            distance = _distance(*((share, math.sqrt(share * (1 - share))) for share in shares))
+        is_few = 0 < here < min_rows or not is_shown_G[0]
+        figure = f"{labels.category(name, level)}: {COUNT}{MERGED if level == host else ''}"
+        yield [figure, *cells, WITHHELD if is_few else _count(here, own.num_rows), distance]
+    if host is not None and host == unprinted:
+        yield [f"{labels.category(name, GAP)}: {COUNT}", *[WITHHELD] * (len(shown_G) + 1), ""]
+
+
+def _lower_code(column: Numbers, min_rows: int) -> int | None:
+    """0 for a column of 0 and 1, and 1 for a column of 1 and 2: their values are counted. None for other numbers."""
+    if column.is_thin(min_rows):
+        return None
+    if column.is_binary:
+        return 0
+    num_twos = column.count_G[0] - column.num_ones
+    sums = [column.num_ones + 2 * num_twos, column.num_ones + 4 * num_twos]
+    is_coded = np.allclose([column.sum_G[0], column.squares_G[0]], sums, rtol=0, atol=1e-6)
+    return 1 if is_coded and column.num_ones else None
+
+
+def _levels_of(cohort: Cohort, name: str, lower: int | None) -> dict[str, Array]:
+    """The count_G of each category. Of numbers: that of gaps, and of `lower` and the next code, or of all values."""
     if name in cohort.categories:
-        return cohort.categories[name]
+        return dict(cohort.categories[name])
     column = cohort.numbers[name]
-    ones_G = np.rint(column.sum_G) if is_binary else 0 * column.count_G
-    return {"0": column.count_G - ones_G, "1": ones_G, GAP: cohort.count_G - column.count_G}
+    gaps = {GAP: cohort.count_G - column.count_G}
+    if lower is None:
+        return {_UNPRINTED: column.count_G} | gaps
+    upper_G = np.rint(column.sum_G) - lower * column.count_G
+    return {str(lower): column.count_G - upper_G, str(lower + 1): upper_G} | gaps
 
 
 def _shown(count_LG: Array, min_rows: int) -> Array:
@@ -126,7 +150,7 @@ def _mean(mean: float, deviation: float) -> str:
     if not math.isfinite(mean + deviation):
         return WITHHELD
     decimals = max(0, 2 - math.floor(math.log10(deviation or abs(mean) or 1)))
-    return f"{mean:,.{decimals}f} ({deviation:,.{decimals}f})"
+    return f"{mean:z,.{decimals}f} ({deviation:,.{decimals}f})"
 
 
 def _count(count: float, whole: float) -> str:
@@ -138,4 +162,6 @@ def _distance(here: tuple[float, float], there: tuple[float, float]) -> str:
     deviation, difference = math.sqrt((here[1] ** 2 + there[1] ** 2) / 2), here[0] - there[0]
     if not math.isfinite(deviation + difference):
         return ""
-    return f"{difference / deviation if deviation else math.copysign(math.inf, difference) if difference else 0:.2f}"
+    if abs(difference) > _MAX_DISTANCE * deviation:
+        return f">{_MAX_DISTANCE}" if difference > 0 else f"<-{_MAX_DISTANCE}"
+    return f"{difference / deviation if deviation else 0:z.2f}"

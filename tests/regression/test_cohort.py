@@ -12,6 +12,7 @@ from lockstep import columns_of, together
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.regression.cohort import OTHER, Cohort, describe_cohort, describe_site
 from p2pcodistill.regression.design import design_of
+from p2pcodistill.regression.labels import Labels
 from p2pcodistill.regression.summing import Part, alone
 from p2pcodistill.regression.table_one import table_one, without
 from p2pcodistill.regression.tally import MAX_IN_KEY, tally
@@ -42,7 +43,7 @@ def cohort_of(
 def table_at(site: int, frame: pd.DataFrame) -> dict[tuple[str, str], list[str]]:
     cohort = cohort_of(frame)
     own = describe_site(columns_of(frame[frame["site"] == site], 2), cohort)
-    rows = table_one(cohort, own, without(cohort, own), "y", ["0", "1"])
+    rows = table_one(cohort, own, without(cohort, own), "y", ["0", "1"], Labels())
     return {(row[0], row[1]): row[2:] for row in rows}
 
 
@@ -145,3 +146,20 @@ def test_sites_that_mean_different_models_are_told(first: int, told: str) -> Non
     with pytest.raises(ConfigError, match=told):
         together([sites[first], sites[1 - first]])
     assert alone(describe_cohort(rows, ["a", "b"], 5)).num_rows == 200
+
+
+def test_a_few_gaps_hide_no_large_category_and_do_not_follow_from_the_table() -> None:
+    frame = patients()
+    frame.loc[[0, 130], "ward"], frame.loc[[1, 131], "smokes"] = "", np.nan
+    table = table_at(0, frame)
+    wards = {figure: cells[0] for (column, figure), cells in table.items() if column == "ward"}
+    assert wards == {"east: n (%)": "59 (29.5)", "north: n (%)†": "121 (60.5)", "süd 🏥: n (%)": "20 (10.0)"}
+    assert table["smokes", "1: n (%)"][:3] == ["40 (20.0)", "20 (20.0)", "20 (20.0)"]
+
+
+def test_the_codes_one_and_two_are_counted() -> None:
+    table = table_at(0, patients().assign(smokes=lambda f: f["smokes"] + 1))
+    assert [(figure, cells[0]) for (column, figure), cells in table.items() if column == "smokes"] == [
+        ("1: n (%)", "160 (80.0)"),
+        ("2: n (%)", "40 (20.0)"),
+    ]

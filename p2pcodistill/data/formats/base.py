@@ -90,6 +90,27 @@ class Table(ABC):
             raise DataError(f"{self.source} has no column {name!r}: {self._instead_of(name, key)}")
         return self._columns.names[index]
 
+    def is_factor(self, column: str) -> bool:
+        """Whether the file declares `column` as categories, as R's factors and pandas' categoricals do, and `format` gives
+        its cells no other values."""
+        return simplified(column) not in self._recodings and self._is_factor(self.find(column))
+
+    def levels(self, column: str) -> list[str]:
+        """The categories that the file declares for `column`, in their order and as `rows` has them: the levels of a
+        factor, or the labels of values by their codes."""
+        recode = self.recoder(column) or (lambda value, _: value)
+        values = []
+        for level in self._levels(self.find(column)):
+            with suppress(DataError):  # a level that no row has may not fit `format`
+                values.append(self.as_written(recode(level, 0), 0, column))
+        return [text for text in dict.fromkeys(values) if not self.is_missing(text)]
+
+    def _is_factor(self, name: str) -> bool:
+        return False
+
+    def _levels(self, name: str) -> Sequence[Any]:
+        return ()
+
     def rows(self, columns: Sequence[str] | None = None) -> Rows:
         """Yield the number of each row that is not blank, as a spreadsheet counts it, and its values in `columns` (by
         default `names`).

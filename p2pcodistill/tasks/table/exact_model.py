@@ -32,6 +32,7 @@ from p2pcodistill.regression.estimates import (
     ratio_of,
 )
 from p2pcodistill.regression.likelihood import means_of
+from p2pcodistill.regression.printed import Line, interval_of
 from p2pcodistill.regression.study import Study
 from p2pcodistill.regression.summing import Array
 from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
@@ -80,19 +81,16 @@ def summary_of(study: Study, cohort: Cohort, config: TableConfig) -> str:
     return f"{MODEL_NAMES[family]} of {cohort.num_rows:,} rows{outcome} at {sites}{each}; {how}{chosen}"
 
 
-def save_regression(study: Study, cohort: Cohort, summary: str, folder: Path) -> None:
-    """Write the pooled fit of `study` into `folder`. Raises OSError."""
+def save_regression(study: Study, cohort: Cohort, summary: str, lines: Sequence[Line], folder: Path) -> None:
+    """Write the pooled fit of `study` into `folder`, with a forest plot of its `lines`. Raises OSError."""
     from p2pcodistill.regression.forest import draw_forest  # matplotlib takes a second
 
     design, coefficients = study.design, coefficients_of(study)
     moments_3M = moments_of(cohort, [*design.numbers, *[LABEL] * (LABEL in cohort.numbers)])
     described = _Described(version=_VERSION, design=design, summary=summary, cautions=(*cautions_of(study),))
     _write(described, study.fit.parameters_P, moments_3M, coefficients, folder)
-    title = (summary[0].upper() + summary[1:]).replace("; ", ";\n")
-    if len(study.question.classes) > 2:
-        title += f"; each class against {study.question.classes[0]}"
-    interval = "95 % credible interval" if study.fit.penalty else "95 % CI"
-    draw_forest(coefficients, design.family, title, interval, folder / FOREST_FILE)
+    caption = f"{summary[0].upper()}{summary[1:]}."
+    draw_forest(lines, design.family, caption, interval_of(study.fit.penalty), folder / FOREST_FILE)
 
 
 def _write(

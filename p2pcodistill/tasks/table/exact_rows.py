@@ -122,10 +122,6 @@ class ExactRows:
         """Changes with the rows that it validates on."""
         return _digest_of(self.rows if self.held_out is None else self.held_out)
 
-    def name_of(self, column: str) -> str:
-        """What this site calls a column of `rows`."""
-        return {LABEL: self.config.label_column, TIME: self.config.follow_up_column}.get(column) or column
-
 
 def columns_of(
     numbers_ND: Array, codes_NC: Array, features: Features, names: Mapping[str, Mapping[int, str]]

@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING
 from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN
 from p2pcodistill.regression.at_home import OtherSites
 from p2pcodistill.regression.cohort import Cohort
-from p2pcodistill.regression.estimates import cautions_of
+from p2pcodistill.regression.estimates import cautions_of, coefficients_of
+from p2pcodistill.regression.labels import Labels
 from p2pcodistill.regression.likelihood import Sample
+from p2pcodistill.regression.paper_table import TABLE_ONE_FILE, TABLE_ONE_PAGE
+from p2pcodistill.regression.printed import printed_lines
 from p2pcodistill.regression.study import Study
-from p2pcodistill.regression.table_one import TABLE_ONE_FILE
 from p2pcodistill.runfolder import OWN_MODEL_FILE
 from p2pcodistill.tasks.table.exact_model import (
     COEFFICIENTS_FILE,
@@ -43,11 +45,15 @@ class ExactEnding:
         rows: ExactRows,
         summed: Summed[tuple[Cohort, Study]],
         left_out: dict[str, str],
+        labels: Labels,
     ) -> None:
         self._training, self._spec, self._rows = training, training.learner.spec, rows
         self._summed = summed
         self._cohort, self._study = summed.result
         self._summary = summary_of(self._study, self._cohort, rows.config)
+        self._lines = printed_lines(
+            coefficients_of(self._study), self._study.design.family, labels, rows.config.classes
+        )
         self._digest = hashlib.sha256(self._study.fit.parameters_P.tobytes()).hexdigest()[:16]
         self._finished = finished_by_sums(self._spec, summed, summed.num_sums, self._digest, left_out)
 
@@ -57,7 +63,7 @@ class ExactEnding:
         rows, folder = self._rows, spec.model_path.parent
         forget_own_model(folder, unless_for=self._digest)
         save_folder(spec.model_path, rows, self._summary, self._write)
-        places = f"model/{COEFFICIENTS_FILE}, model/{FOREST_FILE} and {TABLE_ONE_FILE}"
+        places = f"model/{COEFFICIENTS_FILE}, model/{FOREST_FILE}, {TABLE_ONE_FILE} and {TABLE_ONE_PAGE}"
         report(TaskDescribed([f"has fitted a {self._summary}", f"its run folder has {places}"]))
         for caution in cautions_of(found):
             report(WorkerWarned(caution))
@@ -77,7 +83,7 @@ class ExactEnding:
                 announce(home.compared[0], folder, self._digest, report)
 
     def _write(self, folder: Path) -> None:
-        save_regression(self._study, self._cohort, self._summary, folder)
+        save_regression(self._study, self._cohort, self._summary, self._lines, folder)
         if self._spec.global_model is not None:
             describe_summed_model(folder, self._finished, self._cohort.num_rows)
 

@@ -13,12 +13,15 @@ from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.sums import is_exact
 from p2pcodistill.data.writing import write_table
 from p2pcodistill.regression.cohort import GAP, OTHER, Cohort, Columns, describe_cohort, describe_site
+from p2pcodistill.regression.labels import Labels
+from p2pcodistill.regression.paper_table import TABLE_ONE_FILE, TABLE_ONE_PAGE, write_table_one_page
 from p2pcodistill.regression.study import Study, study
 from p2pcodistill.regression.summing import Summing
-from p2pcodistill.regression.table_one import TABLE_ONE_FILE, table_one, without
+from p2pcodistill.regression.table_one import table_one, without
 from p2pcodistill.sums.summing import Steps
 from p2pcodistill.tasks.table.exact_model import moments_of
 from p2pcodistill.tasks.table.exact_rows import LABEL, ExactRows
+from p2pcodistill.tasks.table.labels import labels_of
 from p2pcodistill.tasks.table.statistics import Statistics, differences
 from p2pcodistill.tasks.table.task import TableTask
 from p2pcodistill.telemetry.training_events import (
@@ -60,6 +63,7 @@ class ExactFit:
         self._num_sums = 0
         """Those of a fit, which count as its steps."""
         self._has_finished = False
+        self._labels = Labels()
 
     def fit(self) -> Steps[bool]:
         """Fit the regression, and save the models. Returns False if the members have to train by steps instead, because
@@ -93,7 +97,7 @@ class ExactFit:
             )
         self._num_sums, left_out = summed.num_sums, dict.fromkeys(self._lacking(summed), _WHY_LACKING)
         if self._training.is_lead:
-            for _ in ExactEnding(self._training, rows, summed, left_out).save():
+            for _ in ExactEnding(self._training, rows, summed, left_out, self._labels).save():
                 self._training.codistiller.hears_stop()  # a sign of life
         self._warn_of_rows(summed)
         self._has_finished = True
@@ -168,9 +172,11 @@ class ExactFit:
         rows, config = self._rows, self._rows.config
         own = describe_site(rows.rows, cohort)
         rest = without(cohort, own) if has_added else cohort
-        header, *lines = table_one(cohort, own, rest, config.label_column, config.classes)
-        cells = zip(*([rows.name_of(name), *figures] for name, *figures in lines), strict=True)
-        write_table(self._spec.model_path.with_name(TABLE_ONE_FILE), [dict(zip(header, cells, strict=True))])
+        self._labels = labels_of(rows, cohort)
+        table = table_one(cohort, own, rest, config.label_column, config.classes, self._labels)
+        folder, cells = self._spec.model_path.parent, zip(*table[1:], strict=True)
+        write_table(folder / TABLE_ONE_FILE, [dict(zip(table[0], cells, strict=True))])
+        write_table_one_page(table, folder / TABLE_ONE_PAGE)
         for warning in _differences(own, rest, rows):
             self._training.report(WorkerWarned(warning))
 

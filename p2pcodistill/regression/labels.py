@@ -1,0 +1,58 @@
+"""How a site spells and orders its columns and categories. Sums only know them in lower case, and sorted."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+
+from p2pcodistill.regression.cohort import GAP, OTHER
+from p2pcodistill.regression.design import shown
+
+_NUMBER = re.compile(r"((?:^-)?\d{1,30}(?:\.\d{1,30})?)")
+
+
+@dataclass(frozen=True, slots=True)
+class Labels:
+    """All keys are names in the cohort. What has no entry is printed by that name, and after the others."""
+
+    columns: Mapping[str, str] = field(default_factory=dict)
+    """In the order of printing."""
+    categories: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    orders: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    """The place of each category, in the columns for which the site has declared an order."""
+    units: Mapping[str, str] = field(default_factory=dict)
+    whole: frozenset[str] = frozenset()
+    """The columns that only have whole numbers at this site."""
+
+    def column(self, name: str) -> str:
+        """A column's name with its unit, as in `SBP (mmHg)`."""
+        spelt = self.columns.get(name, name)
+        return f"{spelt} ({self.units[name]})" if name in self.units else spelt
+
+    def category(self, column: str, name: str) -> str:
+        """A category that only other sites have gets the capitals that all of this site's have."""
+        own = self.categories.get(column, {})
+        if name in (GAP, OTHER) or name in own:
+            return own.get(name) or shown(name)
+        cased = [text for text in own.values() if text.lower() != text.upper()]
+        for change in (str.upper, str.capitalize, str.title):
+            if cased and all(text == change(text) for text in cased):
+                return change(name)
+        return name
+
+    def ordered_columns(self, names: Iterable[str]) -> list[str]:
+        """`names` in the site's order."""
+        places = {name: place for place, name in enumerate(self.columns)}
+        return sorted(names, key=lambda name: (places.get(name, len(places)), name))
+
+    def ordered_categories(self, column: str, names: Iterable[str]) -> list[str]:
+        """`names` in the declared order, or else by alphabet with 2 before 10. Rare categories and gaps come last."""
+        places = self.orders.get(column, {})
+
+        def key(name: str) -> tuple[object, ...]:
+            parts = _NUMBER.split(self.category(column, name).casefold())
+            natural = [float(part) if index % 2 else part for index, part in enumerate(parts)]
+            return name == GAP, name == OTHER, places.get(name, len(places)), natural
+
+        return sorted(names, key=key)
