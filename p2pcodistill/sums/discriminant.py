@@ -22,16 +22,20 @@ up for the means of few rows, which lie too far apart."""
 
 @dataclass(frozen=True, slots=True)
 class Moments:
-    """Of some rows: their number, that of each class, the sum of their features, that of each class, and the Gram matrix."""
+    """Of some rows: their number, that of each class, the sum of their features, that of each class, and the Gram matrix.
+
+    Unless it `has_products`, only the diagonal of that matrix is packed, and a fit takes the features as independent.
+    """
 
     count: Tensor
     counts_K: Tensor
     sum_D: Tensor
     sums_KD: Tensor
     gram_DD: Tensor
+    has_products: bool = True
 
     @classmethod
-    def zeros(cls, num_classes: int, num_features: int) -> Moments:
+    def zeros(cls, num_classes: int, num_features: int, *, has_products: bool = True) -> Moments:
         """Those of no rows."""
         shapes = (
             (),
@@ -40,7 +44,10 @@ class Moments:
             (num_classes, num_features),
             (num_features, num_features),
         )
-        return cls(*(torch.zeros(shape, dtype=torch.float64, device="cpu") for shape in shapes))
+        count, counts_K, sum_D, sums_KD, gram_DD = (
+            torch.zeros(shape, dtype=torch.float64, device="cpu") for shape in shapes
+        )
+        return cls(count, counts_K, sum_D, sums_KD, gram_DD, has_products)
 
     def add(self, features_ND: Tensor, targets_NK: Tensor) -> None:
         """Add rows, whose targets are 1 for their classes and otherwise 0."""
@@ -51,7 +58,7 @@ class Moments:
         self.gram_DD.addmm_(features_ND.T, features_ND)
 
     def packed(self) -> Tensor:
-        """All in one vector, with only half of the Gram matrix."""
+        """All in one vector, with only half of the Gram matrix, or its diagonal."""
         parts = self.count, self.counts_K, self.sum_D, self.sums_KD, self.gram_DD[self._upper_DD()]
         return torch.cat([part.reshape(-1) for part in parts])
 
@@ -61,16 +68,21 @@ class Moments:
         *values, half = torch.split(vector.double(), [*(part.numel() for part in parts), int(upper_DD.sum())])
         gram_DD = torch.zeros_like(self.gram_DD).masked_scatter(upper_DD, half)
         count, counts_K, sum_D, sums_KD = (new.view_as(old) for new, old in zip(values, parts, strict=True))
-        return Moments(count, counts_K, sum_D, sums_KD, gram_DD + gram_DD.triu(1).T)
+        return Moments(count, counts_K, sum_D, sums_KD, gram_DD + gram_DD.triu(1).T, self.has_products)
 
     def _upper_DD(self) -> Tensor:
-        return torch.ones_like(self.gram_DD, dtype=torch.bool).triu()
+        upper_DD = torch.ones_like(self.gram_DD, dtype=torch.bool).triu()
+        return upper_DD if self.has_products else upper_DD.tril()
 
 
-class _Whitened:
-    """Features around their mean, in units of a `covariance_DD` of `count` rows that is shrunk towards a sphere."""
+class Whitened:
+    """Features around their mean, in units of a `covariance_DD` that is shrunk towards a sphere."""
 
-    def __init__(self, centre_D: Tensor, covariance_DD: Tensor, count: float) -> None:
+    def __init__(self, moments: Moments, covariance_DD: Tensor) -> None:
+        count = float(moments.count)
+        centre_D = moments.sum_D / count
+        if not moments.has_products:
+            covariance_DD = covariance_DD.diagonal().diag()
         size, trace, squares = (
             len(centre_D),
             float(covariance_DD.trace()),
@@ -86,17 +98,20 @@ class _Whitened:
         shrunk_DD.diagonal().add_(max((1 - self.kept) * trace / size, least))
         values_D, vectors_DD = torch.linalg.eigh(shrunk_DD)
         self.matrix_DD: Tensor = vectors_DD * values_D.clamp(min=least).rsqrt()
+        if not moments.has_products:  # leaving out a row then hardly changes the covariance
+            self.kept = 0.0
 
     def __call__(self, features_ND: Tensor) -> Tensor:
         return (features_ND - self.centre_D) @ self.matrix_DD
 
     def layer(self, weight_KD: Tensor, bias_K: Tensor, *, has_bias: bool) -> tuple[Tensor, Tensor]:
-        """A layer on whitened features, as one on the features themselves. One without a bias gets it from the direction in
-        which they are most nearly constant."""
+        """A layer on whitened features, as one on the features themselves."""
         weight_KD = weight_KD @ self.matrix_DD.T
         bias_K = bias_K - weight_KD @ self.centre_D
-        if has_bias:
-            return weight_KD, bias_K
+        return (weight_KD, bias_K) if has_bias else self.without_bias(weight_KD, bias_K)
+
+    def without_bias(self, weight_KD: Tensor, bias_K: Tensor) -> tuple[Tensor, Tensor]:
+        """Nearly the same layer, which gets its bias from the direction in which the features are most nearly constant."""
         constant_D = self.matrix_DD @ (self.centre_D @ self.matrix_DD)
         constant_D /= (constant_D @ self.centre_D).clamp(min=1e-12)
         return weight_KD + bias_K[:, None] * constant_D, torch.zeros_like(bias_K)
@@ -106,14 +121,15 @@ class OneOfClasses:
     """Each class is a normal distribution, and all have one covariance. The `log_priors_K` are added to the logits."""
 
     grid = tuple((scale,) for scale in _SCALES)
+    plain_setting = grid.index((1.0,))
 
     def __init__(self, moments: Moments, log_priors_K: Tensor) -> None:
         self._count, self._counts_K, self._log_priors_K = float(moments.count), moments.counts_K, log_priors_K
         means_KD = moments.sums_KD / moments.counts_K.clamp(min=1)[:, None]
         within_DD = (moments.gram_DD - moments.sums_KD.T @ means_KD) / self._count
-        self._whitened = _Whitened(moments.sum_D / self._count, within_DD, self._count)
+        self.whitened = Whitened(moments, within_DD)
         is_known_K = moments.counts_K > 0
-        self._means_KD = self._whitened(means_KD) * is_known_K[:, None]
+        self._means_KD = self.whitened(means_KD) * is_known_K[:, None]
         bias_K = -self._means_KD.square().sum(1) / 2
         # A class without sums is as unlikely as a typical wrong one, so that training can still learn it.
         self._bias_K = bias_K.where(is_known_K, bias_K[is_known_K].mean())
@@ -122,7 +138,7 @@ class OneOfClasses:
         """For each setting, the summed loss of rows that are in the moments, each under the fit without it (by the formula
         of Sherman and Morrison)."""
         is_left_N = targets_NK @ self._counts_K > 1
-        rows_ND, labels_N = self._whitened(features_ND[is_left_N]), targets_NK[is_left_N].argmax(1)
+        rows_ND, labels_N = self.whitened(features_ND[is_left_N]), targets_NK[is_left_N].argmax(1)
         growth_N1 = (self._counts_K / (self._counts_K - 1))[labels_N, None]
         residuals_ND = rows_ND - self._means_KD[labels_N]
         squares_N1 = residuals_ND.square().sum(1, keepdim=True)
@@ -130,7 +146,7 @@ class OneOfClasses:
         along_NK = (rows_ND * residuals_ND).sum(1, keepdim=True) - residuals_ND @ self._means_KD.T
         distances_NK.scatter_(1, labels_N[:, None], growth_N1.square() * squares_N1)
         along_NK.scatter_(1, labels_N[:, None], growth_N1 * squares_N1)
-        share_N1 = self._whitened.kept * growth_N1 / self._count
+        share_N1 = self.whitened.kept * growth_N1 / self._count
         distances_NK += share_N1 * along_NK.square() / (1 - share_N1 * squares_N1).clamp(min=1e-6)
         losses = [
             functional.cross_entropy(
@@ -144,38 +160,39 @@ class OneOfClasses:
         """(weight_KD, bias_K) for that setting of the grid."""
         (scale,) = self.grid[setting]
         bias_K = scale * self._bias_K + self._log_priors_K
-        return self._whitened.layer(scale * self._means_KD, bias_K, has_bias=has_bias)
+        return self.whitened.layer(scale * self._means_KD, bias_K, has_bias=has_bias)
 
 
 class SeveralLabels:
     """A discriminant for each label, between the rows with and without it. All follow from one ridge regression."""
 
     grid = tuple((scale, boundary) for scale in _SCALES for boundary in _BOUNDARIES)
+    plain_setting = grid.index((1.0, 0.5))
 
     def __init__(self, moments: Moments, log_odds_K: Tensor) -> None:
         self._count, self._log_odds_K = float(moments.count), log_odds_K
         centre_D = moments.sum_D / self._count
         covariance_DD = moments.gram_DD / self._count - centre_D.outer(centre_D)
-        self._whitened = _Whitened(centre_D, covariance_DD, self._count)
+        self.whitened = Whitened(moments, covariance_DD)
         self._shares_K = shares_K = moments.counts_K / self._count
-        self._ridge_KD = (moments.sums_KD / self._count - shares_K.outer(centre_D)) @ self._whitened.matrix_DD
+        self._ridge_KD = (moments.sums_KD / self._count - shares_K.outer(centre_D)) @ self.whitened.matrix_DD
         variances_K, explained_K = shares_K * (1 - shares_K), self._ridge_KD.square().sum(1)
         is_known_K = variances_K > 0
         # The regression's predictions for rows with and without a label are `gaps_K` apart on average.
         self._gaps_K = (explained_K / variances_K).where(is_known_K, 0.0)
-        self._slopes_K = (1 / (variances_K - explained_K).clamp(min=1e-3 * variances_K)).where(
-            is_known_K, 0.0
-        )
+        # Features that are taken as independent would seem to explain more than there is.
+        residuals_K = variances_K - explained_K if moments.has_products else variances_K
+        self._slopes_K = (1 / residuals_K.clamp(min=1e-3 * variances_K)).where(is_known_K, 0.0)
 
     def losses(self, features_ND: Tensor, targets_NK: Tensor) -> Tensor:
         """For each setting, the summed loss of rows that are in the moments, each under the regression without it."""
-        rows_ND = self._whitened(features_ND)
-        leverages_N1 = (
-            (1 + self._whitened.kept * rows_ND.square().sum(1, keepdim=True)) / self._count
-        ).clamp(max=0.999)
+        rows_ND = self.whitened(features_ND)
+        leverages_N1 = ((1 + self.whitened.kept * rows_ND.square().sum(1, keepdim=True)) / self._count).clamp(
+            max=0.999
+        )
         centred_NK, fitted_NK = targets_NK - self._shares_K, rows_ND @ self._ridge_KD.T
         own_N1 = (1 + rows_ND.square().sum(1, keepdim=True)) / self._count
-        left_NK = fitted_NK - own_N1 * (centred_NK - self._whitened.kept * fitted_NK) / (1 - leverages_N1)
+        left_NK = fitted_NK - own_N1 * (centred_NK - self.whitened.kept * fitted_NK) / (1 - leverages_N1)
         losses = []
         for setting in range(len(self.grid)):
             slopes_K, bias_K = self._line(setting)
@@ -188,7 +205,7 @@ class SeveralLabels:
     def layer(self, setting: int, *, has_bias: bool) -> tuple[Tensor, Tensor]:
         """(weight_KD, bias_K) for that setting of the grid."""
         slopes_K, bias_K = self._line(setting)
-        return self._whitened.layer(slopes_K[:, None] * self._ridge_KD, bias_K, has_bias=has_bias)
+        return self.whitened.layer(slopes_K[:, None] * self._ridge_KD, bias_K, has_bias=has_bias)
 
     def _line(self, setting: int) -> tuple[Tensor, Tensor]:
         """What turns the regression's centred predictions into logits."""

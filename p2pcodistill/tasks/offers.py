@@ -33,6 +33,10 @@ class ClassifyingTask(IndexedTask, Protocol):
 
     labels_N: Tensor
     """The class of each training example."""
+    held_out_labels_N: Tensor
+
+    def read_held_out(self, indices_B: Tensor) -> tuple[Any, Any]:
+        """Like `read_batch`, for validation examples."""
 
 
 @dataclass(frozen=True, slots=True)

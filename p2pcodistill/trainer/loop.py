@@ -48,7 +48,12 @@ from p2pcodistill.trainer.accumulation import accumulate_gradient
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 from p2pcodistill.trainer.corrected_data import load_fitting
 from p2pcodistill.trainer.ending import Ending
-from p2pcodistill.trainer.from_sums.class_counts import enter_class_sum, pool_class_counts, tell_pooled_counts
+from p2pcodistill.trainer.from_sums.class_counts import (
+    counts_to_add,
+    enter_class_sum,
+    pool_class_counts,
+    tell_pooled_counts,
+)
 from p2pcodistill.trainer.from_sums.convergence import Convergence
 from p2pcodistill.trainer.from_sums.head import HeadStart
 from p2pcodistill.trainer.from_sums.length import choose_length, offer_rows, rows_and_batch
@@ -313,11 +318,11 @@ class Training:
                 enter_class_sum(codistiller, counts, adds=head is not None and not self._tells_classes)
         self._meter = Meter(self._clock, codistiller.exchange_s)
 
-    @property
+    @functools.cached_property
     def _summed_counts(self) -> Sequence[float] | None:
         """The site's class counts, if the members have a sum of these."""
         has_sum = self._codistiller.sums.config is not None and self._codistiller.has_global_model
-        return self._offers.class_counts if has_sum and self._config.num_steps else None
+        return counts_to_add(self.learner) if has_sum and self._config.num_steps else None
 
     @property
     def _tells_classes(self) -> bool:

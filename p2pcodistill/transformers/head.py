@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
-from collections.abc import Iterator, Sized
+from collections.abc import Callable, Mapping, Sized
 from typing import Any
 
 import torch
@@ -13,7 +14,8 @@ from transformers import Trainer
 
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.sums.head import Batch, LastLayer, Rows, fit_head
+from p2pcodistill.sums.head import Rows, fit_head
+from p2pcodistill.sums.last_layer import LastLayer
 from p2pcodistill.telemetry.training_events import TaskDescribed
 
 _logger = logging.getLogger("p2pcodistill")
@@ -26,39 +28,41 @@ class TrainerHead:
         rows = trainer.train_dataset
         if trainer.is_fsdp_enabled:
             raise ConfigError("head_from_sums does not work with FSDP: use DDP, or leave it out")
-        if not (isinstance(rows, Sized) and hasattr(rows, "__getitem__") and len(rows)):
+        if not _has_rows(rows):
             raise ConfigError(
                 "head_from_sums needs a train_dataset with a length, and not a stream: leave it out"
             )
         self._trainer = trainer
-        # What the trainer's own loader makes of the rows, without its sampler, which repeats some for the last ranks.
-        loader = trainer.get_test_dataloader(rows)
-        self._rows, self._collate = loader.dataset, loader.collate_fn
-        inputs, labels_B = self._read([0])
+        inputs, labels_B = self._reader(rows)([0])
         self._layer = LastLayer(trainer.model, functools.partial(self._logits, inputs))
         self._check(labels_B)
         self._layer.remove_dropout()
 
     def fit(self, codistiller: Codistiller) -> None:
         """On every rank: compute the head, and make it the start of the global model. Raises like `Codistiller.sum`."""
-        rank, num_ranks = codistiller.sums.ranks.place
-        own, size = range(rank, len(self._rows), num_ranks), self._trainer.args.per_device_eval_batch_size
-
-        def batches() -> Iterator[Batch]:
-            for start in range(0, len(own), size):
-                inputs, labels_B = self._read(own[start : start + size])
-                yield functools.partial(self._logits, inputs), self._check(labels_B)
-
-        labels_N = torch.cat([self._read([0])[1][:0], *(labels_B for _, labels_B in batches())])
-        head = codistiller.sums.wait(fit_head(codistiller.sums, self._layer, Rows(labels_N, batches)))
+        rows, validation = self._rows_of(self._trainer.train_dataset), None
+        if _has_rows(self._trainer.eval_dataset):
+            with contextlib.suppress(ConfigError):  # it need not have labels
+                validation = self._rows_of(self._trainer.eval_dataset)
+        head = codistiller.sums.wait(fit_head(codistiller.sums, self._layer, rows, validation))
         if codistiller.exchanging is not None:
             codistiller.exchanging.take_start()
         codistiller.report(TaskDescribed([head.in_words]))
-        if rank == 0:
+        if codistiller.sums.ranks.place[0] == 0:
             _logger.log(logging.INFO if head.members else logging.WARNING, "%s", head.in_words)
 
-    def _read(self, indices: range | list[int]) -> tuple[dict[str, Any], Tensor]:
-        inputs = dict(self._collate([self._rows[index] for index in indices]))
+    def _rows_of(self, dataset: Any) -> Rows:
+        read, size = self._reader(dataset), self._trainer.args.per_device_eval_batch_size
+        batches = torch.split(torch.arange(len(dataset), device="cpu"), size)
+        labels_N = torch.cat([self._check(read(indices_B.tolist())[1]) for indices_B in batches])
+        return Rows(labels_N, lambda indices_B: self._logits(read(indices_B.tolist())[0]), size)
+
+    def _reader(self, dataset: Any) -> Callable[[list[int]], tuple[dict[str, Any], Tensor]]:
+        """What the trainer's own loader makes of rows, without its sampler, which repeats some for the last ranks."""
+        return functools.partial(self._read, self._trainer.get_test_dataloader(dataset))
+
+    def _read(self, loader: Any, indices: list[int]) -> tuple[dict[str, Any], Tensor]:
+        inputs = dict(loader.collate_fn([loader.dataset[index] for index in indices]))
         names = self._trainer.label_names
         labels_B = inputs.pop(names[0] if len(names) == 1 else "labels", None)
         if not isinstance(labels_B, Tensor):
@@ -87,3 +91,9 @@ class TrainerHead:
         output = self._trainer.model(**self._trainer._prepare_inputs(inputs))
         logits_BK: Tensor = output if isinstance(output, Tensor) else output[0]
         return logits_BK
+
+
+def _has_rows(dataset: Any) -> bool:
+    """Whether `dataset` is one data set that can be read row by row."""
+    is_indexed = hasattr(dataset, "__getitem__") and not isinstance(dataset, Mapping)
+    return is_indexed and isinstance(dataset, Sized) and len(dataset) > 0

@@ -25,11 +25,14 @@ from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
 from p2pcodistill.sums.discriminant import Moments, OneOfClasses, SeveralLabels
-from p2pcodistill.sums.head import LastLayer, Rows, fit_head
+from p2pcodistill.sums.head import Rows, fit_head
+from p2pcodistill.sums.last_layer import LastLayer
 from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.sum_events import SumTaken
 from p2pcodistill.telemetry.training_events import GlobalModelFinished, TaskDescribed
 from p2pcodistill.topology.build import build_topology
+from p2pcodistill.trainer.from_sums.class_counts import counts_to_add
+from p2pcodistill.trainer.learner import Learner
 from p2pcodistill.trainer.loop import Training
 
 
@@ -85,7 +88,7 @@ class Site:
         self.codistiller, inputs_ND = join(self.model), features_ND.float()
         layer = LastLayer(self.model, lambda: self.model(inputs_ND[:1]))
         layer.remove_dropout()
-        rows = Rows(labels_N, lambda: [(lambda: self.model(inputs_ND), labels_N)])
+        rows = Rows(labels_N, lambda indices_B: self.model(inputs_ND[indices_B]), 256)
         self._steps = fit_head(self.codistiller.sums, layer, rows)
 
     def update(self):
@@ -179,8 +182,7 @@ def test_sites_that_lack_classes_are_killed_or_come_late_end_with_one_model(tmp_
     )
     copies.run()
     taken = [event for event in events if isinstance(event, SumTaken) and event.title.startswith("head")]
-    # Nobody adds to the sum that confirms the head.
-    assert {tuple(event.members) for event in taken if "confirmed" not in event.title} == {("a", "b")}
+    assert {tuple(event.members) for event in taken if event.members} == {("a", "b")}
     assert (
         len({(tmp_path / name / "model" / "adapter_model.safetensors").read_bytes() for name in specs}) == 1
     )
@@ -299,3 +301,12 @@ def test_fedavg_gets_the_same_head_as_the_global_model_in_a_scenario(tmp_path):
     assert len(others) == 3 and first.std() > 1
     # The features of this untrained encoder differ so little that the rounding of their sums shows.
     assert all((first - other).norm() < 0.5 * first.norm() for other in others)
+
+
+def test_a_class_of_a_few_people_is_only_added_to_the_class_counts_as_a_few(tmp_path):
+    rows = [{"age": index, "patient": index, "label": "xy"[index % 2]} for index in range(40)]
+    rows += [{"age": index, "patient": 99, "label": "z"} for index in range(9)]
+    data = [str(write_rows(tmp_path / "visits.jsonl", rows))]
+    task = {"name": "table", "label_column": "label", "classes": [*"xyzw"], "group_column": "patient"}
+    spec = spec_with_sums(task | {"data": data, "held_out": data, "hidden_sizes": [4]}, tmp_path / "run", 1)
+    assert counts_to_add(Learner(spec, torch.device("cpu"))) == [20, 20, 2.5, 0]

@@ -5,16 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
-import torch
 from torch import nn
 
 from p2pcodistill.config.sums import SumsConfig, takes_head
 from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.weights import put, weights_of
-from p2pcodistill.sums.head import Rows
-from p2pcodistill.sums.summing import Sums, SumSetup
-from p2pcodistill.trainer.from_sums.head import HeadStart, rows_of
+from p2pcodistill.simulation.lockstep_sums import sum_in_lockstep
+from p2pcodistill.trainer.from_sums.head import HeadStart
 
 
 def start_learners(arm: ArmRun) -> list[Learner]:
@@ -29,16 +27,8 @@ def start_learners(arm: ArmRun) -> list[Learner]:
 
 def _give_pooled_head(learners: Sequence[Learner], config: SumsConfig) -> None:
     """The head that the sites would get from sums, so that all arms have the same start. This counts no traffic."""
-    first, *others = (HeadStart(learner.training.learner) for learner in learners)
-    parts = [rows_of(learner.training.learner, first.layer.model) for learner in learners]
-    rows = Rows(
-        torch.cat([part.labels_N for part in parts]),
-        lambda: (batch for part in parts for batch in part.batches()),
-    )
-    sums = Sums(SumSetup(config, None), learners[0].training.codistiller.sums.ranks, None, None)
-    sums.wait(first.fit(sums, rows))
-    for other in others:
-        other.layer.linear.load_state_dict(first.layer.linear.state_dict())
+    starts = [HeadStart(learner.training.learner) for learner in learners]
+    sum_in_lockstep({str(index): (config, start.fit) for index, start in enumerate(starts)})
     for learner in learners:
         learner.training.note_replacement()
 

@@ -75,7 +75,7 @@ class ImagesTask:
             raise ConfigError("training.batch_size is 1, but batch norm needs at least 2 images: raise it")
         else:
             self._images = load_site_images(spec.task)
-        self.labels_N = self._images.train.labels_N
+        self.labels_N, self.held_out_labels_N = self._images.train.labels_N, self._images.held_out.labels_N
         self.num_examples = len(self.labels_N)
         self.num_held_out, self.groups = len(self._images.held_out.labels_N), self._images.train.groups
         self.held_out_groups = self._images.held_out.groups
@@ -140,6 +140,11 @@ class ImagesTask:
         train = self._images.train
         return self._normalised(train.images.read(indices_B)), self._targets(train.labels_N[indices_B])
 
+    def read_held_out(self, indices_B: Tensor) -> tuple[Tensor, Tensor]:
+        """Like `read_batch`, for held-out images."""
+        held_out = self._images.held_out
+        return self._normalised(held_out.images.read(indices_B)), self._targets(held_out.labels_N[indices_B])
+
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
         """Return (logits_BK, the unchanged state) of `model`; a `teachers.bank.Forward`."""
         return model(inputs), state
@@ -200,12 +205,7 @@ class ImagesTask:
 
     def _held_out_batches(self, indices_N: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield (normalised images_BCHW, labels_B) for the held-out images with these indices, on the task's device."""
-        held_out = self._images.held_out
-        for indices_B in torch.split(indices_N, self._normalised.batch_size):
-            yield (
-                self._normalised(held_out.images.read(indices_B)),
-                self._targets(held_out.labels_N[indices_B]),
-            )
+        return map(self.read_held_out, torch.split(indices_N, self._normalised.batch_size))
 
     def _targets(self, labels_B: Tensor) -> Tensor:
         return to_device(labels_B.float() if self._config.multi_label else labels_B, self._device)

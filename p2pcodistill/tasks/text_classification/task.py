@@ -67,6 +67,7 @@ class TextClassificationTask:
         self.num_examples, self.groups = len(self._data.train), self._data.train_groups
         self.num_held_out, self.held_out_groups = len(self._data.held_out), self._data.held_out_groups
         self.lengths_N, self.labels_N = self._data.train.lengths_N, self._data.train_labels_N
+        self.held_out_labels_N = self._data.held_out_labels_N
         self.outputs = "multi-label" if spec.task.multi_label else "classes"
         if not spec.task.multi_label:
             self.class_counts = self._data.train_labels_N.bincount(minlength=len(spec.task.classes)).tolist()
@@ -133,6 +134,11 @@ class TextClassificationTask:
         return _read(self._data.train, indices_B, self._device), to_device(
             self._data.train_labels_N[indices_B], self._device
         )
+
+    def read_held_out(self, indices_B: Tensor) -> tuple[tuple[Tensor, Tensor], Tensor]:
+        """Like `read_batch`, for held-out texts."""
+        labels_B = to_device(self.held_out_labels_N[indices_B], self._device)
+        return _read(self._data.held_out, indices_B, self._device), labels_B
 
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
         """Return (logits_BK, the unchanged state) of `model`; a `teachers.bank.Forward`."""

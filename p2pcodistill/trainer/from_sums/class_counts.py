@@ -3,12 +3,38 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import cast
 
 import torch
 
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.config.sums import SumsConfig
 from p2pcodistill.sums.asking import NO_WAIT, UNTIL_OVERDUE
+from p2pcodistill.sums.head_thresholds import people_by_class, people_of
 from p2pcodistill.sums.summing import Steps, SumResult
+from p2pcodistill.tasks.offers import IndexedTask
+from p2pcodistill.trainer.learner import Learner
+
+_BATCH_ROWS = 4096
+
+
+def counts_to_add(learner: Learner) -> list[float] | None:
+    """The site's class counts as they may go into a sum; None if its task has none.
+
+    A class that fewer than `sums.min_rows` people have counts as half that number, however many they are. A total then only
+    says that a site has a few, and the correction for label shift needs no more.
+    """
+    counts, min_rows = learner.offers.class_counts, (learner.spec.sums or SumsConfig()).min_rows
+    if counts is None:
+        return None
+    people, task = counts, cast(IndexedTask, learner.task)
+    if learner.spec.task.is_built_in and len(groups := getattr(task, "groups", ())):
+        labels_N = getattr(task, "labels_N", None)
+        if labels_N is None:
+            batches = torch.split(torch.arange(len(groups), device="cpu"), _BATCH_ROWS)
+            labels_N = torch.cat([task.read_batch(indices_B)[1].cpu() for indices_B in batches])
+        people = people_by_class(labels_N.long(), people_of(groups, len(groups)), len(counts)).tolist()
+    return [min_rows / 2 if 0 < num < min_rows else count for count, num in zip(counts, people, strict=True)]
 
 
 def pool_class_counts(codistiller: Codistiller, counts: Sequence[float]) -> Steps[list[float] | None]:

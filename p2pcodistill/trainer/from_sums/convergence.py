@@ -83,7 +83,7 @@ class Convergence:
             steps = sums.add(
                 f"validation of {finished.digest[:8] if finished else ''}",
                 torch.from_numpy(np.zeros(NUM_NUMBERS) if own is None else own.packed()),
-                num_rows=0 if own is None else own.num_rows,
+                num_rows=0 if own is None else len(set(self._learner.offers.held_out_groups)) or own.num_rows,
                 among=[self._learner.spec.site, *confirmed],
                 number=0,
                 patience=BRIEFLY if self._judges else NO_WAIT,

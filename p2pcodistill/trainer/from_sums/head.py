@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterator
+from collections.abc import Callable
 from dataclasses import replace
-from typing import cast
+from typing import Any, cast
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.data.digest import digest_of_data
 from p2pcodistill.files.atomic import write_durably
-from p2pcodistill.sums.head import Batch, Head, LastLayer, Rows, fit_head
+from p2pcodistill.sums.head import Head, Rows, fit_head
+from p2pcodistill.sums.last_layer import LastLayer
 from p2pcodistill.sums.rules import scope_of
 from p2pcodistill.sums.summing import Steps, Sums
 from p2pcodistill.tasks.offers import ClassifyingTask
@@ -29,31 +30,30 @@ class HeadStart:
 
     def __init__(self, learner: Learner) -> None:
         self._learner = learner
-        self.layer = LastLayer(
-            learner.model, functools.partial(_logits, learner, learner.model, torch.tensor([0]))
-        )
+        self._rows, self._validation = _rows_of(learner)
+        self.layer = LastLayer(learner.model, functools.partial(self._rows.logits_of, torch.tensor([0])))
         self.layer.remove_dropout()
 
     def take(self, codistiller: Codistiller) -> Steps[Head]:
         """On every rank: compute the head with the other members, and make it the start of the global model."""
-        rows = rows_of(self._learner, self._learner.model, *codistiller.sums.ranks.place)
         spec = self._learner.spec
         is_watched = not spec.training.num_steps and codistiller.sums.ranks.place[0] == 0
         has_other_data = is_watched and _has_other_data(spec)
-        head = yield from self.fit(codistiller.sums, rows)
+        head = yield from self.fit(codistiller.sums)
         if has_other_data and head.has_other_moments:
             head = replace(head, has_changed=True)
         if codistiller.exchanging is not None:
             codistiller.exchanging.take_start()
         return head
 
-    def fit(self, sums: Sums, rows: Rows) -> Steps[Head]:
-        """Give the model the head that follows from `rows` and `sums`. Without steps, each stage has a new one."""
+    def fit(self, sums: Sums) -> Steps[Head]:
+        """Give the model the head that follows from `sums`. Without steps, each stage has a new one."""
         spec = self._learner.spec
         return fit_head(
             sums,
             self.layer,
-            rows,
+            self._rows,
+            self._validation,
             is_lasting=spec.training.num_steps > 0,
             balances_classes=spec.task.is_balanced,
         )
@@ -72,21 +72,22 @@ def _has_other_data(spec: GroupSpec) -> bool:
     return False
 
 
-def rows_of(learner: Learner, model: nn.Module, rank: int = 0, num_ranks: int = 1) -> Rows:
-    """A rank's share of the training rows of `learner`, as `model` sees them."""
-    task = cast(ClassifyingTask, learner.task)
-    own_N = learner.offers.by_length(len(task.labels_N))[rank::num_ranks]
+def _rows_of(learner: Learner) -> tuple[Rows, Rows]:
+    """The site's training rows, and its validation rows."""
+    task, offers = cast(ClassifyingTask, learner.task), learner.offers
+    batch_size = (
+        2 * learner.spec.training.batch_size
+    )  # without gradients, twice as many rows fit as in a step
+    read_training, read_held_out = (
+        functools.partial(_logits, learner, read) for read in (task.read_batch, task.read_held_out)
+    )
+    return (
+        Rows(task.labels_N, read_training, batch_size, task.groups, offers.by_length(len(task.labels_N))),
+        Rows(task.held_out_labels_N, read_held_out, batch_size, offers.held_out_groups),
+    )
 
-    def batches() -> Iterator[Batch]:
-        # Without gradients, twice as many rows fit as in a step.
-        for indices_B in torch.split(own_N, 2 * learner.spec.training.batch_size) if len(own_N) else ():
-            yield functools.partial(_logits, learner, model, indices_B), task.labels_N[indices_B]
 
-    return Rows(task.labels_N[own_N], batches)
-
-
-def _logits(learner: Learner, model: nn.Module, indices_B: Tensor) -> Tensor:
+def _logits(learner: Learner, read: Callable[[Tensor], tuple[Any, Any]], indices_B: Tensor) -> Tensor:
     """In float32 at all sites, whatever precision they train in."""
-    task = cast(ClassifyingTask, learner.task)
-    logits_BK: Tensor = task.forward(model, task.read_batch(indices_B)[0], None)[0]
+    logits_BK: Tensor = learner.task.forward(learner.model, read(indices_B)[0], None)[0]
     return logits_BK

@@ -1,0 +1,66 @@
+"""Sums among sites in one process, without nodes, masks or traffic: for ways of training that have no sums of their own."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TypeVar
+
+from torch import Tensor
+
+from p2pcodistill.config.sums import SumsConfig
+from p2pcodistill.sums import masks
+from p2pcodistill.sums.asking import Joiner, SumAnswered, SumAsked, SumLink
+from p2pcodistill.sums.summing import Steps, Sums, SumSetup
+
+_T = TypeVar("_T")
+
+
+class _OneRank:
+    place = (0, 1)
+
+    def repeat(self, numbers: Tensor) -> None:
+        """There is no other rank."""
+
+    def add_up(self, numbers: Tensor) -> None:
+        """There is no other rank."""
+
+
+def sum_in_lockstep(sites: Mapping[str, tuple[SumsConfig, Callable[[Sums], Steps[_T]]]]) -> dict[str, _T]:
+    """Run the work of each site, which asks for the same sums in the same order, and return the results by site."""
+    asked: dict[str, SumAsked] = {}
+
+    def link_of(site: str) -> SumLink:
+        joiner: Joiner[SumAsked] = Joiner()
+
+        def send(message: SumAsked) -> None:
+            if (whole := joiner.add(message)) is not None:
+                asked[site] = whole
+
+        return SumLink(send)
+
+    links = {site: link_of(site) for site in sites}
+    running = {
+        site: work(Sums(SumSetup(config, links[site]), _OneRank(), lambda: False, None))
+        for site, (config, work) in sites.items()
+    }
+    results: dict[str, _T] = {}
+    while running:
+        for site, steps in list(running.items()):
+            try:
+                next(steps)
+            except StopIteration as end:
+                results[site] = end.value
+                del running[site]
+        members = sorted(
+            site for site, it in asked.items() if it.data and site in (it.among.split() or sites)
+        )
+        data = b"".join(masks.add([[asked[site].data] for site in members]))
+        for site, it in asked.items():
+            present = " ".join(sorted(sites))
+            links[site].hear(
+                SumAnswered(
+                    it.name, it.number, " ".join(members), "", site in members, present=present, data=data
+                )
+            )
+        asked.clear()
+    return results
