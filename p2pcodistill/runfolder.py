@@ -48,6 +48,8 @@ RECOMMENDATION_FILE = "recommendation.json"
 PREDICTIONS_FILE = "predictions.safetensors"
 _TRAINING = "training"
 _OF_A_LONGER_RUN = ("members", "stage", "task.data", "task.held_out", "training.num_steps")
+_FORMER_DEFAULTS = {"task.max_tokens": 256}
+"""Of keys that are now left open by default. A run that has begun with such a value keeps it without the key."""
 _GLANCE_S = 0.05
 FULL_DISK = "the disk with the run folder is full, or the quota on it"
 _NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -193,6 +195,11 @@ def require_same_run(
             f"{file} is damaged ({error}), and this run folder is left as it is: correct the file, or choose another folder"
         ) from None
     before = theirs | {key: value for key, value in flatten(defaults).items() if key not in theirs}
+    before |= {
+        key: None
+        for key, value in _FORMER_DEFAULTS.items()
+        if before.get(key) == value and ours.get(key) is None
+    }
     for key in [*theirs, *ours]:
         if before.get(key) != ours.get(key) and not {
             key,

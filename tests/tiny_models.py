@@ -38,6 +38,14 @@ def save_encoder(folder: Path, *, seed: int = 0) -> Path:
     return folder
 
 
+def save_sentence_encoder(folder: Path, **pooling: object) -> Path:
+    """The same with the file in which sentence-transformers says how it pools; by default, by the mean."""
+    (save_encoder(folder) / "1_Pooling").mkdir()
+    declared = pooling or {"pooling_mode_cls_token": False, "pooling_mode_mean_tokens": True}
+    (folder / "1_Pooling" / "config.json").write_text(json.dumps(declared))
+    return folder
+
+
 def save_causal_model(folder: Path, *, template: str | None = TEMPLATE) -> Path:
     """A Llama that reads byte by byte."""
     pieces = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())

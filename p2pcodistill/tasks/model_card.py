@@ -57,7 +57,41 @@ def model_card(task: str, base: str | None, commit: str | None, folder: Path, *,
     """The text of the `README.md` in the `folder` of a model of the task named `task`. `base` is the name of the
     pretrained model on the hub; None if it came from a folder."""
     usage = _USAGES[task]
-    facts = {"library_name": "peft" if has_adapters else "transformers", "pipeline_tag": usage.pipeline}
+    library = "peft" if has_adapters else "transformers"
+    code = [*_loading(usage, name_in_card(folder), has_adapters), f"print({usage.verb}({usage.call}))"]
+    return _card(library, usage.pipeline, base, commit, code, has_adapters)
+
+
+def pooled_model_card(
+    base: str | None,
+    commit: str | None,
+    folder: Path,
+    *,
+    column: str,
+    pooling: str,
+    head_file: str,
+    has_adapters: bool,
+) -> str:
+    """The same for a classifier of texts whose head is in a file of its own, and reads what `pooling` says in words."""
+    code = [
+        "import pandas",
+        "import p2pcodistill",
+        "",
+        f'model = p2pcodistill.load_model("{name_in_card(folder)}")  # the path of this folder',
+        f"print(model.predict(pandas.DataFrame({ {column: ['A text.']} })))",
+    ]
+    loader = "`peft.AutoPeftModelForFeatureExtraction`" if has_adapters else "`transformers.AutoModel`"
+    return _card("p2pcodistill", "text-classification", base, commit, code, has_adapters) + (
+        f"\nThe classifiers of transformers pool in another way. Without p2pcodistill, load the encoder with {loader}, "
+        f"take {pooling} of its `last_hidden_state` without padding, scale that vector to the length 1, and apply `weight` "
+        f"and `bias` of `{head_file}`. The classes are `id2label` of `config.json`.\n"
+    )
+
+
+def _card(
+    library: str, pipeline: str, base: str | None, commit: str | None, code: list[str], has_adapters: bool
+) -> str:
+    facts = {"library_name": library, "pipeline_tag": pipeline}
     origin = "a model in a local folder"
     if base is not None:
         facts["base_model"] = base
@@ -65,12 +99,10 @@ def model_card(task: str, base: str | None, commit: str | None, folder: Path, *,
     elif has_adapters:
         origin += ", which `base_model_name_or_path` in `adapter_config.json` has to name"
     header = "\n".join(f"{key}: {json.dumps(value)}" for key, value in facts.items())
-    code = "\n".join(
-        [*_loading(usage, name_in_card(folder), has_adapters), f"print({usage.verb}({usage.call}))"]
-    )
+    lines = "\n".join(code)
     return (
         f"---\n{header}\n---\n\n# A fine-tuned model\n\nTrained by p2pcodistill, from {origin}. "
-        f"To use it:\n\n```python\n{code}\n```\n"
+        f"To use it:\n\n```python\n{lines}\n```\n"
     )
 
 

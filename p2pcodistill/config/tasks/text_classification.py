@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, Self, TypeAlias
 
 from pydantic import Field, model_validator
 
@@ -15,6 +15,10 @@ from p2pcodistill.config.strict import (
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.config.tasks.base import DataSource, for_fine_tuning, model_in, require_distinct
 from p2pcodistill.errors import ConfigError
+
+Pooling: TypeAlias = Literal["model", "mean", "first", "last", "max"]
+USUAL_MAX_TOKENS = 256
+"""The least that follows from the data. Up to 0.2.0, it was the default."""
 
 
 class TextClassificationConfig(DataSource):
@@ -27,6 +31,7 @@ class TextClassificationConfig(DataSource):
             "format",
             "label_column",
             "max_tokens",
+            "pooling",  # `auto` may come to the same; the model's schema tells if it does not
             "shard_by",
             "max_examples",
             "max_held_out_examples",
@@ -56,8 +61,13 @@ class TextClassificationConfig(DataSource):
     """Column that says whose row it is, such as a patient's id. Rows of one group are all held out, or none of them."""
     format: TableFormat = TableFormat()
     """How the tables were saved, if they leave it open; see `[task.format]`."""
-    max_tokens: Annotated[int, Field(ge=8)] = 256
-    """Cut longer texts after this many tokens. Models also have a limit of their own."""
+    max_tokens: Annotated[int, Field(ge=8)] | None = None
+    """Cut longer texts after this many tokens; by default, after 256, 512 or 1024, whichever first leaves 99 % of the site's
+    texts whole. Models also have a limit of their own."""
+    pooling: Literal["auto", Pooling] = "auto"
+    """What the last layer reads of a text: the `mean` or `max` over its tokens, the `first` or `last` one, or what the
+    `model`'s own classifier in transformers reads. `auto`: what an encoder of sentence-transformers was trained to, and
+    otherwise `model`. All sites need the same."""
     shard_by: Literal["hash", "label", "mostly-label"] = "hash"
     """How texts are split into shards: at random (`hash`), by class (`label`), so that each has only a few classes, or nine
     tenths of them by class (`mostly-label`)."""

@@ -149,6 +149,22 @@ def load_from_hub(
     return loaded
 
 
+def optional_file(name: str, revision: str, file: str) -> Path | None:
+    """A file that not every model has. If the hub is down, a model whose weights are in the cache does without it.
+
+    Raises ConfigError, or MachineError if the hub is down.
+    """
+    if (commit := commit_of(name, revision)) is None:
+        refuse_links(Path(name), [file])
+    elif not _is_known(name, file, commit):
+        try:
+            _fetch("model", name, commit, [file])
+        except MachineError:
+            if not any(_cached(name, weights, commit) for weights in WEIGHTS):
+                raise
+    return file_of(name, commit, file)
+
+
 def file_of(name: str, commit: str | None, file: str) -> Path | None:
     """A file of the model, which `load_from_hub` has been asked for; None if it has none."""
     if commit is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 from torch import nn
@@ -18,3 +19,6 @@ class NetworkModel(nn.Module):
     def has_adapters(self) -> bool:
         """Whether peft has given the network adapters, which are then all that is saved of it."""
         return hasattr(self.network, "peft_config")
+
+    def load_head(self, folder: Path) -> None:
+        """Load what a subclass has saved in `folder` beside the network."""

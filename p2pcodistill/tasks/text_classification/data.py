@@ -18,6 +18,7 @@ from p2pcodistill.data.examples import ExampleSplit, split_examples
 from p2pcodistill.data.labelled_texts import LabelledTexts, RowKeys, read_labelled_texts, read_texts
 from p2pcodistill.data.validation import sample_of_classes, split_validation
 from p2pcodistill.errors import DataError
+from p2pcodistill.tasks.text_classification.reading import length_for
 from p2pcodistill.tasks.tokenized import TokenizedTexts
 from p2pcodistill.teachers.criterion import IGNORED_CLASS
 
@@ -30,9 +31,13 @@ class ClassificationData:
     `shared` are those that all sites know.
     """
 
-    def __init__(self, config: TextClassificationConfig, tokenizer: Any, *, max_tokens: int) -> None:
-        """Read and split the texts, and cut them after `max_tokens`. Raises DataError."""
+    def __init__(
+        self, config: TextClassificationConfig, tokenizer: Any, *, max_tokens: int | None, limit: int
+    ) -> None:
+        """Read and split the texts, and cut them after `max_tokens`, or as their lengths suggest, but at most after the
+        model's `limit`. Raises DataError."""
         train, held_out, self.shared = split_texts(config)
+        self.max_tokens = max_tokens = min(max_tokens or length_for(train.texts, tokenizer), limit)
         self.train_groups, self.held_out_groups = train.groups, held_out.groups
         self.train = TokenizedTexts(train.texts, tokenizer, max_tokens=max_tokens)
         self.held_out = TokenizedTexts(held_out.texts, tokenizer, max_tokens=max_tokens)

@@ -16,16 +16,19 @@ import torch
 from numpy.typing import NDArray
 
 from p2pcodistill.config.tasks import TextClassificationConfig
+from p2pcodistill.config.tasks.text_classification import USUAL_MAX_TOKENS
 from p2pcodistill.data.batches import row_batches
 from p2pcodistill.data.labelled_texts import RowKeys, labelled_rows
 from p2pcodistill.data.tables import open_table, table_files
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.classification import score_classes, score_labels
 from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.tasks.model_folder import read_json
 from p2pcodistill.tasks.pretrained import load_saved_network, load_tokenizer, max_tokens_of
 from p2pcodistill.tasks.saved import Predicted, class_columns, label_columns, with_gaps
 from p2pcodistill.tasks.text_classification.data import targets_of
-from p2pcodistill.tasks.text_classification.task import TextClassifier, classify
+from p2pcodistill.tasks.text_classification.network import HEAD_FILE, PooledClassifier, TextClassifier
+from p2pcodistill.tasks.text_classification.task import classify
 from p2pcodistill.tasks.tokenized import TokenizedTexts
 
 _BATCH_TEXTS = 512
@@ -39,11 +42,24 @@ class SavedTextClassifier:
         """Raises ConfigError, or MachineError if the pretrained model of adapters cannot be fetched."""
         self._config, self._device, self.classes = config, device, config.classes
         self._tokenizer = load_tokenizer(str(folder), "main")
-        self._max_tokens = min(config.max_tokens, max_tokens_of(str(folder), "main", self._tokenizer))
-        network = load_saved_network(
-            folder, "AutoModelForSequenceClassification", config.pretrained, config.revision
+        limit = max_tokens_of(str(folder), "main", self._tokenizer)
+        self._max_tokens = min(config.max_tokens or USUAL_MAX_TOKENS, limit)
+        # Earlier releases wrote no pooling, and had no other.
+        pooling = "model" if config.pooling == "auto" else config.pooling
+        if (pooling == "model") == (folder / HEAD_FILE).exists():
+            raise ConfigError(
+                f"{folder} does not fit task.pooling = {pooling!r}, by its {HEAD_FILE}: copy the whole folder again, "
+                "and do not set that key"
+            )
+        kind = "AutoModelForSequenceClassification" if pooling == "model" else "AutoModel"
+        network = load_saved_network(folder, kind, config.pretrained, config.revision)
+        model = (
+            TextClassifier(network)
+            if pooling == "model"
+            else PooledClassifier(network, pooling, len(config.classes))
         )
-        self._model = TextClassifier(network).to(device).eval()
+        model.load_head(folder)
+        self._model = model.to(device).eval()
         self._num_cut = 0
 
     def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:

@@ -23,7 +23,7 @@ from p2pcodistill.group.device import to_device
 from p2pcodistill.metrics.calibration import calibration_error
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
-from p2pcodistill.tasks.fine_tuning.network_model import NetworkModel
+from p2pcodistill.tasks.model_card import pooled_model_card
 from p2pcodistill.tasks.model_folder import describe_model
 from p2pcodistill.tasks.pretrained import (
     add_adapters,
@@ -36,19 +36,17 @@ from p2pcodistill.tasks.pretrained import (
     tokenizer_digest,
 )
 from p2pcodistill.tasks.text_classification.data import ClassificationData
+from p2pcodistill.tasks.text_classification.network import (
+    HEAD_FILE,
+    POOLING_IN_WORDS,
+    PooledClassifier,
+    TextClassifier,
+)
+from p2pcodistill.tasks.text_classification.reading import Reading, keep_reading, kept_reading, pooling_of
 from p2pcodistill.tasks.tokenized import TokenizedTexts
 
 _EVALUATION_BATCH_SIZE = 64
 _MARKS = ("tokenizer", "classes")
-
-
-class TextClassifier(NetworkModel):
-    """Called as `model(tokens_BT, mask_BT)`; returns logits_BK."""
-
-    def forward(self, tokens_BT: Tensor, mask_BT: Tensor) -> Tensor:
-        """`mask_BT` is 0 for padding."""
-        logits_BK: Tensor = self.network(input_ids=tokens_BT, attention_mask=mask_BT).logits
-        return logits_BK
 
 
 class TextClassificationTask:
@@ -61,9 +59,18 @@ class TextClassificationTask:
         assert isinstance(spec.task, TextClassificationConfig)
         self._config, self._device = spec.task, device
         self._tokenizer = load_tokenizer(spec.task.pretrained, spec.task.revision)
-        max_tokens = max_tokens_of(spec.task.pretrained, spec.task.revision, self._tokenizer)
-        max_tokens = min(spec.task.max_tokens, max_tokens)
-        self._data = ClassificationData(spec.task, self._tokenizer, max_tokens=max_tokens)
+        kept = kept_reading(spec)
+        self._data = ClassificationData(
+            spec.task,
+            self._tokenizer,
+            max_tokens=spec.task.max_tokens or (kept.max_tokens if kept else None),
+            limit=max_tokens_of(spec.task.pretrained, spec.task.revision, self._tokenizer),
+        )
+        max_tokens = self._data.max_tokens
+        self.pooling = kept.pooling if kept and spec.task.pooling == "auto" else pooling_of(spec.task)
+        self._reading = kept or Reading(pooling=self.pooling, max_tokens=max_tokens)
+        if rank == 0:
+            keep_reading(spec, self._reading)
         self.num_examples, self.groups = len(self._data.train), self._data.train_groups
         self.num_held_out, self.held_out_groups = len(self._data.held_out), self._data.held_out_groups
         self.lengths_N, self.labels_N = self._data.train.lengths_N, self._data.train_labels_N
@@ -101,29 +108,44 @@ class TextClassificationTask:
             f"{steps_in_words(spec.training)} read each text {num_read / len(self._data.train):.1f} times"
         )
         base = describe_base(spec.task.pretrained, spec.task.revision)
-        self.description_lines = (*self._data.description, *([passes] if num_read else []), base)
+        pooled = [] if self.pooling == "model" else [f"the last layer reads {POOLING_IN_WORDS[self.pooling]}"]
+        self.description_lines = (*self._data.description, *pooled, *([passes] if num_read else []), base)
 
     def make_model(self, config: TextClassificationConfig | None = None) -> nn.Module:
         """The pretrained model on the task's device. Its new head is initialised from torch's random state; see
         `tasks.base.Task`."""
+        pooling = self.pooling if config is None else self._reading.pooling_of(config)
         config = config or self._config
         network, new = load_network(
             config.pretrained,
             config.revision,
-            "AutoModelForSequenceClassification",
+            "AutoModelForSequenceClassification" if pooling == "model" else "AutoModel",
             id2label=dict(enumerate(config.classes)),
             label2id={name: index for index, name in enumerate(config.classes)},
             **({"problem_type": "multi_label_classification"} if config.multi_label else {}),
         )
         # Causal models look for the last token before it.
         network.config.pad_token_id = self._tokenizer.pad_token_id
-        if config.adapter_rank:
-            network = add_adapters(network, config.adapter_rank, new, "SEQ_CLS")
+        model: TextClassifier | PooledClassifier
+        if pooling == "model":
+            if config.adapter_rank:
+                network = add_adapters(network, config.adapter_rank, new, "SEQ_CLS")
+            model, marked = TextClassifier(network), network
+        else:
+            if network.config.is_encoder_decoder:
+                raise ConfigError(
+                    f"{config.pretrained} has a decoder, and pools in its own way: remove task.pooling"
+                )
+            if config.adapter_rank:
+                network = add_adapters(network, config.adapter_rank, (), "FEATURE_EXTRACTION")
+            model = PooledClassifier(network, pooling, len(config.classes))
+            marked = model.head
+            mark(marked, "pooling", hashlib.sha256(pooling.encode()).hexdigest())
         meaning = {"labels": config.classes} if config.multi_label else config.classes
         classes = hashlib.sha256(json.dumps(meaning).encode()).hexdigest()
         for kind, digest in zip(_MARKS, (tokenizer_digest(self._tokenizer), classes), strict=True):
-            mark(network, kind, digest)
-        return TextClassifier(network).to(self._device).train()
+            mark(marked, kind, digest)
+        return model.to(self._device).train()
 
     def next_batch(self) -> tuple[tuple[Tensor, Tensor], Tensor]:
         """Return ((tokens_BT, mask_BT), labels_B) on the task's device."""
@@ -198,7 +220,25 @@ class TextClassificationTask:
     def save_folder(self, model: nn.Module, folder: Path) -> None:
         """See `tasks.offers.Offers`."""
         save_network(model.network, self._tokenizer, folder, _MARKS)
-        describe_model(folder, self._config)
+        if isinstance(model, PooledClassifier):
+            model.save_head(folder)
+            commit = model.network.base_commit
+            base = self._config.pretrained if commit else None
+            card = pooled_model_card(
+                base,
+                commit,
+                folder,
+                column=self._config.text_column,
+                pooling=POOLING_IN_WORDS[self.pooling],
+                head_file=HEAD_FILE,
+                has_adapters=model.has_adapters,
+            )
+            (folder / "README.md").write_text(card, encoding="utf-8")
+        settled = {
+            "pooling": self.pooling,
+            "max_tokens": self._config.max_tokens or max(8, self._data.max_tokens),
+        }
+        describe_model(folder, self._config.model_copy(update=settled))
 
     def _classify(self, model: nn.Module, indices_N: Tensor) -> Tensor:
         return classify(model, self._data.held_out, indices_N, self._device)

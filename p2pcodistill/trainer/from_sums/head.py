@@ -48,7 +48,7 @@ class HeadStart:
 
     def fit(self, sums: Sums) -> Steps[Head]:
         """Give the model the head that follows from `sums`. Without steps, each stage has a new one."""
-        spec = self._learner.spec
+        spec, pooling = self._learner.spec, getattr(self._learner.task, "pooling", "model")
         return fit_head(
             sums,
             self.layer,
@@ -56,6 +56,7 @@ class HeadStart:
             self._validation,
             is_lasting=spec.training.num_steps > 0,
             balances_classes=spec.task.is_balanced,
+            pooling="" if pooling == "model" else pooling,
         )
 
 

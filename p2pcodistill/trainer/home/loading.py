@@ -27,12 +27,14 @@ def load_weights(learner: Learner, path: Path) -> None:
             learner.offers.load_folder(model, path)
         elif isinstance(model, NetworkModel) and model.has_adapters:
             _load_adapters(model.network, load_file(path / _ADAPTERS))
+            model.load_head(path)
         elif isinstance(model, NetworkModel):
             network = model.network
             saved, missing = load_network(str(path), "main", type(network).__name__)
             if missing:
                 raise KeyError(missing[0])
             _load(network, saved.state_dict(), [name for name, _ in network.named_parameters()])
+            model.load_head(path)
         else:
             raise ConfigError(
                 f"only its task knows how to load {path}: run the site again, which makes the own model"

@@ -1,0 +1,117 @@
+"""How texts are pooled and cut: as the encoder and the data suggest, and in a stored run as before."""
+
+import json
+
+import pandas as pd
+import pytest
+import tiny_models
+import torch
+import transformers
+from peft import AutoPeftModelForFeatureExtraction, AutoPeftModelForSequenceClassification
+from safetensors.torch import load_file
+from tiny_models import CPU, save_encoder, save_sentence_encoder, spec_of, write_rows
+from torch.nn import functional
+
+import p2pcodistill
+from p2pcodistill.errors import ConfigError, RunFolderError
+from p2pcodistill.runfolder import require_same_run
+from p2pcodistill.tasks.text_classification.reading import READING_FILE, length_for
+from p2pcodistill.trainer.home.loading import load_weights
+from p2pcodistill.trainer.learner import Learner
+from p2pcodistill.trainer.loop import Training
+
+ROWS = [{"text": f"{'ab'[row % 2] * (2 + row % 7)} {row}", "label": "xy"[row % 2]} for row in range(64)]
+
+
+def spec_for(folder, encoder, **keys):
+    task = {"name": "text-classification", "pretrained": str(encoder), "classes": ["x", "y"], **keys}
+    spec = spec_of(task | {"data": [str(write_rows(folder / "rows.jsonl", ROWS))]}, folder / "run")
+    spec.training_folder.mkdir(parents=True)
+    return spec.model_copy(update={"training": spec.training.model_copy(update={"num_steps": 3})})
+
+
+@pytest.mark.parametrize("adapter_rank", [0, 2])
+def test_the_saved_folder_pools_as_declared_and_loads_as_its_card_says(tmp_path, adapter_rank):
+    spec = spec_for(tmp_path, save_sentence_encoder(tmp_path / "base"), adapter_rank=adapter_rank)
+    training, folder = Training(spec, CPU, None), tmp_path / "run" / "model"
+    training.run()
+    assert all(own.grad is not None for own in training.model.parameters() if own.requires_grad)
+    texts = [row["text"] for row in ROWS[:7]]
+    predicted_NK = tiny_models.run_card(folder)["model"].predict_proba(pd.DataFrame({"text": texts}))
+
+    encoder = (
+        (AutoPeftModelForFeatureExtraction if adapter_rank else transformers.AutoModel)
+        .from_pretrained(folder)
+        .eval()
+    )
+    tokenizer, head = (
+        transformers.AutoTokenizer.from_pretrained(folder),
+        load_file(folder / "head.safetensors"),
+    )
+    with torch.no_grad():
+        means_ND = torch.cat([encoder(**tokenizer(text, return_tensors="pt"))[0].mean(1) for text in texts])
+        tokens = tokenizer(texts, padding=True, return_tensors="pt")
+        trained_NK = training.model.eval()(tokens["input_ids"], tokens["attention_mask"]).softmax(1)
+    expected_NK = functional.linear(functional.normalize(means_ND), **head).softmax(1)
+    torch.testing.assert_close(torch.from_numpy(predicted_NK).float(), expected_NK, atol=1e-4, rtol=0)
+    torch.testing.assert_close(trained_NK, expected_NK, atol=1e-4, rtol=0)
+
+    again = Learner(spec, CPU)
+    load_weights(again, folder)
+    assert again.evaluate(again.model) == training.evaluate(training.model)
+    if adapter_rank:  # which would predict something else
+        with pytest.raises(ValueError, match="FeatureExtraction"):
+            AutoPeftModelForSequenceClassification.from_pretrained(folder)
+    (folder / "head.safetensors").write_bytes(b"half")
+    with pytest.raises(ConfigError, match=r"head\.safetensors"):
+        p2pcodistill.load_model(folder)
+
+
+@pytest.mark.parametrize(
+    ("declared", "pooling"),
+    [
+        ({"pooling_mode_cls_token": True}, "first"),
+        ({"pooling_mode": "lasttoken"}, "last"),
+        ({"pooling_mode": ["max"]}, "max"),
+        ({"pooling_mode_cls_token": True, "pooling_mode_max_tokens": True}, "model"),
+    ],
+)
+def test_other_poolings_do_not_depend_on_padding(tmp_path, declared, pooling):
+    learner = Learner(spec_for(tmp_path, save_sentence_encoder(tmp_path / "base", **declared)), CPU)
+    assert learner.task.pooling == pooling
+    model, rows_B = learner.model.eval(), torch.arange(8)
+    alone = [model(*learner.task.read_batch(row_1)[0]) for row_1 in rows_B[:, None]]
+    torch.testing.assert_close(model(*learner.task.read_batch(rows_B)[0]), torch.cat(alone))
+
+
+def test_a_run_of_an_earlier_release_keeps_its_pooling_and_its_length(tmp_path):
+    spec = spec_for(tmp_path, save_sentence_encoder(tmp_path / "base"))
+    earlier = spec.model_copy(update={"task": spec.task.model_copy(update={"pooling": "model"})})
+    Training(earlier, CPU, None).run()
+    (spec.training_folder / READING_FILE).unlink()
+    resumed = Training(spec, CPU, None)
+    assert (resumed.num_steps, resumed.learner.task.pooling) == (3, "model")
+    assert json.loads((spec.training_folder / READING_FILE).read_text())["max_tokens"] == 256
+
+    def require(stored):
+        (tmp_path / "config.json").write_text(json.dumps({"task": {"max_tokens": stored}}))
+        require_same_run(tmp_path, {"task": {"max_tokens": None}}, defaults={}, may_change=())
+
+    require(256)
+    with pytest.raises(RunFolderError, match="max_tokens"):
+        require(24)
+
+
+def test_the_record_of_a_run_holds_whatever_the_encoder_declares(tmp_path):
+    spec = spec_for(tmp_path, save_encoder(tmp_path / "base"))
+    (spec.training_folder / READING_FILE).write_text(
+        '{"pooling": "mean", "max_tokens": 8, "asks_encoders": true}'
+    )
+    task = Learner(spec, CPU).task
+    assert (task.pooling, int(task.lengths_N.max())) == ("mean", 8)
+
+
+@pytest.mark.parametrize(("num_long", "words", "length"), [(1, 900, 256), (9, 300, 512), (9, 5000, 1024)])
+def test_the_length_leaves_nearly_all_texts_whole(tmp_path, num_long, words, length):
+    tokenizer = transformers.AutoTokenizer.from_pretrained(save_encoder(tmp_path))
+    assert length_for(["a b"] * 200 + ["a " * words] * num_long, tokenizer) == length
