@@ -402,6 +402,22 @@ class ExchangeSpec(StrictModel):
     former: FormerMembers = FormerMembers()
 
 
+class Place(StrictModel):
+    """Which of the members that train a site is. Sites with the same corpus divide it by this."""
+
+    index: NonNegativeInt = 0
+    num_members: PositiveInt = 1
+    seed: NonNegativeInt = 0
+    """The run's seed for the order of examples. Unlike that of a site's training, it is the same at all members."""
+
+    @classmethod
+    def of(cls, config: NodeConfig) -> Place:
+        """The place of the site with this file."""
+        members, training = config.training_members, config.training
+        seed = training.seed if training.order_seed is None else training.order_seed
+        return cls(index=members.index(config.name), num_members=len(members), seed=seed)
+
+
 class GroupSpec(ExchangeSpec):
     """What a node tells the ranks that it launches: a JSON file whose path is in the variable `P2PCODISTILL_GROUP`."""
 
@@ -423,6 +439,7 @@ class GroupSpec(ExchangeSpec):
     teacher_tasks: dict[str, TaskConfig] = Field(default_factory=dict)
     """The tasks of teachers whose model is another one, by their names."""
     privacy: PrivacySpec | None = None
+    place: Place = Place()
     trains_baseline: bool = False
     attempt: NonNegativeInt = 0
     """How often training has begun again at this site. Training checkpoints of an earlier attempt are of no use."""

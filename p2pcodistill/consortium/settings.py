@@ -23,7 +23,7 @@ SUPPLIED = "supplied_by_each_site"
 """The key that lists the keys of `[task]` for which each site needs its own copy of a file, such as `pretrained`."""
 _OF_THE_RUN = ("run", "topology", "last_day", SUPPLIED, *TABLES)
 _OF_THE_LIST = ("peers", "members", "relays", "former_keys")
-_FILES_OF_THE_MODEL = ("pretrained", "architecture", "vocabulary", "chat_template")
+_FILES_OF_THE_MODEL = ("pretrained", "architecture", "vocabulary", "tokenizer", "chat_template")
 """Keys of `[task]` that decide the model, and may name a file or folder."""
 _OWN = {
     "training": {
@@ -155,16 +155,18 @@ def merge_settings(
             raise ConfigError(
                 f"{source}: each site needs its own copy for task.{key}: get it from the lead, and set that"
             )
+    for key in ("pretrained", "tokenizer"):
+        name = settings.get("task", {}).get(key)
+        if (
+            name is not None
+            and key not in own_task
+            and ((base_folder / name).exists() or Path(name).exists())
+        ):
+            raise ConfigError(
+                f"{run_source} names the model {name!r} on the hub, but here that is also a path, which a run's file may "
+                f"not choose: move it away, or set task.{key} at this site if it is a copy of that model"
+            )
     name = settings.get("task", {}).get("pretrained")
-    if (
-        name is not None
-        and "pretrained" not in own_task
-        and ((base_folder / name).exists() or Path(name).exists())
-    ):
-        raise ConfigError(
-            f"{run_source} names the model {name!r} on the hub, but here that is also a path, which a run's file may not "
-            "choose: move it away, or set task.pretrained at this site if it is a copy of that model"
-        )
     other = own_task.get("pretrained", name)
     is_other_on_hub = isinstance(other, str) and other != name and not (base_folder / other).is_dir()
     if (

@@ -31,6 +31,12 @@ _FRAME = re.compile(
     r'|"[^"\n]*"\s*:\s*\[(?:[^\[\]{},]*,){10})'
 )
 _MIN_OBJECT_LINES = 2
+_TEXT_RATIO = 3
+"""By how much packing shrinks text."""
+_NOTE_NAME = re.compile(
+    r"(readme|licen[cs]e|copying|notice|citation|changelog|checksums?|(md5|sha\d+)sums?)([-_.][^.]*)?(\.\w+)?"
+    r"|.*\.(ya?ml|md5|sha\d+)"
+)
 
 IS_TABLE = "rows of a table; list tables alone to use"
 NOT_UTF8 = "not UTF-8; save as UTF-8 to use"
@@ -74,6 +80,13 @@ def holds_rows(path: Path, format: TableFormat | None = None, *, is_named: bool 
     return is_table(path) if is_named else is_export(path)
 
 
+def is_note(path: Path) -> bool:
+    """Whether a file in a folder of data only describes the data: a README, a licence, checksums or settings."""
+    if path.suffix.lower() == ".json":
+        return why_not_text(path) is None
+    return _NOTE_NAME.fullmatch(path.name.lower()) is not None and not is_table(path)
+
+
 def _has_objects(text: str, *, is_cut: bool) -> bool:
     """Whether text is JSON with an object for each row, instead of, for example, settings."""
     if not text.lstrip().startswith(("{", "[")):
@@ -110,6 +123,14 @@ def text_size(path: Path) -> int:
     """About how many bytes of text a file has, without reading them. Raises DataError if it cannot be read."""
     try:
         num_bytes = path.stat().st_size
+        if path.suffix.lower() in (".zst", ".zstd"):  # which need not state their size
+            with opened(path) as content:
+                num_read_bytes = len(content.read(_PIECE_BYTES))
+            return (
+                num_read_bytes
+                if num_read_bytes < _PIECE_BYTES
+                else max(num_read_bytes, _TEXT_RATIO * num_bytes)
+            )
         if path.suffix.lower() != ".gz" or num_bytes < 4:
             return num_bytes
         with path.open("rb") as file:  # a gzip file ends with the size of what was packed last

@@ -1,5 +1,5 @@
 """Opens tables as people and spreadsheets save them: CSV and its relatives, JSON, JSON Lines, Parquet, Feather, Excel
-workbooks, files of SPSS, Stata, SAS and R, and `hf:` data sets; also gzipped, or alone in a ZIP archive.
+workbooks, files of SPSS, Stata, SAS and R, and `hf:` data sets; also packed with gzip or zstd, or alone in a ZIP file.
 
     table = open_table(path, config.format, wanted={"task.label_column": "label"})
     for row, (label,) in table.rows(["label"]):
@@ -28,7 +28,7 @@ from p2pcodistill.data.formats.records import has_columns
 from p2pcodistill.data.formats.statistical import READERS, StatisticalTable
 from p2pcodistill.data.formats.workbook import open_workbook
 from p2pcodistill.data.hub import HubSource
-from p2pcodistill.data.unpacking import content_name, opened_table
+from p2pcodistill.data.unpacking import content_name, opened_table, unpacked_name
 from p2pcodistill.errors import DataError
 
 __all__ = ["MAYBE_DELIMITED", "Table", "is_export", "is_table", "open_table", "suffix_of", "table_files"]
@@ -120,8 +120,8 @@ def is_export(path: Path) -> bool:
 
 
 def suffix_of(path: Path) -> str:
-    """The ending of a file's name in lower case, apart from `.gz`."""
-    return Path(path.name.lower().removesuffix(".gz")).suffix
+    """The ending of a file's name in lower case, apart from `.gz` or `.zst`."""
+    return Path(unpacked_name(path.name.lower())).suffix
 
 
 def table_files(paths: Iterable[Path]) -> list[Path]:

@@ -1,9 +1,11 @@
-"""Opens files of data, which may be gzipped, whatever they are called, or the only table in a ZIP archive."""
+"""Opens files of data, which may be packed with gzip or zstd under any name, or be the only table in a ZIP archive."""
 
 from __future__ import annotations
 
 import gzip
 import io
+import re
+import sys
 import zipfile
 import zlib
 from collections.abc import Iterator
@@ -14,11 +16,18 @@ from typing import Any, TypeAlias
 from p2pcodistill.data.folders import unreadable
 from p2pcodistill.errors import DataError
 
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
 MAX_PACKING_RATIO = 250
 """Text shrinks to a third, and tables to a tenth. What shrinks more than this was made to fill the memory."""
 ANY_RATIO_BYTES = 32 << 20
 """Up to this size, the ratio does not matter."""
+PACKED_SUFFIXES = (".gz", ".zst", ".zstd")
 _GZIP_MAGIC = b"\x1f\x8b"
+_ZSTD_MAGIC = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")  # pzstd begins with a skippable frame
 _PIECE_BYTES = 1 << 16
 _NOTES = ("readme", "license", "licence")
 
@@ -27,20 +36,34 @@ Content: TypeAlias = "io.BufferedReader[Any]"
 
 @contextmanager
 def opened(path: Path) -> Iterator[Content]:
-    """Open the content of a file, unpacked if it is gzipped. Raises DataError for errors while it is read, too."""
+    """Open the content of a file, unpacked if it is gzip or zstd. Raises DataError for errors while it is read, too."""
+    is_gzip = True
     try:
         with path.open("rb") as file:
-            if file.peek(len(_GZIP_MAGIC))[: len(_GZIP_MAGIC)] != _GZIP_MAGIC:
+            start = file.peek(4)
+            is_gzip = _ZSTD_MAGIC.match(start) is None
+            if is_gzip and not start.startswith(_GZIP_MAGIC):
                 yield file
                 return
-            _Gunzipped(file, path).try_start()
+            _Unpacked(file, path, is_gzip=is_gzip).try_start()
             file.seek(0)
-            with io.BufferedReader(_Gunzipped(file, path), _PIECE_BYTES) as unzipped:
-                yield unzipped
+            with io.BufferedReader(_Unpacked(file, path, is_gzip=is_gzip), _PIECE_BYTES) as unpacked:
+                yield unpacked
     except (EOFError, zlib.error, gzip.BadGzipFile):
-        raise DataError(f"{path} is a damaged gzip file: download it again") from None
+        raise DataError(
+            f"{path} is a damaged {'gzip' if is_gzip else 'zstd'} file: download it again"
+        ) from None
+    except zstd.ZstdError as error:
+        raise DataError(
+            f"{path} cannot be unpacked ({error}): download it again, or unpack it if it was made with zstd --long"
+        ) from None
     except OSError as error:
         raise unreadable(error, path) from None
+
+
+def unpacked_name(name: str) -> str:
+    """The name of a file without the ending that gzip or zstd has added."""
+    return next((name.removesuffix(suffix) for suffix in PACKED_SUFFIXES if name.endswith(suffix)), name)
 
 
 def require_usual_ratio(num_bytes: int, num_packed_bytes: int, path: Path) -> None:
@@ -52,12 +75,12 @@ def require_usual_ratio(num_bytes: int, num_packed_bytes: int, path: Path) -> No
         )
 
 
-class _Gunzipped(io.RawIOBase):
-    """The content of a gzip file, for as long as it has a usual ratio to what was read of the file."""
+class _Unpacked(io.RawIOBase):
+    """The content of a gzip or zstd file, for as long as it has a usual ratio to what was read of the file."""
 
-    def __init__(self, file: io.BufferedReader, path: Path) -> None:
+    def __init__(self, file: io.BufferedReader, path: Path, *, is_gzip: bool) -> None:
         self._file, self._path = file, path
-        self._content = gzip.GzipFile(fileobj=file)
+        self._content = gzip.GzipFile(fileobj=file) if is_gzip else zstd.ZstdFile(file)
         self._num_bytes = 0
 
     def readable(self) -> bool:
@@ -79,7 +102,7 @@ class _Gunzipped(io.RawIOBase):
 def content_name(path: Path) -> str:
     """The name of what `opened_table` reads, in lower case. Raises DataError like it."""
     if path.suffix.lower() != ".zip":
-        return path.name.lower().removesuffix(".gz")
+        return unpacked_name(path.name.lower())
     with _archive(path) as archive:
         return _only_member(archive, path).filename.lower()
 

@@ -42,7 +42,7 @@ def _content_of(value: Any) -> Any:
     path = Path(value)
     if path.is_file():
         return hashlib.sha256(path.read_bytes()).hexdigest()
-    files = sorted([*path.glob("config.json"), *path.glob("*.safetensors")])
+    files = sorted([*path.glob("config.json"), *path.glob("*.safetensors")]) or [*path.glob("tokenizer.json")]
     return [*map(_ends_of, files)] or path.name
 
 

@@ -17,6 +17,7 @@ from p2pcodistill.config.site import (
     GroupSpec,
     NodeConfig,
     PeerConfig,
+    Place,
     TrainingConfig,
     identity_file_of,
     run_folder_of,
@@ -324,5 +325,6 @@ class SitePlan:
             training=config.training.of_site(config.name, starts_alike=config.starts_alike),
             teacher_tasks=self.teacher_tasks,
             privacy=self.privacy,
+            place=Place() if config.only_relays else Place.of(config),
             trains_baseline=config.trains_baseline,
         )

@@ -109,7 +109,7 @@ def loss_unit_of_task(task: TaskConfig, *, has_pieces: bool = False) -> str:
         return (
             "as logged" if isinstance(task, CustomTaskConfig) else SQUARED_ERROR if is_squared else LOG_LOSS
         )
-    return "nats/token" if has_pieces or task.vocabulary is not None else "nats/byte"
+    return "nats/token" if has_pieces or task.vocabulary or task.tokenizer else "nats/byte"
 
 
 def digest_of(*contents: bytes) -> str:

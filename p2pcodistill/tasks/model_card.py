@@ -1,4 +1,4 @@
-"""What the folder of a fine-tuned model tells about itself: its base, and the lines that load it.
+"""What the folder of a trained model tells about itself: its base, and the lines that load it.
 
 The card is made to be passed on, so it names no path of the site.
 """
@@ -53,13 +53,15 @@ def name_in_card(folder: Path) -> str:
     return own if folder.stem == own else "model"
 
 
-def model_card(task: str, base: str | None, commit: str | None, folder: Path, *, has_adapters: bool) -> str:
+def model_card(
+    task: str, base: str | None, commit: str | None, folder: Path, *, has_adapters: bool, is_new: bool = False
+) -> str:
     """The text of the `README.md` in the `folder` of a model of the task named `task`. `base` is the name of the
-    pretrained model on the hub; None if it came from a folder."""
+    pretrained model on the hub; None if it came from a folder, or if the model `is_new`."""
     usage = _USAGES[task]
     library = "peft" if has_adapters else "transformers"
     code = [*_loading(usage, name_in_card(folder), has_adapters), f"print({usage.verb}({usage.call}))"]
-    return _card(library, usage.pipeline, base, commit, code, has_adapters)
+    return _card(library, usage.pipeline, base, commit, code, has_adapters, is_new=is_new)
 
 
 def pooled_model_card(
@@ -89,10 +91,19 @@ def pooled_model_card(
 
 
 def _card(
-    library: str, pipeline: str, base: str | None, commit: str | None, code: list[str], has_adapters: bool
+    library: str,
+    pipeline: str,
+    base: str | None,
+    commit: str | None,
+    code: list[str],
+    has_adapters: bool,
+    *,
+    is_new: bool = False,
 ) -> str:
     facts = {"library_name": library, "pipeline_tag": pipeline}
-    origin = "a model in a local folder"
+    title, origin = "A fine-tuned model", "a model in a local folder"
+    if is_new:
+        title, origin = "A pre-trained model", "random weights"
     if base is not None:
         facts["base_model"] = base
         origin = f"`{base}`" + (f", commit `{commit}`" if commit else "")
@@ -101,7 +112,7 @@ def _card(
     header = "\n".join(f"{key}: {json.dumps(value)}" for key, value in facts.items())
     lines = "\n".join(code)
     return (
-        f"---\n{header}\n---\n\n# A fine-tuned model\n\nTrained by p2pcodistill, from {origin}. "
+        f"---\n{header}\n---\n\n# {title}\n\nTrained by p2pcodistill, from {origin}. "
         f"To use it:\n\n```python\n{lines}\n```\n"
     )
 

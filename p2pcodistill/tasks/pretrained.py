@@ -20,7 +20,7 @@ from torch import nn
 
 from p2pcodistill.data.hub import first_line
 from p2pcodistill.errors import ConfigError, UserError
-from p2pcodistill.tasks.confinement import stale_paths
+from p2pcodistill.tasks.confinement import CONFIG, stale_paths
 from p2pcodistill.tasks.fine_tuning.hub import (
     WEIGHTS,
     MissingFileError,
@@ -44,7 +44,20 @@ _ADAPTERS = "adapter_model.safetensors"
 
 
 def load_tokenizer(name: str, revision: str, **options: Any) -> Any:
-    """The tokenizer of the model `name`. Raises ConfigError, or MachineError if the hub cannot be reached."""
+    """The tokenizer of the model `name`, with a token for padding. Raises ConfigError, or MachineError if the hub cannot be
+    reached."""
+    tokenizer = read_tokenizer(name, revision, **options)
+    if tokenizer.pad_token_id is None:
+        if tokenizer.eos_token_id is None:
+            raise ConfigError(
+                f"the tokenizer of {name} has neither a padding token nor one for the end: choose another model"
+            )
+        tokenizer.pad_token = tokenizer.eos_token
+    return tokenizer
+
+
+def read_tokenizer(name: str, revision: str, *, needed: str = CONFIG, **options: Any) -> Any:
+    """The tokenizer `name` as it was saved. On the hub, it must have the file `needed`. Raises like `load_tokenizer`."""
     auto = import_transformers().AutoTokenizer
 
     def load(commit: str | None) -> Any:
@@ -56,14 +69,7 @@ def load_tokenizer(name: str, revision: str, **options: Any) -> Any:
             raise MissingFileError(f"{name} has no tokenizer: copy all its files, or choose another model")
         return tokenizer
 
-    tokenizer = load_from_hub("tokenizer", name, revision, _TOKENIZER_FILES, load)
-    if tokenizer.pad_token_id is None:
-        if tokenizer.eos_token_id is None:
-            raise ConfigError(
-                f"the tokenizer of {name} has neither a padding token nor one for the end: choose another model"
-            )
-        tokenizer.pad_token = tokenizer.eos_token
-    return tokenizer
+    return load_from_hub("tokenizer", name, revision, _TOKENIZER_FILES, load, needed=needed)
 
 
 def tokenizer_digest(tokenizer: Any) -> str:
@@ -214,12 +220,18 @@ def mark_classes(model: nn.Module, classes: Sequence[str]) -> None:
 
 
 def save_network(
-    network: Any, tokenizer: Any, folder: Path, marks: Iterable[str], task: str | None = None
+    network: Any,
+    tokenizer: Any,
+    folder: Path,
+    marks: Iterable[str],
+    task: str | None = None,
+    *,
+    is_new: bool = False,
 ) -> None:
     """Write a model that `from_pretrained` loads: with its tokenizer or image processor, as PEFT's adapters if it has any.
 
     `marks` are the kinds of digests that `mark` has added, which are left out. `task` names the task, if the model's
-    class does not tell it.
+    class does not tell it. A model that `is_new` was trained from scratch.
     """
     kinds = tuple(f"{kind}_" for kind in marks)
     state = {
@@ -239,7 +251,9 @@ def save_network(
     is_classifier = type(base).__name__.endswith("ForSequenceClassification")
     task = task or ("text-classification" if is_classifier else "language-model")
     commit = getattr(base, "base_commit", None)
-    card = model_card(task, commit and base.name_or_path, commit, folder, has_adapters=has_adapters)
+    card = model_card(
+        task, commit and base.name_or_path, commit, folder, has_adapters=has_adapters, is_new=is_new
+    )
     (folder / _MODEL_CARD).write_text(card, encoding="utf-8")
 
 

@@ -61,6 +61,10 @@ class Ending:
         if finished is not None:
             keep_logit_shift(learner.spec, finished.digest, self._codistiller.logit_shift)
             describe_global_model(folder_of(self._path), finished)
+            if (
+                self._path.is_file() and folder_of(self._path) != self._path.parent
+            ):  # the model is saved as both
+                describe_global_model(self._path.parent, finished)
 
     def save_head(self, model: nn.Module, head: Head) -> None:
         """Write the `model` of a run without steps; of a global model, also who stands behind its `head`."""

@@ -6,7 +6,7 @@ import json
 import os
 from pathlib import Path
 
-from p2pcodistill.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, GroupSpec, NodeConfig
+from p2pcodistill.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, GroupSpec, NodeConfig, Place
 from p2pcodistill.config.strict import defaults_of
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.files.atomic import write_durably
@@ -49,6 +49,7 @@ def prepare_job(config: NodeConfig, base_folder: Path, folder: Path) -> GroupSpe
         group=config.group,
         task=config.task.located_in(base_folder).of_member(members.index(config.name), len(members)),
         training=config.training.of_site(config.name, starts_alike=config.starts_alike),
+        place=Place.of(config),
     )
 
 

@@ -30,9 +30,10 @@ def require_writable(schema: Schema) -> None:
 
 def save_model(model: nn.Module, path: Path, save_folder: SaveFolder | None) -> None:
     """Write `model` to `path`, a safetensors file. With `save_folder`, it becomes a folder of the same name, without the
-    suffix."""
-    if save_folder is None:
+    suffix; a model that `keeps_weights_file` becomes both."""
+    if save_folder is None or getattr(model, "keeps_weights_file", False):
         save_model_file(model, path)
+    if save_folder is None:
         return
     folder = path.with_suffix("")
     partial = folder.with_name(f"{folder.name}.part")

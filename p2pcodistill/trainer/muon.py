@@ -54,5 +54,5 @@ class MuonWithAdamW(torch.optim.Optimizer):
         self._adam.param_groups = [group for group in self.param_groups if _IS_MUON not in group]
         for optimizer in (self._muon, self._adam):
             optimizer.state = self.state
-            optimizer.step()
+            optimizer.step()  # type: ignore[no-untyped-call]
         return loss

@@ -25,6 +25,7 @@ class LanguageModelConfig(DataSource):
             "text_column",
             "group_column",
             "format",
+            "token_dtype",
             "unlabelled",
             "unlabelled_batch_size",
             "max_data_bytes",
@@ -50,8 +51,12 @@ class LanguageModelConfig(DataSource):
     """Rank of the adapters (LoRA) that are trained beside the weights of `pretrained`; 0: train all weights."""
     vocabulary: Path | None = None
     """A file of word pieces, the same at all sites (see `p2pcodistill vocabulary`); none: predict bytes."""
+    tokenizer: str | None = None
+    """For a new model, in place of `vocabulary`: a Hugging Face tokenizer, by its name on the hub or as a folder."""
+    token_dtype: Literal["uint8", "uint16", "uint32", "int32", "int64"] | None = None
+    """The type of the token ids in `.bin` files without a header or an index; none: the type that their content shows."""
     text_column: str = "text"
-    """Column with the text in `hf:` data sets, and in tables."""
+    """Column with the text in `hf:` data sets, and in tables; in Parquet files, it may hold token ids."""
     group_column: str | None = None
     """Column that says whose row it is, such as a patient's id. Rows of one group are all held out, or none of them."""
     format: TableFormat = TableFormat()
@@ -63,7 +68,7 @@ class LanguageModelConfig(DataSource):
     max_data_bytes: PositiveInt | None = None
     """Train on at most this much text."""
     max_held_out_bytes: PositiveInt = 32_768
-    """Evaluate on at most this much text."""
+    """Evaluate on at most this much text, or on this many token ids."""
     embedding_size: PositiveInt = 64
     """Width of the LSTMs' token embeddings; those of a transformer have `hidden_size`."""
     hidden_size: PositiveInt = 256
@@ -94,7 +99,7 @@ class LanguageModelConfig(DataSource):
     @property
     def has_documents(self) -> bool:
         """Whether a token marks the end of a document. Bytes have none."""
-        return self.pretrained is not None or self.vocabulary is not None
+        return any(key is not None for key in (self.pretrained, self.vocabulary, self.tokenizer))
 
     @property
     def starts_alike(self) -> bool:
@@ -136,6 +141,8 @@ class LanguageModelConfig(DataSource):
             raise ConfigError(
                 f"architecture is for model = 'hugging-face', not {self.model!r}: remove it, or change model"
             )
+        if self.tokenizer is not None and self.vocabulary is not None:
+            raise ConfigError("tokenizer and vocabulary both say what the tokens are: remove one of them")
         if self.architecture_options and self.architecture is None:
             raise ConfigError("architecture_options need architecture: set it, or remove them")
         if self.model == "transformer" and self.hidden_size % self.num_heads:
@@ -153,6 +160,8 @@ class LanguageModelConfig(DataSource):
             located["vocabulary"] = entry_in(base_folder, self.vocabulary)
         if self.architecture is not None and self.architecture.endswith(".json"):
             located["architecture"] = str(entry_in(base_folder, Path(self.architecture)))
+        if self.tokenizer is not None:
+            located["tokenizer"] = model_in(base_folder, self.tokenizer)
         if self.pretrained is not None:
             located["pretrained"] = model_in(base_folder, self.pretrained)
         return super().located_in(base_folder).model_copy(update=located)
@@ -160,7 +169,7 @@ class LanguageModelConfig(DataSource):
 
 _OF_NEW_MODELS = frozenset(
     {
-        *("model", "architecture", "architecture_options", "vocabulary"),
+        *("model", "architecture", "architecture_options", "vocabulary", "tokenizer"),
         *("embedding_size", "hidden_size", "num_layers", "num_heads"),
     }
 )

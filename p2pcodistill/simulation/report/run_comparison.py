@@ -19,7 +19,14 @@ from p2pcodistill.simulation.report.comparison import ArmRow, Comparison, compar
 
 _NOT_OF_MODEL = (
     *("task.data", "task.held_out", "task.shards", "task.num_shards", "task.shard_by", "task.max_"),
-    *("task.vocabulary", "task.text_column", "task.group_column", "task.format", "task.unlabelled"),
+    *(
+        "task.vocabulary",
+        "task.tokenizer",
+        "task.text_column",
+        "task.group_column",
+        "task.format",
+        "task.unlabelled",
+    ),
     *("task.num_generated_examples", "task.generator_seed", "task.malformed_rows"),
     *("task.label_column", "task.crop_padding", "task.flip"),
 )

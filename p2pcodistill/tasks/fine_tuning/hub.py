@@ -53,9 +53,9 @@ def import_transformers() -> Any:
     return transformers
 
 
-def commit_of(name: str, revision: str) -> str | None:
+def commit_of(name: str, revision: str, file: str = CONFIG) -> str | None:
     """The commit that `revision` of the model `name` is now; None for a folder. If the hub cannot be asked, it is the one in
-    the cache. Raises ConfigError, or MachineError if the hub is down."""
+    the cache. `file` is one that the model must have. Raises ConfigError, or MachineError if the hub is down."""
     if Path(name).is_dir():
         return None
     if Path(name).is_file():  # which the library would read in place of the hub's model
@@ -66,7 +66,7 @@ def commit_of(name: str, revision: str) -> str | None:
         raise ConfigError(f"the revision {revision!r} of {name} is a path: name a branch, a tag or a commit")
     require_library("huggingface_hub")
     try:
-        commit = _download(name, CONFIG, revision).parent.name
+        commit = _download(name, file, revision).parent.name
     except Exception as error:  # the library passes on errors of everything that it uses
         raise _explained(error, "model", name, revision) from None
     if _COMMIT.fullmatch(revision) and commit != revision:
@@ -103,14 +103,21 @@ def kept_commit(name: str, revision: str, folder: Path, *, may_write: bool) -> s
 
 
 def load_from_hub(
-    what: str, name: str, revision: str, files: Sequence[str], load: Callable[[str | None], _Loaded]
+    what: str,
+    name: str,
+    revision: str,
+    files: Sequence[str],
+    load: Callable[[str | None], _Loaded],
+    *,
+    needed: str = CONFIG,
 ) -> _Loaded:
     """Call `load` with the commit of `revision`, once those of `files` that exist are in the cache, and name nothing
     outside of the model.
 
-    `what` names the result in messages. Raises ConfigError, or MachineError if the hub is down.
+    `what` names the result in messages, and `needed` a file that must exist. Raises ConfigError, or MachineError if the
+    hub is down.
     """
-    commit = commit_of(name, revision)
+    commit = commit_of(name, revision, needed)
     # Weights are fetched last. A cache with them and some of the files has been loaded from before, and needs no network.
     is_fetched = commit is None or not all(
         any(_cached(name, file, commit) for file in part) for part in (WEIGHTS, files)

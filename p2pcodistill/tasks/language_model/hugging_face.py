@@ -28,6 +28,9 @@ _MAX_CONFIG_BYTES = 1 << 20
 class HuggingFaceModel(NetworkModel):
     """Called as `model(tokens_BT, state)`, like a recurrent model, but the state is always None."""
 
+    keeps_weights_file = False
+    """Whether the file of its weights is written beside its folder; see `trainer.model_file.save_model`."""
+
     def forward(self, tokens_BT: Tensor, state: None = None) -> tuple[Tensor, None]:
         """Return (logits_BTV, None). Each token is predicted from those before it in the window."""
         logits_BTV: Tensor = self.network(input_ids=tokens_BT, use_cache=False).logits
@@ -83,7 +86,9 @@ def make_hugging_face_model(config: LanguageModelConfig, num_tokens: int) -> Hug
             f"the architecture {architecture!r} is not causal, so it sees the tokens that it should predict: choose "
             "another, or make it causal in task.architecture_options (for many, is_decoder = true)"
         )
-    return HuggingFaceModel(network.float())
+    model = HuggingFaceModel(network.float())
+    model.keeps_weights_file = True  # programs written for 0.2.0 read it
+    return model
 
 
 @torch.no_grad()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,12 +12,14 @@ from torch import nn
 from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.tasks.language_model.hugging_face import HuggingFaceModel
+from p2pcodistill.tasks.language_model.vocabulary import Vocabulary, load_vocabulary
 from p2pcodistill.tasks.model_folder import describe_model
 from p2pcodistill.tasks.pretrained import (
     load_causal_network,
     load_tokenizer,
     mark,
     max_tokens_of,
+    read_tokenizer,
     save_network,
     tokenizer_digest,
 )
@@ -28,7 +30,7 @@ _MAX_CHARS = 1 << 16
 
 
 class PretrainedVocabulary:
-    """The tokens of a pretrained model; a `tasks.language_model.vocabulary.Vocabulary`. Its end-of-text token follows
+    """The tokens of a Hugging Face tokenizer; a `tasks.language_model.vocabulary.Vocabulary`. Its end-of-text token follows
     each document."""
 
     def __init__(self, tokenizer: Any) -> None:
@@ -48,6 +50,10 @@ class PretrainedVocabulary:
                 tokens.append(end)
         return tokens
 
+    def count_bytes(self, tokens: Sequence[int]) -> int:
+        """See `tasks.language_model.vocabulary.Vocabulary`."""
+        return len(self.tokenizer.decode(tokens, skip_special_tokens=True).encode())
+
 
 def _parts_of(text: str) -> list[str]:
     parts, start = [], 0
@@ -57,6 +63,21 @@ def _parts_of(text: str) -> list[str]:
         parts.append(text[start:end])
         start = end
     return [*parts, text[start:]]
+
+
+def vocabulary_of(config: LanguageModelConfig) -> Vocabulary:
+    """The tokens that `config` names, by whichever key. Raises UserError."""
+    if config.pretrained is not None:
+        return load_pretrained_vocabulary(config)
+    if config.tokenizer is None:
+        return load_vocabulary(config.vocabulary)
+    if Path(config.tokenizer).is_file() or config.tokenizer.endswith(".json"):
+        raise ConfigError(f"task.tokenizer names the file {config.tokenizer}: name the tokenizer's folder")
+    try:
+        # A tokenizer on the hub need not come with a model.
+        return PretrainedVocabulary(read_tokenizer(config.tokenizer, "main", needed="tokenizer_config.json"))
+    except ConfigError as error:
+        raise ConfigError(str(error).replace("task.pretrained", "task.tokenizer")) from None
 
 
 def load_pretrained_vocabulary(config: LanguageModelConfig) -> PretrainedVocabulary:

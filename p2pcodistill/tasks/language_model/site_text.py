@@ -11,12 +11,11 @@ from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.config.tasks import LanguageModelConfig, is_hub_source
 from p2pcodistill.data.folders import files_in
 from p2pcodistill.data.left_out import warn_of_left_out
-from p2pcodistill.data.plain_text import holds_rows, text_size, why_not_text
-from p2pcodistill.data.tables import table_files
+from p2pcodistill.data.plain_text import holds_rows, is_note, text_size, why_not_text
 from p2pcodistill.data.validation import key_of, warn_of_overlap
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.tasks.language_model.hub_text import hub_documents, split_stream
-from p2pcodistill.tasks.language_model.table_text import open_texts, table_documents
+from p2pcodistill.tasks.language_model.table_text import open_texts, table_documents, text_tables
 from p2pcodistill.tasks.language_model.text import (
     Documents,
     ShardBy,
@@ -27,6 +26,7 @@ from p2pcodistill.tasks.language_model.text import (
     standard_library_files,
     text_files,
 )
+from p2pcodistill.tasks.language_model.token_files import find_site_shards
 from p2pcodistill.tasks.language_model.vocabulary import read_vocabulary_file
 
 _HELD_OUT_SHARE_OF_TABLES = 8
@@ -105,8 +105,8 @@ def comes_from_hub(paths: Sequence[Path]) -> bool:
 def are_tables(paths: Sequence[Path], format: TableFormat | None = None) -> bool:
     """Whether the text in `paths` is that of tables.
 
-    If there is more plain text, tables are left out like other files. If there is less, it is hardly what should be learnt:
-    raises DataError.
+    A README and other notes in a folder do not count. If there is more plain text, tables are left out like other files. If
+    there is less, it is hardly what should be learnt: raises DataError.
     """
     files = [file for path in paths for file in (files_in(path) if path.is_dir() else [path])]
     named = set(paths)
@@ -114,9 +114,11 @@ def are_tables(paths: Sequence[Path], format: TableFormat | None = None) -> bool
     if not tables:
         return False
     others = [file for file in {*files} - {*tables} if why_not_text(file) is None]
-    if others and sum(map(text_size, tables)) > sum(map(text_size, others)):
+    if all(file not in named and is_note(file) for file in others):
+        return True
+    if sum(map(text_size, tables)) > sum(map(text_size, others)):
         raise DataError(f"{tables[0]} is a table and {min(others)} is not: name files of one kind")
-    return not others
+    return False
 
 
 def load_held_out(task: LanguageModelConfig) -> Documents:
@@ -191,8 +193,9 @@ def require_text_files(task: LanguageModelConfig, *, batch_size: int, num_ranks:
     if task.unlabelled_batch_size is not None and not task.unlabelled:
         raise ConfigError("task.unlabelled_batch_size is for unlabelled text: list some, or remove it")
 
+    ids = find_site_shards(task)
     if task.group_column is not None and (
-        comes_from_hub(task.data) or not are_tables(task.data, task.format)
+        ids is not None or comes_from_hub(task.data) or not are_tables(task.data, task.format)
     ):
         raise ConfigError(
             "task.group_column is for files of tables, which task.data does not list: remove it"
@@ -201,19 +204,19 @@ def require_text_files(task: LanguageModelConfig, *, batch_size: int, num_ranks:
     def files_of(paths: Sequence[Path]) -> list[Path]:
         if not are_tables(paths, task.format):
             return text_files(paths)
-        tables = table_files(paths)
+        tables = text_tables(paths)
         for table in tables:
             open_texts(
                 table, task.text_column, task.format, task.group_column if paths == task.data else None
             )
         return tables
 
-    for paths in (task.held_out, task.unlabelled):
+    for paths in (() if ids is not None and ids.held_out else task.held_out, task.unlabelled):
         if paths and not comes_from_hub(paths):
             files_of(paths)
     if task.vocabulary is not None:
         read_vocabulary_file(task.vocabulary)
-    if task.data and not comes_from_hub(task.data):
+    if ids is None and task.data and not comes_from_hub(task.data):
         files = files_of(task.data)
         if not task.has_documents:  # otherwise, the number of tokens is not known yet
             num_bytes = sum(map(text_size, files))

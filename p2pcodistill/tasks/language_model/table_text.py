@@ -8,12 +8,19 @@ from pathlib import Path
 
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.data.left_out import LeftOutRows
+from p2pcodistill.data.plain_text import is_note
 from p2pcodistill.data.tables import Table, open_table, table_files
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.language_model.hub_text import document_of
 
 _CHATS = (("messages",), ("conversations",), ("prompt", "completion"), ("instruction", "output"))
 """The columns of files that the task `chat` reads."""
+
+
+def text_tables(paths: Sequence[Path]) -> list[Path]:
+    """The tables in `paths`, without the settings that lie beside shards, such as `dataset_info.json`. Raises DataError."""
+    named = set(paths)
+    return [table for table in table_files(paths) if table in named or not is_note(table)]
 
 
 def open_texts(path: Path, text_column: str, format: TableFormat | None, group_column: str | None) -> Table:
@@ -49,7 +56,7 @@ def table_documents(
     """
     left_out, num_kept = LeftOutRows(format or TableFormat()), 0
     columns = [text_column] if group_column is None else [text_column, group_column]
-    for path in table_files(paths):
+    for path in text_tables(paths):
         table = open_texts(path, text_column, format, group_column)
         for row, values in table.rows(columns):
             text = table.as_written(values[0], row, text_column)

@@ -23,16 +23,17 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.device import to_device
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.tasks.language_model.data import LanguageData
+from p2pcodistill.tasks.language_model.export import save_new_model
 from p2pcodistill.tasks.language_model.hugging_face import make_hugging_face_model
 from p2pcodistill.tasks.language_model.pretrained import (
     PretrainedVocabulary,
     load_language_model,
-    load_pretrained_vocabulary,
     save_language_model,
+    vocabulary_of,
 )
 from p2pcodistill.tasks.language_model.recurrent import LayerNormLSTMModel, LSTMModel
 from p2pcodistill.tasks.language_model.transformer import TransformerModel
-from p2pcodistill.tasks.language_model.vocabulary import Vocabulary, keep_vocabulary, load_vocabulary
+from p2pcodistill.tasks.language_model.vocabulary import Vocabulary, keep_vocabulary
 from p2pcodistill.tasks.pretrained import describe_base
 from p2pcodistill.teachers.criterion import cross_entropy
 
@@ -52,7 +53,7 @@ def make_language_model(config: LanguageModelConfig, vocabulary: Vocabulary) -> 
     which is part of its schema. So a teacher with another vocabulary is refused, and a file of weights tells what the tokens
     mean.
     """
-    if isinstance(vocabulary, PretrainedVocabulary):
+    if config.pretrained is not None:
         return load_language_model(config, str(vocabulary.digest))
     model: nn.Module
     match config.model:
@@ -83,22 +84,21 @@ class LanguageModelTask:
         if not isinstance(config, LanguageModelConfig):
             raise ConfigError(f"task.name must be 'language-model' here, not {config.name!r}")
         self._config, self._device = config, device
-        self._vocabulary: Vocabulary
-        if config.pretrained is not None:
-            self._vocabulary = load_pretrained_vocabulary(config)
-        else:
-            self._vocabulary = load_vocabulary(config.vocabulary)
+        self._vocabulary = vocabulary_of(config)
         if config.vocabulary is not None and rank == 0:
             keep_vocabulary(config.vocabulary, spec.model_path.with_name(_VOCABULARY_FILE))
-        self._data = LanguageData(config, spec.training, self._vocabulary, rank=rank, num_ranks=num_ranks)
+        self._data = LanguageData(config, spec, self._vocabulary, rank=rank, num_ranks=num_ranks)
         if self._data.num_windows is not None:
             self.num_examples = self._data.num_windows
         self.num_held_out = len(self._data.held_out) // config.window_tokens
         self.published = "all"
-        if isinstance(self._vocabulary, PretrainedVocabulary):
+        self.description_lines = self._data.description_lines
+        if config.model == "hugging-face":
+            self.save_folder = partial(save_new_model, config, self._vocabulary)
+        if config.pretrained is not None and isinstance(self._vocabulary, PretrainedVocabulary):
             self.published = "trained"
             base = describe_base(str(config.pretrained), config.revision)
-            self.description_lines = (f"held out: {len(self._data.held_out)} tokens", base)
+            self.description_lines += (f"held out: {len(self._data.held_out)} tokens", base)
             self.save_folder = partial(save_language_model, config, self._vocabulary)
 
     def make_model(self, config: LanguageModelConfig | None = None) -> nn.Module:
@@ -192,7 +192,7 @@ class LanguageModelTask:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a position that `state_dict` returned."""
-        self._data.streams.load_state_dict(state)
+        self._data.resume(state)
         if self._data.unlabelled is not None:
             self._data.unlabelled.load_state_dict(state["unlabelled"])
 
@@ -202,4 +202,4 @@ make_task = LanguageModelTask
 
 def make_model(config: LanguageModelConfig) -> nn.Module:
     """A new model with the vocabulary that `config` names."""
-    return make_language_model(config, load_vocabulary(config.vocabulary))
+    return make_language_model(config, vocabulary_of(config))

@@ -23,7 +23,8 @@ from typing import Literal, TypeAlias
 
 from p2pcodistill.data.folders import files_in, portable_parts
 from p2pcodistill.data.left_out import describe_left_out, warn_of_left_out
-from p2pcodistill.data.plain_text import NOT_UTF8, read_text, require_text, text_size, why_not_text
+from p2pcodistill.data.plain_text import NOT_UTF8, is_note, read_text, require_text, text_size, why_not_text
+from p2pcodistill.data.unpacking import PACKED_SUFFIXES, unpacked_name
 from p2pcodistill.errors import DataError, NotTextError
 
 # Generated character tables, and fixers that share their boilerplate.
@@ -123,6 +124,11 @@ def find_text(paths: Sequence[Path]) -> tuple[list[Path], dict[Path, str]]:
             others = {file: why for file, why in reasons.items() if why is not None}
             if not inside:
                 raise DataError(_without_text(path, others))
+            if _only_describe(inside, others):
+                raise DataError(
+                    f"{path} has no text but notes such as {inside[0].name}, and its data cannot be read "
+                    f"({describe_left_out(others)}): unpack or convert these files, or name the notes to train on them"
+                )
             left_out |= others
         else:
             require_text(path)
@@ -134,8 +140,13 @@ def find_text(paths: Sequence[Path]) -> tuple[list[Path], dict[Path, str]]:
     return list(found.values()), left_out
 
 
+def _only_describe(texts: Sequence[Path], left_out: Collection[Path]) -> bool:
+    """Whether the `texts` of a folder are a README and the like, beside larger files that are left out."""
+    return bool(left_out) and all(map(is_note, texts)) and _num_bytes(left_out) > _num_bytes(texts)
+
+
 def _why_left_out(file: Path, beside: Collection[Path]) -> str | None:
-    if file.suffix == ".gz" and file.with_suffix("") in beside:
+    if file.suffix in PACKED_SUFFIXES and file.with_suffix("") in beside:
         return "also there unpacked"
     return why_not_text(file)
 
@@ -226,8 +237,8 @@ def _in_hash_order(files: Sequence[Path]) -> list[Path]:
 
 
 def _digest(file: Path, root: Path) -> bytes:
-    # Without .gz: one site may have unpacked its files.
-    name = "/".join(portable_parts(file, root)).removesuffix(".gz")
+    # Without .gz or .zst: one site may have unpacked its files.
+    name = unpacked_name("/".join(portable_parts(file, root)))
     return hashlib.sha256(name.encode(errors="surrogateescape")).digest()
 
 

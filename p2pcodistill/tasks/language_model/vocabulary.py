@@ -71,6 +71,9 @@ class Vocabulary(Protocol):
     def encode_documents(self, documents: Iterable[bytes]) -> array[int]:
         """The tokens of texts in UTF-8, one after another."""
 
+    def count_bytes(self, tokens: Sequence[int]) -> int:
+        """The length in UTF-8 of the text that `tokens` stand for."""
+
 
 class ByteVocabulary:
     """Each byte is a token."""
@@ -81,6 +84,10 @@ class ByteVocabulary:
     def encode_documents(self, documents: Iterable[bytes]) -> array[int]:
         """See `Vocabulary`."""
         return array("B", b"".join(documents))
+
+    def count_bytes(self, tokens: Sequence[int]) -> int:
+        """See `Vocabulary`."""
+        return len(tokens)
 
 
 class WordPieces:
@@ -120,6 +127,14 @@ class WordPieces:
         for start in range(0, len(texts), _BATCH_DOCUMENTS):
             tokens.extend(self._encode(texts[start : start + _BATCH_DOCUMENTS]))
         return tokens
+
+    def count_bytes(self, tokens: Sequence[int]) -> int:
+        """See `Vocabulary`."""
+        return len(self.decode(tokens).encode())
+
+    def to_json(self) -> str:
+        """The pieces, without the special tokens, as the `tokenizers` library writes them."""
+        return str(self._tokenizer.to_str())
 
     def _encode_runs(self, runs: Sequence[str]) -> Iterator[list[int]]:
         """The pieces of each run. Not all at once: what the tokenizer returns is many times as large as the text."""

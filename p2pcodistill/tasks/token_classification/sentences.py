@@ -18,7 +18,7 @@ from p2pcodistill.data.folders import files_in
 from p2pcodistill.data.formats.text import opened_text
 from p2pcodistill.data.left_out import LeftOutRows, warn_of_left_out
 from p2pcodistill.data.tables import Table, is_export, is_table, open_table
-from p2pcodistill.data.unpacking import content_name
+from p2pcodistill.data.unpacking import content_name, unpacked_name
 from p2pcodistill.data.validation import group_key, key_of
 from p2pcodistill.errors import DataError
 from p2pcodistill.tasks.fine_tuning.documented import documented_functions
@@ -107,7 +107,7 @@ def sentence_files(paths: Sequence[Path]) -> list[Path]:
 
 
 def _has_known_ending(file: Path) -> bool:
-    return is_export(file) or file.name.lower().removesuffix(".gz").endswith(_CONLL)
+    return is_export(file) or unpacked_name(file.name.lower()).endswith(_CONLL)
 
 
 def is_conll(path: Path, config: TokenClassificationConfig) -> bool:

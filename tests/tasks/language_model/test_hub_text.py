@@ -13,6 +13,7 @@ from typing import Any
 import datasets
 import pytest
 import torch
+from tasks.language_model.test_task import spec_of
 
 from p2pcodistill.config.site import TrainingConfig
 from p2pcodistill.config.tasks import LanguageModelConfig
@@ -147,12 +148,12 @@ def read(data: LanguageData, num_batches: int) -> list[list[list[int]]]:
     return [data.streams.next_batch()[0].tolist() for _ in range(num_batches)]
 
 
-def test_a_site_streams_what_it_trains_on_and_resumes(source: Path) -> None:
+def test_a_site_streams_what_it_trains_on_and_resumes(source: Path, tmp_path: Path) -> None:
     def data(seed: int = 0) -> LanguageData:
         config = LanguageModelConfig(data=(source,), window_tokens=8)
-        return LanguageData(
-            config, TrainingConfig(batch_size=3, seed=seed), ByteVocabulary(), rank=0, num_ranks=1
-        )
+        training = TrainingConfig(batch_size=3, seed=seed)
+        spec = spec_of(tmp_path, config).model_copy(update={"training": training})
+        return LanguageData(config, spec, ByteVocabulary(), rank=0, num_ranks=1)
 
     streamed = data()
     assert bytes(streamed.held_out.tolist()) == b"".join(take_held_out([source], "text", 32_768))
