@@ -37,6 +37,22 @@ class SumTaken(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class RowsLacking(Event):
+    """The result of the site's sums lacks the rows of these `members`, each with the reason, and of the `retired` ones.
+    Only the first kind has to be corrected."""
+
+    name: ClassVar[str] = "rows-lacking"
+    members: dict[str, str]
+    retired: list[str]
+
+    @property
+    def in_words(self) -> str:
+        """For the user."""
+        reasons = self.members | dict.fromkeys(self.retired, "it has retired")
+        return f"the result lacks the rows of {', '.join(f'{name} ({why})' for name, why in reasons.items())}"
+
+
+@dataclass(frozen=True, slots=True)
 class LengthChosen(Event):
     """The run has `num_steps`, in which the `num_rows` training rows of `num_sites` are read `num_passes` times."""
 

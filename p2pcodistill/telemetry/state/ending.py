@@ -49,7 +49,17 @@ def ending_of(state: SiteState) -> Ending:
 
     Logs that do not say who was to teach whom have no shortfalls.
     """
-    if not state.has_finished or not (state.teachers or state.students):
+    if not state.has_finished:
+        return Ending()
+    ending, lacking = _of_exchange(state), state.rows_lacking
+    if lacking is None or not lacking.members:
+        return ending
+    advice = "Have them add, or list them under `retired`, or have the lead run `p2pcodistill revoke --keep`"
+    return Ending((f"{printable(lacking.in_words)}. {advice}", *ending.shortfalls), is_fault=True)
+
+
+def _of_exchange(state: SiteState) -> Ending:
+    if not (state.teachers or state.students):
         return Ending()
     if not state.has_joined:
         return Ending(

@@ -49,6 +49,7 @@ from p2pcodistill.telemetry.state.totals import TrafficTotals
 from p2pcodistill.telemetry.sum_events import (
     ConvergenceJudged,
     LengthChosen,
+    RowsLacking,
     SumAwaited,
     SumTaken,
     sum_in_words,
@@ -176,6 +177,8 @@ class SiteState:
     has_summed: bool = False
     is_exact: bool = False
     convergence: ConvergenceJudged | None = None
+    rows_lacking: RowsLacking | None = None
+    """Whose rows are not in the result that the workers have last summed."""
     awaited_sum: SumAwaited | None = None
     """For whom a sum waits; None if none does."""
     num_published: int = 0
@@ -325,7 +328,7 @@ class SiteState:
                 self.state = "starting"
                 self.has_finished = self.only_evaluates = False
                 self.warnings.clear()
-                self.awaited_sum = None
+                self.awaited_sum = self.rows_lacking = None
             case GroupJoined():
                 self.has_joined = True
             case TaskDescribed():
@@ -334,6 +337,8 @@ class SiteState:
                 self.convergence = event if len(event.steps) == len(event.losses) > 1 else None
             case LengthChosen():
                 self.num_steps = event.num_steps
+            case RowsLacking():
+                self.rows_lacking = event
             case SumAwaited():
                 self.awaited_sum = event
             case SumTaken():
