@@ -114,9 +114,12 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
     if (privacy := config.privacy) is not None:
         yield f"the weights that it trains, with differential privacy at epsilon = {privacy.epsilon:g}"
         yield "privacy.num_units, as its rough size"
+        if config.uses_task and config.global_model is not None and is_exact(config.task, config.sums):
+            yield "but only if all members have [privacy]: the others agree to nothing but sums, so the run would stop"
         return
     if config.uses_task and config.global_model is not None and is_exact(config.task, config.sums):
-        yield "nothing but its parts of the sums below, unless a member has [privacy]; then all train by steps, and it sends"
+        yield "nothing but its parts of the sums below"
+        return
     yield "the weights that it trains, which can reveal something of its data"
     if config.uses_task and config.task.measured_columns != ():
         yield "the mean, standard deviation and share of gaps of its numeric columns, unless task.scales has them"

@@ -6,6 +6,7 @@
    is hidden by a mask for each other member of that set, which this one subtracts again (`masks`; Bonawitz et al. 2017).
 4. Whoever holds all parts of the proposal adds them, and keeps the *total* for restarts and for members that come late.
 
-If a part stays away, the others propose a smaller set, with new masks. `party` is all that a node does; it has no clock and
+A member that has added is awaited (`contributors`). Only once all others have retired it, or if the caller has limited the
+wait, do they propose a smaller set, with new masks. `party` is all that a node does; it has no clock and
 no socket, and needs neither PyTorch nor NumPy. `head` is the first user: a classifier's last layer from sums.
 """

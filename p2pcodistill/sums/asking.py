@@ -14,7 +14,8 @@ SLICE_BYTES = 512 << 10
 UNTIL_ENOUGH, UNTIL_OVERDUE, BRIEFLY, NO_WAIT, FOR_ALL = PATIENCES = "", "overdue", "brief", "none", "all"
 """How long the ranks wait if too few members are there for a total: without limit; as long as for a missing member; the
 same, but neither wait is longer than `rules.BRIEF_WAIT_S`; and not even for a total. Then they get an answer without
-members. The node goes on taking part, for the sake of those who come later.
+members. The node goes on taking part, for the sake of those who come later. Only the first kind also waits without limit
+for a member that has added before, so the others are for numbers that a site can afford to give away.
 
 With `FOR_ALL`, the site only adds together with all of `among`, and waits for them without limit. If one of them retires or
 may not add, the total has no members. This is for parts whose thresholds were checked for exactly these members."""
@@ -38,6 +39,11 @@ class SumAsked:
     data: bytes
     num_more_bytes: int = 0
     patience: str = UNTIL_ENOUGH
+
+    @property
+    def awaits_contributors(self) -> bool:
+        """Whether the sum waits without limit, also for each member that has added before; see `contributors`."""
+        return self.patience in (UNTIL_ENOUGH, FOR_ALL)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,8 +10,9 @@ from dataclasses import dataclass, replace
 from p2pcodistill.identity import KEY_BYTES
 from p2pcodistill.sums import masks
 from p2pcodistill.sums.asking import BRIEFLY, FOR_ALL, SumAnswered, SumAsked
+from p2pcodistill.sums.contributors import Contributors
 from p2pcodistill.sums.records import MAX_NUMBER, Entry, Part, Proposal, Record, Seat, SumId, Total, pieces_of
-from p2pcodistill.sums.rules import BRIEF_WAIT_S, Rules
+from p2pcodistill.sums.rules import BRIEF_WAIT_S, MIN_WAIT_S, Rules
 from p2pcodistill.sums.shelf import Own, Shelf
 from p2pcodistill.sums.spreading import Bodies
 from p2pcodistill.sums.tally import Tally
@@ -48,6 +49,7 @@ class OwnParts:
     bodies: Bodies
     members: set[str]
     given_up: set[str]
+    contributors: Contributors
 
     def enter(self, sum_id: SumId, tally: Tally, asked: SumAsked) -> None:
         """Publish the site's entry. Its numbers may change until it has published a part, and then never."""
@@ -118,11 +120,16 @@ class OwnParts:
             return why
         entered = {name for name, entry in tally.entries.items() if entry.form == asked.form} & among
         best = tally.best
-        # If all have restarted since, nobody has the entry of a member that has left or lost its disk.
-        is_lost = best is not None and not (tally.parts_for(best.rank) or tally.is_signed(best, asked.form))
-        if best is None or is_lost or tally.is_void(best, among):
-            return self._begin(sum_id, tally, asked.form, entered, among - entered, now_s)
-        self._publish(sum_id, tally, best, asked.form)
+        earlier = self.contributors.before(sum_id) & among
+        if best is None or self._is_lost(tally, best, asked, now_s) or tally.is_void(best, among):
+            required = earlier | tally.proposed_members & among if asked.awaits_contributors else set()
+            if gone := required - entered:
+                return self._wait(sum_id, tally, gone, now_s, is_endless=True, have_added=True)
+            return self._begin(sum_id, tally, asked, entered, among - entered, required, now_s)
+        if asked.awaits_contributors and (left_out := tally.left_out(best, earlier, among, entered)):
+            self._object(sum_id, tally, asked, {*best.members, *left_out}, entered, now_s)
+            return self._wait(sum_id, tally, left_out, now_s, is_endless=True, have_added=True)
+        self._publish(sum_id, tally, best, asked)
         parts = tally.parts_for(best.rank)
         sizes = Counter(body.num_bytes for body in parts.values())
         size = (
@@ -136,11 +143,13 @@ class OwnParts:
         if not missing:
             pieces = masks.add([self.bodies.held[body.id] for body in parts.values()])
             return self._total(tally, best, asked.form, among - entered | self.given_up & among, pieces)
+        if asked.awaits_contributors:  # the missing parts may be on their way
+            return self._wait(sum_id, tally, missing, now_s, is_endless=True, have_added=True)
         smaller = tally.propose(entered - missing - self.given_up)
         if smaller is None or not self.is_overdue(tally, now_s):
             return self._wait(sum_id, tally, missing, now_s, is_endless=smaller is None)
         self.given_up.update(missing - {self.name})
-        if self._publish(sum_id, tally, smaller, asked.form):
+        if self._publish(sum_id, tally, smaller, asked):
             tally.since_s = now_s
         return None
 
@@ -154,11 +163,29 @@ class OwnParts:
         is_brief = tally.asked is not None and tally.asked.patience == BRIEFLY
         return min(self.rules.wait_s, BRIEF_WAIT_S) if is_brief else self.rules.wait_s
 
+    def _is_lost(self, tally: Tally, best: Proposal, asked: SumAsked, now_s: float) -> bool:
+        """If all have restarted since `best`, nobody has the entry of a member that has left or lost its disk."""
+        if tally.is_signed(best, asked.form):
+            return False
+        return not tally.parts_for(best.rank) or (asked.awaits_contributors and self.is_overdue(tally, now_s))
+
     def _begin(
-        self, sum_id: SumId, tally: Tally, form: str, entered: set[str], missing: set[str], now_s: float
+        self,
+        sum_id: SumId,
+        tally: Tally,
+        asked: SumAsked,
+        entered: set[str],
+        missing: set[str],
+        required: set[str],
+        now_s: float,
     ) -> Total | SumAwaited | None:
-        """Propose the members that have entered, once nobody is worth waiting for any more."""
-        proposal = tally.propose(entered - self.given_up)
+        """Propose the members that have entered, once nobody is worth waiting for any more. The `required` ones have.
+
+        After an earlier proposal, whose total somebody may hold, a newcomer's part would be the difference. So newcomers
+        only come in if the others are too few without them.
+        """
+        proposal = None if tally.best is None else tally.propose(required)
+        proposal = proposal or tally.propose(entered - self.given_up | required)
         is_futile = len(entered) > 1 and not any(tally.entries[name].min_members for name in entered)
         if proposal is None and missing and not is_futile:
             if (
@@ -170,20 +197,32 @@ class OwnParts:
             return self._wait(sum_id, tally, awaited, now_s, is_endless=False)
         self.given_up.update(missing)
         if proposal is None:
-            return self._total(tally, Proposal(0, ()), form, missing, [])
-        if self._publish(sum_id, tally, proposal, form):
+            return self._total(tally, Proposal(0, ()), asked.form, missing, [])
+        if self._publish(sum_id, tally, proposal, asked):
             tally.since_s = now_s
         return None
 
-    def _publish(self, sum_id: SumId, tally: Tally, proposal: Proposal, form: str) -> bool:
+    def _object(
+        self, sum_id: SumId, tally: Tally, asked: SumAsked, members: set[str], entered: set[str], now_s: float
+    ) -> None:
+        """Propose these `members` against a proposal with fewer. Its proposer may not know that the others have added. Or it
+        has retired them, and answers in kind at once: hence the pause."""
+        is_due = members <= entered and now_s - tally.since_s >= MIN_WAIT_S
+        if is_due and (fuller := tally.propose(members)) and self._publish(sum_id, tally, fuller, asked):
+            tally.since_s = now_s
+
+    def _publish(self, sum_id: SumId, tally: Tally, proposal: Proposal, asked: SumAsked) -> bool:
         """Publish the site's part for `proposal`, if it is in it and has not done so. Returns whether it did."""
         own, last = tally.own, tally.parts.get(self.name)
         assert own is not None, "it has entered"
         if last is not None and last.proposal == proposal and self.bodies.has(last.body):
             return False
         is_in = own.says.seat in proposal.seats and bool(own.numbers)
-        if not (is_in and tally.is_signed(proposal, form) and len(proposal.seats) >= self.rules.min_members):
+        is_enough = len(proposal.seats) >= self.rules.min_members
+        if not (is_in and is_enough and tally.is_signed(proposal, asked.form)):
             return False
+        if asked.awaits_contributors:
+            self.contributors.note(sum_id, proposal.members)
         if own.published != proposal:
             self.shelf[sum_id] = tally.own = replace(own, published=proposal)
         pieces = masks.mask(pieces_of(own.numbers), own.secret, self.name, self.run, sum_id, proposal)
@@ -209,11 +248,20 @@ class OwnParts:
         return self.members.intersection(asked.among.split()) if asked.among else set(self.members)
 
     def _wait(
-        self, sum_id: SumId, tally: Tally, members: Collection[str], now_s: float, *, is_endless: bool
+        self,
+        sum_id: SumId,
+        tally: Tally,
+        members: Collection[str],
+        now_s: float,
+        *,
+        is_endless: bool,
+        have_added: bool = False,
     ) -> SumAwaited | None:
         if tally.told is None and now_s - tally.since_s < QUIET_S:
             return None
-        return SumAwaited(sum_id.name, sorted(members), None if is_endless else self.wait_s(tally), [])
+        return SumAwaited(
+            sum_id.name, sorted(members), None if is_endless else self.wait_s(tally), [], have_added
+        )
 
 
 def _outvoted(sum_id: SumId, tally: Tally, form: str, among: set[str]) -> str | None:

@@ -19,7 +19,8 @@ from blake3 import blake3
 from p2pcodistill.errors import OversizedError, RefusedError, SignatureError
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.sums import masks
-from p2pcodistill.sums.asking import FOR_ALL, NO_WAIT, UNTIL_ENOUGH, SumAnswered, SumAsked
+from p2pcodistill.sums.asking import NO_WAIT, SumAnswered, SumAsked
+from p2pcodistill.sums.contributors import Contributors
 from p2pcodistill.sums.own_parts import QUIET_S, OwnParts, changed_form, other_form
 from p2pcodistill.sums.records import (
     MAX_PART_BYTES,
@@ -107,7 +108,18 @@ class Party:
         self._actions: list[Action] = []
         self._reminded_s = -STALL_S
         self._withdrawals = rules.withdrawals
-        self._own = OwnParts(name, run, self._sign, rules, shelf, self._bodies, self._members, self._given_up)
+        self._contributors = Contributors(shelf)
+        self._own = OwnParts(
+            name,
+            run,
+            self._sign,
+            rules,
+            shelf,
+            self._bodies,
+            self._members,
+            self._given_up,
+            self._contributors,
+        )
 
     def piece(self, body_id: bytes, index: int) -> bytes:
         """What is served; empty if it is not held. May be called from another thread."""
@@ -347,7 +359,7 @@ class Party:
 
     def _wait(self, sum_id: SumId, tally: Tally, asked: SumAsked, wait: SumAwaited, now_s: float) -> None:
         """Tell the user of a wait, or end it for the ranks if their patience is at its end."""
-        if wait.wait_s is None and asked.patience not in (UNTIL_ENOUGH, FOR_ALL):
+        if wait.wait_s is None and not asked.awaits_contributors:
             wait_s = self._own.wait_s(tally)
             if now_s - tally.asked_s >= wait_s or self._given_up.issuperset(wait.members):
                 tally.is_answered = True
@@ -424,6 +436,7 @@ class Party:
         if total.form != asked.form:
             self._fail(asked, other_form(sum_id, asked.form, f"the total is {total.form}"))
             return
+        self._contributors.note(sum_id, total.members if asked.awaits_contributors else ())
         if closed.own_digest is None:
             self._keep(closed, asked.data)
             if self._name in total.absent:  # so that all wait for it again

@@ -3,20 +3,23 @@
 A file is the BLAKE3 hash of the rest, and a msgpack array. While the sum is open, that is `[1, "own", header and signature
 of the entry, secret key, numbers, round and seats of the last proposal that a part was published for]`. Then it becomes
 `[1, "total", header, signature, numbers, hash of the site's own numbers]`. Parts of others are never written down.
+
+One further file is `[1, "contributors", [[member, scope, name, number], ...]]`: see `contributors`.
 """
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 import msgpack
 from blake3 import blake3
 
 from p2pcodistill.files.atomic import write_durably
-from p2pcodistill.sums.records import Entry, Proposal, Record, Seat, SumId, read_record
+from p2pcodistill.sums.records import Entry, Proposal, Record, Seat, SumId, Total, read_record
 
 _VERSION = 1
 _HASH_BYTES = 32
@@ -46,14 +49,33 @@ class Kept:
     numbers: bytes = field(repr=False)
     own_digest: bytes
 
+    @property
+    def says(self) -> Total:
+        """What its `total` says."""
+        assert isinstance(self.total.says, Total)
+        return self.total.says
+
+
+@dataclass(frozen=True, slots=True)
+class FirstSums:
+    """The first sum to which each member has added."""
+
+    by_member: Mapping[str, SumId]
+
+
+Shelved: TypeAlias = Own | Kept | FirstSums
+
 
 class Shelf(Protocol):
     """A `dict` is one, for virtual time."""
 
-    def get(self, sum_id: SumId, /) -> Own | Kept | None:
+    def get(self, sum_id: SumId, /) -> Shelved | None:
         """What was put there last."""
 
-    def __setitem__(self, sum_id: SumId, value: Own | Kept, /) -> None: ...
+    def values(self) -> Iterable[Shelved]:
+        """All that is there."""
+
+    def __setitem__(self, sum_id: SumId, value: Shelved, /) -> None: ...
 
 
 class FolderShelf:
@@ -62,10 +84,18 @@ class FolderShelf:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def get(self, sum_id: SumId) -> Own | Kept | None:
+    def get(self, sum_id: SumId) -> Shelved | None:
         """A damaged file counts as lost: the others have the total, or the site enters anew."""
+        return self._read(self._path(sum_id))
+
+    def values(self) -> Iterator[Shelved]:
+        """Reads all files, one at a time."""
+        return filter(None, map(self._read, sorted(self._folder.glob("*.sum"))))
+
+    @staticmethod
+    def _read(path: Path) -> Shelved | None:
         try:
-            content = memoryview(self._path(sum_id).read_bytes())
+            content = memoryview(path.read_bytes())
         except FileNotFoundError:
             return None
         if blake3(content[_HASH_BYTES:]).digest() != content[:_HASH_BYTES]:
@@ -76,13 +106,17 @@ class FolderShelf:
                 return Own(read_record(header, signature), secret, numbers, published)
             case [1, "total", header, signature, numbers, own_digest]:
                 return Kept(read_record(header, signature), numbers, own_digest)
+            case [1, "contributors", first_sums]:
+                return FirstSums({member: SumId(*sum_id) for member, *sum_id in first_sums})
         return None
 
-    def __setitem__(self, sum_id: SumId, value: Own | Kept) -> None:
+    def __setitem__(self, sum_id: SumId, value: Shelved) -> None:
         fields: tuple[object, ...]
         if isinstance(value, Own):
             entry, last = value.entry, value.published or Proposal(0, ())
             fields = "own", entry.header, entry.signature, value.secret, value.numbers, last.round, last.seats
+        elif isinstance(value, FirstSums):
+            fields = "contributors", [(member, *first) for member, first in value.by_member.items()]
         else:
             fields = "total", value.total.header, value.total.signature, value.numbers, value.own_digest
         content = msgpack.packb((_VERSION, *fields))

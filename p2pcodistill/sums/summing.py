@@ -44,6 +44,18 @@ class SumResult:
     absent: tuple[str, ...] = ()
     """The other such members. They were given up, and may have another total."""
 
+    def why_lacking(self, member: str) -> str:
+        """Why the total has no part of `member`, as far as the records of the sum tell; empty if it has one."""
+        if member in self.members:
+            return ""
+        if member in self.private:
+            return "it has [privacy]"
+        if member in self.present:
+            return (
+                "it came when the sum had begun, or its sums.min_rows or sums.min_members let it add nothing"
+            )
+        return "it did not come in time" if member in self.absent else "it has left the run"
+
 
 def attendance_of(*totals: SumResult) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """The members that were present for all of these `totals`, and those that were absent for any."""
@@ -130,7 +142,8 @@ class Sums:
                 that is asked for again, as after a restart, has the total that it had before.
             adds_ranks: Whether the site's part is the sum of all ranks' tensors instead.
             is_lasting: Whether the total stays that of the first `global_model.stage`, instead of being summed anew.
-            patience: One of `asking.PATIENCES`. By default, the sum waits without limit while too few members are there.
+            patience: One of `asking.PATIENCES`. By default, the sum waits without limit while too few members are there,
+                and for each member that has added before.
 
         Returns:
             A generator that yields while it waits, and returns the `SumResult`: float64, float32 or int64, on the tensor's

@@ -75,6 +75,29 @@ class Tally:
             proposals.append(self.own.published)
         return max(proposals, key=lambda proposal: proposal.rank, default=None)
 
+    @property
+    def proposed_members(self) -> set[str]:
+        """The members of the best proposal, and of the last one for which the site has published a part."""
+        proposals = self.best, None if self.own is None else self.own.published
+        return {name for proposal in proposals if proposal is not None for name in proposal.members}
+
+    def left_out(self, proposal: Proposal, earlier: set[str], among: set[str], entered: set[str]) -> set[str]:
+        """The members whose parts the site would help to give away by adding to `proposal`.
+
+        Those have added to `earlier` sums, or are in the proposal for which it has published a part. The latter does not
+        count against a subset in the same round, whose proposer has made sure that the larger set gets no total. Nor does
+        a member count that has `entered` and may not add.
+        """
+        assert self.own is not None, "the site has entered"
+        published, owed = self.own.published, set(earlier)
+        if published == proposal or self.own.says.seat not in proposal.seats:
+            return set()
+        if published and not (published.round == proposal.round and {*proposal.seats} <= {*published.seats}):
+            owed |= among.intersection(published.members)
+        owed.difference_update(proposal.members)
+        fuller = self.propose(entered & {*owed, *proposal.members})
+        return owed - entered | owed.intersection(fuller.members if fuller else ())
+
     def is_void(self, proposal: Proposal, members: Collection[str]) -> bool:
         """Whether it names somebody who is none of the `members`, or who has lost its key and has entered anew."""
         return any(

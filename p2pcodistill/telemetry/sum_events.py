@@ -13,14 +13,16 @@ SCORES_SUM = "scores of the model"
 
 @dataclass(frozen=True, slots=True)
 class SumAwaited(Event):
-    """The sum `title` waits for these `members`, for at most `wait_s`; none: until they come, since too few are there.
-    Those `elsewhere` have another stage, or other revoked members. Short waits are not reported."""
+    """The sum `title` waits for these `members`, for at most `wait_s`; none: until they come, since too few are there,
+    or since they `have_added` to this sum or an earlier one, or may have. Those `elsewhere` have another stage, or other
+    revoked members. Short waits are not reported."""
 
     name: ClassVar[str] = "sum-awaited"
     title: str
     members: list[str]
     wait_s: float | None
     elsewhere: list[str]
+    have_added: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,12 +95,19 @@ def sum_in_words(event: SumAwaited | SumTaken) -> str | None:
             return None
         without = f"; {', '.join(event.absent)} did not come in time" if event.absent else ""
         return f"has the sum {event.title!r} of {', '.join(event.members) or 'nobody'}{without}"
-    how_long = (
-        "without a limit, as too few are there to hide a part (sums.min_members). Have them start their nodes. If they "
-        "have left for good, list them under `retired`, or have the lead run `p2pcodistill revoke --keep`"
-        if event.wait_s is None
-        else f"for at most {event.wait_s:g} s"
-    )
+    retire = "list them under `retired` at all sites, or have the lead run `p2pcodistill revoke --keep`"
+    if event.wait_s is not None:
+        how_long = f"for at most {event.wait_s:g} s"
+    elif event.have_added:
+        how_long = (
+            "without a limit, since totals with and without a member give its part away. To go on without members that "
+            f"have left for good all the same, {retire}"
+        )
+    else:
+        how_long = (
+            "without a limit, as too few are there to hide a part (sums.min_members). Have them start their nodes. If "
+            f"they have left for good, {retire}"
+        )
     told = f"waits for {', '.join(event.members)} to add to the sum {event.title!r}, {how_long}"
     if event.title.startswith(SCORES_SUM):
         told += ". A member that evaluates another model adds to another sum: all need the same one"

@@ -58,11 +58,22 @@ class Parties:
                     self.act(a)
 
     def ask(
-        self, name, tensor, title="x", *, number=0, adds=True, among="", is_lasting=False, is_private=False
+        self,
+        name,
+        tensor,
+        title="x",
+        *,
+        number=0,
+        adds=True,
+        among="",
+        is_lasting=False,
+        is_private=False,
+        **more,
     ):
         data = numbers.encode(title, tensor) if adds else b""
         self.up[name].ask(
-            SumAsked(title, number, numbers.form_of(tensor), among, is_lasting, is_private, data), self.now_s
+            SumAsked(title, number, numbers.form_of(tensor), among, is_lasting, is_private, data, **more),
+            self.now_s,
         )
         self.act(name)
 

@@ -13,6 +13,7 @@ from sums.parties import WAIT_S, Parties
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.simulation.virtual.run import seeded_identity
 from p2pcodistill.sums import masks, numbers, records
+from p2pcodistill.sums.asking import UNTIL_OVERDUE
 from p2pcodistill.sums.records import Entry, Part, Proposal, Seat, SumId, Total, Wanted
 from p2pcodistill.sums.shelf import FolderShelf
 from p2pcodistill.telemetry.sum_events import SCORES_SUM, SumAwaited, SumTaken, sum_in_words
@@ -118,12 +119,12 @@ def test_a_missing_member_is_awaited_once_takes_the_totals_later_and_is_awaited_
     assert totals(net, "abc", number=2) == [([111], "abc")] * 3
 
 
-def test_without_the_part_of_a_member_that_has_entered_the_others_sum_again():
+def test_a_sum_with_a_limited_wait_is_made_again_without_a_member_whose_part_stays_away():
     net = asked(asking="c")
     net.run()
     net.kill("c")
     for name in "ab":
-        net.ask(name, PARTS[name])
+        net.ask(name, PARTS[name], patience=UNTIL_OVERDUE)
     net.run(WAIT_S + 5)
     assert totals(net, "ab") == [([11], "ab")] * 2
     assert {each.says.proposal.members for each in records_of(net, Part)} == {("a", "b", "c"), ("a", "b")}
@@ -175,7 +176,9 @@ def test_a_part_stays_as_it_was_published(tmp_path):
     assert [net.answers[name]["x", 0].has_changed for name in "ab"] == [True, False]
     net.kill("a"), net.kill("b"), net.start("a")
     net.ask("a", PARTS["a"])
-    assert net.total("a", ONE) == ([21], "ab") and len(list((tmp_path / "a").iterdir())) == 1
+    assert (
+        net.total("a", ONE) == ([21], "ab") and len(list((tmp_path / "a").iterdir())) == 2
+    )  # the total, and who has added
 
 
 def test_a_sum_ends_although_nobody_has_the_entry_that_the_parts_were_for():
@@ -189,7 +192,12 @@ def test_a_sum_ends_although_nobody_has_the_entry_that_the_parts_were_for():
     for name in "ab":
         net.ask(name, PARTS[name])
     net.run(2 * WAIT_S)
-    assert totals(net, "ab") == [([11], "ab")] * 2
+    assert totals(net, "ab") == [None] * 2
+    net.shelves["c"] = {}
+    net.start("c")
+    net.ask("c", PARTS["c"])
+    net.run(2 * WAIT_S)
+    assert totals(net, "abc") == [([111], "abc")] * 3
 
 
 def test_a_total_stays_when_a_member_retires_and_reaches_it_under_a_new_key():
@@ -213,8 +221,8 @@ def test_a_damaged_total_is_fetched_again(tmp_path):
     net = asked("ab", shelf=lambda name: FolderShelf(tmp_path / name))
     net.run()
     net.kill("a")
-    (file,) = (tmp_path / "a").iterdir()
-    file.write_bytes(file.read_bytes()[:-1] + b"?")
+    for file in (tmp_path / "a").iterdir():
+        file.write_bytes(file.read_bytes()[:-1] + b"?")
     net.start("a")
     net.ask("a", PARTS["a"])
     net.run()

@@ -12,6 +12,7 @@ import torch
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.sums import is_exact
 from p2pcodistill.data.writing import write_table
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.regression.cohort import GAP, OTHER, Cohort, Columns, describe_cohort, describe_site
 from p2pcodistill.regression.labels import Labels
 from p2pcodistill.regression.paper_table import TABLE_ONE_FILE, TABLE_ONE_PAGE, write_table_one_page
@@ -40,7 +41,6 @@ if TYPE_CHECKING:
 _POLL_S = 0.05
 """A fit has few sums, so it need not look for their totals often."""
 _REST = "the other sites"
-_WHY_LACKING = "it came too late, or its [sums] or [privacy] let it add nothing"
 
 
 class ExactFit:
@@ -66,12 +66,13 @@ class ExactFit:
         self._labels = Labels()
 
     def fit(self) -> Steps[bool]:
-        """Fit the regression, and save the models. Returns False if the members have to train by steps instead, because
-        one has `[privacy]`. Raises UserError, at all members alike if the cause is in the pooled rows."""
+        """Fit the regression, and save the models. Returns False if the members train by steps instead, because all have
+        `[privacy]`. Raises UserError, at all members alike if the cause is in the pooled rows."""
         spec, rows, report = self._spec, self._rows, self._training.report
         series = self._series("regression", heeds_privacy=True)
         if spec.privacy is not None:
-            series.decline(self._describe)
+            if (exact := (yield from series.decline(self._describe))) and not self._has_made_steps:
+                raise _mixed_privacy(spec.site, ", ".join(exact))
             return False
         question = rows.question(is_shared=len(self._members) > 1)
 
@@ -84,7 +85,8 @@ class ExactFit:
         try:
             summed = yield from series.run(work)
         except PrivateMembersError as private:
-            rows.config.refuse_exact_keys(f"all train by steps because of [privacy] at {private}")
+            if not self._has_made_steps:
+                raise _mixed_privacy(str(private), spec.site) from None
             report(
                 WorkerWarned(f"there is no exact fit: all train by steps because of [privacy] at {private}")
             )
@@ -95,7 +97,7 @@ class ExactFit:
                     [name for name in self._members if name != spec.site], len(rows.rows), False
                 )
             )
-        self._num_sums, left_out = summed.num_sums, dict.fromkeys(self._lacking(summed), _WHY_LACKING)
+        self._num_sums, left_out = summed.num_sums, self._lacking(summed)
         if self._training.is_lead:
             for _ in ExactEnding(self._training, rows, summed, left_out, self._labels).save():
                 self._training.codistiller.hears_stop()  # a sign of life
@@ -136,11 +138,15 @@ class ExactFit:
             TrainingStarted(0, 0, len(rows.features.names), 1, "cpu", "float64", is_exact=True)
         )
 
-    def _lacking(self, summed: Summed[Any]) -> list[str]:
-        former = self._spec.former
-        return [
-            name for name in self._members if name not in (*summed.members, *former.revoked, *former.retired)
-        ]
+    @property
+    def _has_made_steps(self) -> bool:
+        """Under 0.2.0, one member's `[privacy]` made all train by steps. A site that has begun to may go on."""
+        return any(self._spec.training_folder.glob("step-*"))
+
+    def _lacking(self, summed: Summed[Any]) -> dict[str, str]:
+        """The members whose rows are missing though they have not left, and why."""
+        known = (*summed.members, *self._spec.former.revoked, *self._spec.former.retired)
+        return {name: summed.why_lacking[name] for name in self._members if name not in known}
 
     def _warn_of_rows(self, summed: Summed[Any]) -> None:
         """Tell whose rows are missing. This comes last, since a screen only has room for the last warnings."""
@@ -152,10 +158,11 @@ class ExactFit:
                 )
             )
         if lacking := self._lacking(summed):
+            whose = ", ".join(f"{name} ({why})" for name, why in lacking.items())
             self._training.report(
                 WorkerWarned(
-                    f"the result lacks the rows of {', '.join(lacking)}: {_WHY_LACKING}. To sum anew once all can add, see "
-                    "`p2pcodistill continue --help`"
+                    f"the result lacks the rows of {whose}. To sum anew, see `p2pcodistill continue --help`: the "
+                    "difference of the two results then shows the totals of those rows"
                 )
             )
         if retired := [name for name in self._spec.former.retired if name not in summed.members]:
@@ -203,6 +210,14 @@ def run_exactly(training: Training, spec: GroupSpec, *, only_describes: bool) ->
     exact.end()
     codistiller.close()
     return True
+
+
+def _mixed_privacy(private: str, exact: str) -> ConfigError:
+    return ConfigError(
+        f"with [privacy], {private} cannot add to an exact fit, and with [sums], {exact} may send no weights. To train by "
+        "steps, with unmasked weights, remove [sums] at all sites, or have the lead remove it from the run's file, which "
+        f"all then accept anew. To fit without {private}, list it under `retired`, or have the lead revoke it"
+    )
 
 
 def _differences(own: Cohort, rest: Cohort, rows: ExactRows) -> Iterator[str]:

@@ -1,10 +1,9 @@
 """Runs statistics of the package `regression` on a site's masked sums, through restarts and changes of members.
 
 An *attempt* is one series of sums among the same members with the same rows. A sum that is asked for again has the total
-that it had, so a restart simply runs the series again, and a member that comes late follows it without its rows. If a
-member drops out or has other rows than before, all go on to the next attempt. Only from the last sum may a member drop
-out: it may be the one that has completed that sum, and has ended with the result. If too few are left for a sum in the
-middle of an attempt, the site also enters the next attempt, and goes on with whichever gets a total first.
+that it had, so a restart simply runs the series again, and a member that comes late follows it without its rows. The node
+waits for a member that has added. If that member is retired instead, or has other rows than before, all go on to the next
+attempt. Only the last sum may lack a retired member, which may have completed that sum and have ended with the result.
 """
 
 from __future__ import annotations
@@ -13,8 +12,8 @@ import hashlib
 import itertools
 import json
 import secrets
-from collections.abc import Callable, Generator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Generic, TypeVar
 
@@ -52,6 +51,8 @@ class Summed(Generic[_Result]):
     present: tuple[str, ...] = ()
     absent: tuple[str, ...] = ()
     """The members that have this result, and those that may have another; see `SumResult`."""
+    why_lacking: Mapping[str, str] = field(default_factory=dict)
+    """For each member, why the result lacks its rows, if it does."""
 
 
 class PrivateMembersError(Exception):
@@ -121,10 +122,13 @@ class Series:
                 return summed
         raise AssertionError("attempts do not run out")
 
-    def decline(self, work: Callable[[Columns], Summing[_Result]]) -> None:
-        """At a site with `[privacy]`: add nothing to the first sum of `work`, and tell the others why. Does not wait."""
-        if len(self._roster) > 1:
-            self._add(0, next(work(self._rows.take(slice(0)))), is_stale=False, among=None)
+    def decline(self, work: Callable[[Columns], Summing[_Result]]) -> Steps[tuple[str, ...]]:
+        """At a site with `[privacy]`: add nothing to the first sum of `work`, and tell the others why. Returns the members
+        that have come without `[privacy]`."""
+        if len(self._roster) == 1:
+            return ()
+        total = yield from self._add(0, next(work(self._rows.take(slice(0)))), False, None, UNTIL_OVERDUE)
+        return tuple(name for name in total.present if name not in (*total.private, self._site))
 
     def _key(self, attempt: int) -> str:
         return f"{self._scope}/{self._name}-{attempt}"
@@ -144,19 +148,14 @@ class Series:
     ) -> Generator[None, None, Summed[_Result] | None]:
         """None if it has to be given up."""
         self._members, summing = None, work(self._rows)
-        first = next(summing)
-        part, is_lost, totals = first, False, list[SumResult]()
+        part, is_lost, totals = next(summing), False, list[SumResult]()
         for num_sums in itertools.count(1):
-            if self._members and len(self._roster) > 2:
-                total = yield from self._add_or_leave(attempt, part, is_stale, first)
-            else:
-                total = yield from self._add(attempt, part, is_stale, self._members)
-            if total is None:
-                break
+            total = yield from self._add(attempt, part, is_stale, self._members)
             values, marks, (num_stale,) = np.split(total.tensor.numpy(), [-1 - len(self._roster), -1])
             if self._members is None:
-                if self._heeds_privacy and total.private:
-                    raise PrivateMembersError(", ".join(total.private))
+                private = [name for name in total.private if name in total.present]
+                if self._heeds_privacy and private:
+                    raise PrivateMembersError(", ".join(private))
                 self._members = total.members
                 if not self._has_added:
                     next(summing := work(self._rows.take(slice(0))))
@@ -170,32 +169,12 @@ class Series:
             try:
                 part = summing.send(values)
             except StopIteration as end:
+                present, absent = attendance_of(*totals)
+                why_lacking = {name: totals[0].why_lacking(name) for name in self._roster}
                 return Summed(
-                    end.value, self._members, self._has_added, num_sums, is_lost, *attendance_of(*totals)
+                    end.value, self._members, self._has_added, num_sums, is_lost, present, absent, why_lacking
                 )
         return None
-
-    def _add_or_leave(self, attempt: int, part: Part, is_stale: bool, first: Part) -> Steps[SumResult | None]:
-        """A sum in the middle of an attempt; None if the next attempt, which begins with `first`, has members instead.
-
-        The others may be there already, if only this site has completed the last sum. Or a member that came late may take
-        the place of one that has died; but not in the last sum, with which that one may have ended.
-        """
-        total = yield from self._add(attempt, part, is_stale, self._members, UNTIL_OVERDUE)
-        if total.present:
-            return total
-        staying = self._add(attempt, part, is_stale, self._members)
-        leaving: Steps[SumResult] | None = self._add(attempt + 1, first, self._enter(attempt + 1), None)
-        while (found := _poll(staying)) is None:
-            if leaving is not None and (begun := _poll(leaving)) is not None:
-                if begun.members and not (part.is_last and begun.has_own_part and self._lacks_one(begun)):
-                    return None
-                leaving = None
-            yield
-        return found
-
-    def _lacks_one(self, total: SumResult) -> bool:
-        return not {*total.members}.issuperset(self._members or ())
 
     def _add(
         self,
@@ -216,15 +195,6 @@ class Series:
         self._notes[key] = note
         if self._sums.ranks.place[0] == 0:
             write_durably(self._path, json.dumps(self._notes, indent=2).encode() + b"\n")
-
-
-def _poll(steps: Steps[SumResult]) -> SumResult | None:
-    try:
-        next(steps)
-    except StopIteration as end:
-        total: SumResult = end.value
-        return total
-    return None
 
 
 def _read(path: Path) -> dict[str, str]:

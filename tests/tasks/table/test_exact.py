@@ -30,7 +30,6 @@ from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.exact_student import ExactStudent
 from p2pcodistill.sums.own_parts import OwnParts
-from p2pcodistill.sums.party import Party
 from p2pcodistill.sums.summing import SumSetup
 from p2pcodistill.telemetry.state.global_model import GlobalModelState, shortfalls_of
 from p2pcodistill.topology.build import build_topology
@@ -261,19 +260,24 @@ def test_a_small_site_adds_nothing_and_gets_the_models(tmp_path: Path) -> None:
     assert "lacks the rows of lima" in dict(events["worker-warned"])["berlin"].why
 
 
-@pytest.mark.parametrize("restart_s", [2.0, None])
-def test_a_member_is_killed_between_two_newton_steps(restart_s: float | None, tmp_path: Path) -> None:
+@pytest.mark.parametrize("restart_s", [2.0, 70.0, None])
+def test_a_member_that_is_killed_between_two_newton_steps_is_awaited_until_it_is_retired(
+    restart_s: float | None, tmp_path: Path
+) -> None:
     faults = [{"kind": "kill", "sites": ["tokyo"], "at_s": 0.45}]
     faults += [{"kind": "restart", "sites": ["tokyo"], "at_s": restart_s}] if restart_s else []
     frame = patients()
-    events = fit(tmp_path, frame, LOGISTIC, faults)
+    sites = Sites(tmp_path, frame, LOGISTIC, faults)
+    if not restart_s:
+        sites.copies.network.clock.call_at(5.0, lambda: sites.copies.revoke("tokyo", keeps_contribution=True))
+    sites.copies.run()
 
-    sites = [*SIZES] if restart_s else ["berlin", "lima"]
-    assert_pooled(tmp_path, sites, frame[frame["site"].isin(sites)])
-    taken = [event for site, event in events["sum-taken"] if site == "berlin"]
-    assert any("newton-0" in event.title and "tokyo" in event.members for event in taken)
+    names = [*SIZES] if restart_s else ["berlin", "lima"]
+    assert_pooled(tmp_path, names, frame[frame["site"].isin(names)])
+    taken = [event for site, event in sites.events["sum-taken"] if site == "berlin"]
+    assert any("tokyo" in event.members for event in taken)
     assert {event.number for event in taken} == ({0} if restart_s else {0, 1})
-    assert len(events["training-started"]) == 3 + bool(restart_s)
+    assert len(sites.events["training-started"]) == (4 if restart_s else 5)  # retiring restarts the others
 
 
 def test_sites_are_warned_of_each_others_units_and_spellings(tmp_path: Path) -> None:
@@ -340,32 +344,20 @@ def test_of_groups_that_fit_apart_only_a_majority_ends_well(names: str, faulty: 
     assert not faults_at_the_end(sites).keys() & {"a", "b"}
 
 
-@pytest.mark.parametrize("has_ended", [False, True])
-def test_a_member_that_drops_out_of_the_last_sum_causes_no_second_model(
-    has_ended: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_member_that_is_retired_during_the_last_sum_causes_no_second_fit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Tokyo's last part reaches nobody, whether it has the others' parts or not."""
-    sites, piece, publish = Sites(tmp_path, patients(), LOGISTIC), Party.piece, OwnParts._publish
-    withheld = set()
+    sites, publish = Sites(tmp_path, patients(), LOGISTIC), OwnParts._publish
 
-    def publish_in_vain(own: OwnParts, sum_id: Any, tally: Any, *more: Any) -> bool:
-        if own.name != "tokyo" or not sum_id.name.endswith("centre"):
-            return publish(own, sum_id, tally, *more)
-        if has_ended and publish(own, sum_id, tally, *more):
-            withheld.add(tally.parts["tokyo"].body.id)
-        return False
-
-    def serve(party: Party, body_id: bytes, index: int) -> bytes:
-        is_cut = party._name == "tokyo" and withheld
-        return b"" if is_cut else piece(party, body_id, index)
+    def publish_in_vain(own: OwnParts, sum_id: Any, *more: Any) -> bool:
+        return not (own.name == "tokyo" and sum_id.name.endswith("centre")) and publish(own, sum_id, *more)
 
     monkeypatch.setattr(OwnParts, "_publish", publish_in_vain)
-    monkeypatch.setattr(Party, "piece", serve)
+    sites.copies.network.clock.call_at(10.0, lambda: sites.copies.revoke("tokyo", keeps_contribution=True))
     sites.copies.run()
-    last = {site: event.members for site, event in sites.events["sum-taken"]}
-    assert last["lima"] == ["berlin", "lima"] and ("tokyo" in last["tokyo"]) == has_ended
-    assert_pooled(tmp_path, [*SIZES], patients())
-    assert not faults_at_the_end(sites) and (tmp_path / "tokyo/own-model").is_dir()
+    assert dict(sites.events["sum-taken"])["lima"].members == ["berlin", "lima"]
+    assert {event.number for _, event in sites.events["sum-taken"]} == {0}
+    assert_pooled(tmp_path, ["berlin", "lima"], patients())
 
 
 def test_a_retired_member_stays_in_the_fit_until_that_is_made_anew(tmp_path: Path) -> None:
@@ -433,18 +425,19 @@ def test_sites_whose_columns_differ_are_told_and_fit_once_that_is_corrected(tmp_
     assert_pooled(tmp_path, ["berlin", "lima"], frame)
 
 
-def test_a_member_with_privacy_makes_the_others_train_by_steps(
+def test_a_member_with_privacy_does_not_make_the_others_send_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def setup(*arguments: Any, num_rows: float) -> SumSetup:
         return SumSetup(*arguments, is_private=num_rows < 70, num_rows=num_rows)
 
     monkeypatch.setattr("p2pcodistill.simulation.copies.SumSetup", setup)
-    events = fit(
-        tmp_path, patients(), {key: LOGISTIC[key] for key in ("label_column", "classes", "features")}
-    )
-    assert "all train by steps because of [privacy] at lima" in dict(events["worker-warned"])["berlin"].why
-    assert len(events["sum-taken"]) == 3 and not (tmp_path / "berlin/model").exists()
+    failures: dict[str, Exception] = {}
+    task = {key: LOGISTIC[key] for key in ("label_column", "classes", "features")}
+    sites = Sites(tmp_path, patients(), task, on_failure=failures.__setitem__)
+    sites.copies.run()
+    assert all(word in str(failures["berlin"]) for word in ("[privacy], lima", "[sums], berlin", "accept"))
+    assert not sites.events["frame-published"] and not (tmp_path / "berlin/model").exists()
 
 
 def test_compare_finds_the_global_model_equal_to_the_pooled_one(tmp_path: Path) -> None:
