@@ -226,10 +226,10 @@ def test_without_steps_a_minority_and_a_site_with_other_rows_do_not_end_well(tmp
     assert {site for site, end in ends.items() if end.has_unseen_data} == {"c", "e"}
 
 
-def test_without_steps_a_member_with_another_last_total_does_not_end_well(tmp_path, monkeypatch):
+def test_a_member_whose_last_part_is_held_up_is_awaited_and_all_get_one_head(tmp_path, monkeypatch):
     withhold(monkeypatch, "c", "losses")
     encoder, table, ends = save_encoder(tmp_path / "encoder"), GlobalModelConfig(wait_s=30), {}
-    Copies(
+    copies = Copies(
         build_topology("full", [*"abc"]),
         lambda name, join: ReferenceStudent(
             spec_with_sums(text_task(tmp_path, name, "xy", encoder), tmp_path / name, 0, global_model=table),
@@ -242,11 +242,10 @@ def test_without_steps_a_member_with_another_last_total_does_not_end_well(tmp_pa
         on_event=lambda _time_s, site, event: (
             isinstance(event, GlobalModelFinished) and ends.update({site: event})
         ),
-    ).run()
-    assert ends["a"].digest == ends["b"].digest != ends["c"].digest
-    assert {site for site, end in ends.items() if end.lacks_majority} == {"c"}
-    assert "b" in ends["a"].confirmed
-    assert "c" not in ends["a"].confirmed
+    )
+    copies.network.clock.call_at(100.0, monkeypatch.undo)
+    copies.run()
+    assert ends["a"].digest == ends["b"].digest == ends["c"].digest and copies.now_s > 100.0
 
 
 @pytest.mark.parametrize("kind", ["causal", "all weights", "several labels", "pictures"])
