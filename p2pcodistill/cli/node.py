@@ -166,6 +166,8 @@ def _node(options: argparse.Namespace) -> int:
             if (judged := node.state.convergence) is not None:
                 told = convergence_in_words(judged, str(options.file or "FILE"))
                 print(f"p2pcodistill: {escaped(told)}", file=sys.stderr)
+            if node.state.steps_judged is not None:
+                print(f"p2pcodistill: {node.state.steps_judged.in_words}", file=sys.stderr)
             if options.describe:
                 print_table_one(node.run_folder)
         folder, here = node.run_folder, Path.cwd()

@@ -28,8 +28,11 @@ class SumsConfig(StrictModel):
     member needs it."""
 
     min_rows: PositiveInt = 5
-    """With fewer rows than this, the site adds nothing to a sum, and only receives the total. Nor does it add to a
-    classifier's head the embeddings of a class that has fewer rows than this at all members together."""
+    """With fewer rows than this, the site adds nothing to a sum, and only receives the total. In a classifier's head, no
+    member sees the total of a class over fewer people of the other members than this."""
+    min_rows_per_feature: Annotated[int, Field(ge=2, le=1000)] = 2
+    """For a classifier's head, products of embeddings and gradients are only summed if, for each member, the others have
+    this many different rows for each number in an embedding. More makes it harder to tell whether a text is among them."""
     min_members: Annotated[int, Field(ge=2, le=MAX_MEMBERS)] = 2
     """The site only adds its part to a sum of at least this many members. Masks hide nothing from the other one of two, so
     raise this if there are more."""

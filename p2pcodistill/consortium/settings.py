@@ -33,7 +33,7 @@ _OWN = {
     },
     "codistillation": {"teacher_precision", "gate_margin", "final_average_wait_s"},
     "global_model": {"weight", "wait_s", "corrects_label_shift", "own_model_share"},
-    "sums": {"min_rows", "min_members"},
+    "sums": {"min_rows", "min_rows_per_feature", "min_members"},
     "frames": {"device"},
 }
 """What a site may set whatever the run's file says: it depends on its machine, or on what it is willing to tell."""

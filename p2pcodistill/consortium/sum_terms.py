@@ -17,7 +17,10 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
         yield "nothing, because of [privacy]: it only receives the totals of the others"
         return
     if has_head(config):
-        yield "its rows of each class, the sum of their embeddings, the products of all embeddings, and their loss"
+        yield (
+            "its rows of each class, the sum of their embeddings, and their loss; if the members have enough rows, also the "
+            "products of all embeddings, and the gradients of a logistic regression on them"
+        )
     elif not config.uses_task:
         yield "whatever its own code passes to codistiller.sum"
     elif config.task.name == "table":

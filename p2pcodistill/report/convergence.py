@@ -49,7 +49,12 @@ def convergence_of_arms(arms: Sequence[ArmResult], *, is_simulated: bool = True)
     for arm in arms:
         told: dict[str, str] = {}
         for site, history in arm.sites.items() if arm.kind == "codistilled" or not is_simulated else ():
-            if (judged := history.state.convergence) is not None:
-                told.setdefault(convergence_in_words(judged, is_simulated=is_simulated), site)
+            state, sentences = history.state, []
+            if state.convergence is not None:
+                sentences.append(convergence_in_words(state.convergence, is_simulated=is_simulated))
+            if state.steps_judged is not None:
+                sentences.append(state.steps_judged.in_words)
+            if sentences:
+                told.setdefault("; ".join(sentences), site)
         name = arm.name + f", seed {arm.seed}" * has_seeds
         yield from (f"{name}{f', {site}' * (len(told) > 1)}: {words}" for words, site in told.items())

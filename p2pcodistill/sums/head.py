@@ -18,10 +18,11 @@ import itertools
 import math
 import zlib
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
+from torch.nn import functional
 
 from p2pcodistill.config.sums import SumsConfig
 from p2pcodistill.errors import ConfigError
@@ -78,6 +79,14 @@ class Head:
     num_left_out: int = 0
     """This site's rows that a threshold keeps out of the sums."""
 
+    def why_lacking(self, member: str) -> str:
+        """Why the head has no rows of `member`, which is present or absent; empty if it has some."""
+        if member in self.members:
+            return ""
+        if member in self.absent:
+            return "it did not come in time"
+        return "it came when the sums had begun, or its sums.min_rows or sums.min_members let it add nothing"
+
     @property
     def in_words(self) -> str:
         """For the user."""
@@ -112,6 +121,8 @@ def fit_head(
     is_lasting: bool = True,
     balances_classes: bool = False,
     pooling: str = "",
+    may_add: bool = True,
+    before_adding: Callable[[bool], None] | None = None,
 ) -> Steps[Head]:
     """On every rank of every member: give `layer` the weights that follow from the `rows` of all.
 
@@ -123,11 +134,14 @@ def fit_head(
         is_lasting: Whether later stages of the run get the same weights.
         balances_classes: Whether the head predicts as if all classes were equally frequent.
         pooling: How the layer's inputs are made, if not in the model's own way. All members need the same.
+        may_add: False if the site only takes the head of the others.
+        before_adding: Is called before the site's features go into a sum with others, with whether their products do.
 
     Raises:
         ConfigError: For example, if members have other models.
     """
-    return _HeadFit(sums, layer, is_lasting, balances_classes, pooling, rows).run(validation)
+    fit = _HeadFit(sums, layer, rows, is_lasting, balances_classes, pooling, may_add, before_adding)
+    return fit.run(validation)
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,20 +163,33 @@ class _MemberLeftError(Exception):
     """A member for which the thresholds were checked has retired, or may no longer add."""
 
 
+@dataclass(slots=True)
 class _HeadFit:
-    """One rank's way through the sums of `fit_head`."""
+    """One rank's way through the sums of `fit_head`, whose arguments it has."""
 
-    def __init__(
-        self, sums: Sums, layer: LastLayer, is_lasting: bool, balances_classes: bool, pooling: str, rows: Rows
-    ) -> None:
-        self._sums, self._layer, self._rows, self._pooling = sums, layer, rows, pooling
-        self._is_lasting, self._balances_classes = is_lasting, balances_classes
-        self._num_classes, self._num_features = layer.linear.out_features, layer.linear.in_features
-        self._has_several = rows.labels_N.ndim == 2
-        self._num_people = len(set(rows.groups)) or len(rows.labels_N)
-        self._members: tuple[str, ...] = ()
-        self._attempt = 0
-        self._totals: list[SumResult] = []
+    _sums: Sums
+    _layer: LastLayer
+    _rows: Rows
+    _is_lasting: bool
+    _balances_classes: bool
+    _pooling: str
+    _may_add: bool
+    _before_adding: Callable[[bool], None] | None
+    _members: tuple[str, ...] = ()
+    _attempt: int = 0
+    _totals: list[SumResult] = field(default_factory=list)
+
+    @property
+    def _num_classes(self) -> int:
+        return self._layer.linear.out_features
+
+    @property
+    def _num_features(self) -> int:
+        return self._layer.linear.in_features
+
+    @property
+    def _has_several(self) -> bool:
+        return self._rows.labels_N.ndim == 2
 
     def run(self, validation: Rows | None) -> Steps[Head]:
         if (stored := (yield from self._stored_head())) is not None:
@@ -194,7 +221,7 @@ class _HeadFit:
 
     def _fit(self, training: _Read, held_out: _Read) -> Steps[Head]:
         self._totals.clear()
-        min_rows = yield from self._agree_on_threshold()
+        min_rows, rows_per_feature = yield from self._agree_on_thresholds()
         if not self._members:
             return Head()
         is_kept_N = yield from self._choose_rows(training, min_rows)
@@ -206,7 +233,7 @@ class _HeadFit:
         num_different = self._count_different(training, is_kept_N)
         counted = yield from self._add_for_all("rows", torch.tensor([num_different, validates], device="cpu"))
         num_rows, num_validating = counted.tensor.tolist()
-        num_needed = max(min_rows, thresholds.ROWS_PER_FEATURE * self._num_features)
+        num_needed = max(min_rows, rows_per_feature * self._num_features)
         objects = len(self._members) > 1 and num_rows - num_different < num_needed
         objections = yield from self._add_for_all("objections", torch.tensor([int(objects)], device="cpu"))
 
@@ -215,6 +242,8 @@ class _HeadFit:
         )
         for chunk in rows.chunks(self._num_classes):
             moments.add(*chunk)
+        if self._before_adding is not None and counted.has_own_part and len(self._members) > 1:
+            self._before_adding(moments.has_products)
         name = "moments" if moments.has_products else "means"
         summed = yield from self._add_for_all(name, moments.packed().float(), adds_ranks=True)
         moments = moments.unpacked(summed.tensor)
@@ -237,19 +266,24 @@ class _HeadFit:
             num_left_out=num_left_out,
         )
 
-    def _agree_on_threshold(self) -> Steps[int]:
-        """Find the members that add, and return the largest `min_rows` among them."""
-        own = (self._sums.config or SumsConfig()).min_rows
-        part = torch.zeros(len(thresholds.THRESHOLDS) + 1, dtype=torch.int64, device="cpu")
-        part[thresholds.place_of_threshold(own)], part[-1] = 1, zlib.crc32(self._pooling.encode())
+    def _agree_on_thresholds(self) -> Steps[list[int]]:
+        """Find the members that add, and return the largest `min_rows` and `min_rows_per_feature` among them."""
+        config = self._sums.config or SumsConfig()
+        own = config.min_rows, config.min_rows_per_feature
+        places = torch.tensor([thresholds.place_of_threshold(each) for each in own], device="cpu")
+        pooling_1 = places.new_tensor([zlib.crc32(self._pooling.encode())])
+        part = torch.cat([functional.one_hot(places, len(thresholds.THRESHOLDS)).flatten(), pooling_1])
         total = yield from self._add("thresholds", part, among=None)
         self._members = total.members
         if total.tensor[-1] != len(total.members) * part[-1]:
             raise ConfigError(
                 "the members pool the tokens of a text in different ways: give all the same task.pooling, in a new run"
             )
-        places = total.tensor[:-1].nonzero()[:, 0].tolist()
-        return max([own, *(thresholds.THRESHOLDS[place] for place in places)])
+        # A member that adds nothing has no say, and has to take the same way through the sums as the others.
+        return [
+            max(itertools.compress(thresholds.THRESHOLDS, marks), default=0)
+            for marks in total.tensor[:-1].view(len(own), -1).tolist()
+        ]
 
     def _choose_rows(self, training: _Read, min_rows: int) -> Steps[Tensor]:
         """Whether each row of the site may be summed. No count of a class is."""
@@ -404,10 +438,11 @@ class _HeadFit:
         number: int | None = None,
         patience: str = UNTIL_ENOUGH,
     ) -> Steps[SumResult]:
+        num_people = len(set(self._rows.groups)) or len(self._rows.labels_N)
         total = yield from self._sums.add(
             f"head: {name}",
             part,
-            num_rows=self._num_people if adds else 0,
+            num_rows=num_people if adds and self._may_add else 0,
             among=among,
             number=self._attempt if number is None else number,
             adds_ranks=adds_ranks,

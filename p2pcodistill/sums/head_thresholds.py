@@ -15,12 +15,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-ROWS_PER_FEATURE = 2
-"""The products of features, and gradients, span the rows that they come from. They are only summed over this many times
-as many rows as there are features."""
-
 THRESHOLDS = (*range(1, 100), *(round(100 * 1.1**power) for power in range(200)))
-"""Members tell each other their `min_rows` as a place in this list, so it is rounded up from 100 on."""
+"""Members tell each other their thresholds as places in this list, so these are rounded up from 100 on."""
 
 
 def place_of_threshold(min_rows: int) -> int:

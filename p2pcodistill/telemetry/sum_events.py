@@ -88,6 +88,38 @@ class ConvergenceJudged(Event):
     has_head: bool
 
 
+@dataclass(frozen=True, slots=True)
+class StepsJudged(Event):
+    """On `num_rows` validation rows of `num_sites`, the head from sums has the `head_loss`, and the model after the steps
+    the `trained_loss`. The better one is saved."""
+
+    name: ClassVar[str] = "steps-judged"
+    head_loss: float
+    trained_loss: float
+    num_rows: int
+    num_sites: int
+
+    @property
+    def keeps_head(self) -> bool:
+        """Whether the saved model is the one before the first step."""
+        return not self.trained_loss < self.head_loss
+
+    @property
+    def in_words(self) -> str:
+        """For the user."""
+        whose = f"{self.num_sites} sites" if self.num_sites > 1 else "this site"
+        figures = (
+            f"on {self.num_rows} validation rows of {whose}, the loss is {self.head_loss:.4g} with the head from sums "
+            f"alone, and {self.trained_loss:.4g} after the steps"
+        )
+        if self.keeps_head:
+            return (
+                f"the steps have not improved the model, so it is saved without them: {figures}. Next time, "
+                "training.num_steps = 0 spares their cost, or a lower training.learning_rate may help"
+            )
+        return f"the steps have improved the model: {figures}"
+
+
 def sum_in_words(event: SumAwaited | SumTaken) -> str | None:
     """What a site tells its user; None if there is nothing to say."""
     if isinstance(event, SumTaken):

@@ -18,6 +18,7 @@ from p2pcodistill.runfolder import GLOBAL_MODEL_FILE, PREDICTIONS_FILE
 from p2pcodistill.strategies.global_model.description import describe_global_model
 from p2pcodistill.strategies.global_model.guards import harm
 from p2pcodistill.sums.head import Head
+from p2pcodistill.telemetry.sum_events import RowsLacking
 from p2pcodistill.telemetry.training_events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.trainer.home.own_loop import keep_logit_shift
 from p2pcodistill.trainer.home.verdict import forget_own_model
@@ -50,8 +51,9 @@ class Ending:
         with learner.bias.shifted(shift_K):
             return learner.evaluate(learner.model).loss
 
-    def save_results(self, model: nn.Module) -> None:
-        """Write the final `model` and its predictions; of a global model, also its description."""
+    def save_results(self, model: nn.Module, *, has_steps: bool = True) -> None:
+        """Write the final `model` and its predictions; of a global model, also its description. Unless it `has_steps`, the
+        members' contributions are not in the model, which is their head from sums."""
         if not self._is_lead:
             return
         learner, finished = self._learner, self._codistiller.global_model
@@ -60,7 +62,7 @@ class Ending:
         save_predictions(learner.predict(model), self._path.with_name(PREDICTIONS_FILE))
         if finished is not None:
             keep_logit_shift(learner.spec, finished.digest, self._codistiller.logit_shift)
-            describe_global_model(folder_of(self._path), finished)
+            describe_global_model(folder_of(self._path), finished, has_steps=has_steps)
             if (
                 self._path.is_file() and folder_of(self._path) != self._path.parent
             ):  # the model is saved as both
@@ -69,13 +71,18 @@ class Ending:
     def save_head(self, model: nn.Module, head: Head) -> None:
         """Write the `model` of a run without steps; of a global model, also who stands behind its `head`."""
         spec, report = self._learner.spec, self._codistiller.report
-        late = {name: "it came too late" for name in head.absent if name not in head.members}
-        finished = finished_by_sums(spec, head, 0, head.digest, late)
+        lacking = {
+            name: why for name in sorted({*head.present, *head.absent}) if (why := head.why_lacking(name))
+        }
+        finished = finished_by_sums(spec, head, 0, head.digest, lacking)
         self.save_results(model)
         if self._is_lead and spec.global_model is not None:
             describe_summed_model(folder_of(self._path), finished, head.num_rows)
             others = sorted({*head.present, *head.absent} - {spec.site})
             report(GlobalModelJoined(others, self._learner.offers.num_examples or 0.0, False))
+            retired = [name for name in spec.former.retired if name not in head.members]
+            if lacking or retired:
+                report(RowsLacking(lacking, retired))
             report(replace(finished, has_unseen_data=head.has_changed))
 
 

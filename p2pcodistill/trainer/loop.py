@@ -55,6 +55,7 @@ from p2pcodistill.trainer.from_sums.class_counts import (
     tell_pooled_counts,
 )
 from p2pcodistill.trainer.from_sums.convergence import Convergence
+from p2pcodistill.trainer.from_sums.fallback import Fallback
 from p2pcodistill.trainer.from_sums.head import HeadStart
 from p2pcodistill.trainer.from_sums.length import choose_length, offer_rows, rows_and_batch
 from p2pcodistill.trainer.kept_weights import kept_state, restore_weights
@@ -161,6 +162,7 @@ class Training:
         self.seeks_members = self._codistiller.has_global_model
         """Whether training still waits for the other members of the global model, and for their contributions."""
         is_fresh = checkpoint is None and not self.seeks_start
+        self._fallback = Fallback(learner, self._codistiller) if head and config.num_steps else None
         head = head if is_fresh else None
         self._pooled_counts = None if checkpoint is None else checkpoint.shared.get("pooled_counts")
         self._tell_pooled_counts()
@@ -350,6 +352,8 @@ class Training:
         if not head.members and not self._config.num_steps:
             raise ConfigError(f"without a step, there is no model: {head.in_words}")
         self.report(TaskDescribed([*self._offers.description_lines, head.in_words]))
+        if self._fallback is not None:
+            self._fallback.keep_start(has_head=bool(head.members))
         self.note_replacement()
         self._evaluate()
         self._meter = Meter(self._clock, self._codistiller.exchange_s)
@@ -395,9 +399,13 @@ class Training:
             self._evaluate()
             self._save_results()
         if self._codistiller.has_global_model and (convergence := self._convergence) is not None:
-            self._summing = (
-                None if self._codistiller.stop_requested else convergence.judge_together(self.model)
-            )
+            self._summing = None if self._codistiller.stop_requested else self._judge_together(convergence)
+
+    def _judge_together(self, convergence: Convergence) -> Steps[None]:
+        """The sums after the last step of a global model."""
+        yield from convergence.judge_together(self.model)
+        if self._fallback is not None:
+            yield from self._fallback.judge_together()
 
     @functools.cached_property
     def _convergence(self) -> Convergence | None:
@@ -451,8 +459,19 @@ class Training:
         self._save_checkpoint()
         lacks_model = self._codistiller.has_global_model and (self.seeks_mean or self.seeks_members)
         finished = self._step >= self._config.num_steps and not (lacks_model or self.seeks_sums)
+        if finished and self.saves_model and self._fallback is not None:
+            self._keep_better(self._fallback)
         exchange_s = self._codistiller.exchange_s
         self.report(TrainingEnded(self._step, finished, exchange_s, self._duration_s))
+
+    def _keep_better(self, fallback: Fallback) -> None:
+        """Save the head from sums in place of the trained model, if the steps have not improved on it."""
+        if not self._codistiller.has_global_model:
+            fallback.judge_alone(self.kept_model)
+        if fallback.conclude():
+            self._average = None  # it is of the steps, too
+            self._evaluate()
+            self._ending.save_results(self.kept_model, has_steps=False)
 
     def _report_start(self) -> None:
         if self._offers.description_lines:

@@ -3,6 +3,7 @@
 import io
 import json
 import random
+from types import SimpleNamespace
 
 import pytest
 import tomli_w
@@ -11,16 +12,17 @@ from lone_sites import spec_of
 from safetensors.torch import load_file
 from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
 from sums.withholding import withhold
-from tiny_models import save_causal_model, save_encoder, save_image_model, write_rows
+from tiny_models import save_causal_model, save_encoder, save_image_model, save_sentence_encoder, write_rows
 from torch import nn
 from torch.nn import functional
 
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.config.site import CodistillationConfig, FormerMembers
 from p2pcodistill.config.sums import SumsConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.simulation.lockstep_sums import sum_in_lockstep
 from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
@@ -28,10 +30,11 @@ from p2pcodistill.sums.discriminant import Moments, OneOfClasses, SeveralLabels
 from p2pcodistill.sums.head import Rows, fit_head
 from p2pcodistill.sums.last_layer import LastLayer
 from p2pcodistill.telemetry.node_events import FramePublished
-from p2pcodistill.telemetry.sum_events import SumTaken
-from p2pcodistill.telemetry.training_events import GlobalModelFinished, TaskDescribed
+from p2pcodistill.telemetry.sum_events import RowsLacking, StepsJudged, SumTaken
+from p2pcodistill.telemetry.training_events import GlobalModelFinished, TaskDescribed, WorkerWarned
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.trainer.from_sums.class_counts import counts_to_add
+from p2pcodistill.trainer.from_sums.head import HeadStart
 from p2pcodistill.trainer.learner import Learner
 from p2pcodistill.trainer.loop import Training
 
@@ -192,6 +195,8 @@ def test_sites_that_lack_classes_are_killed_or_come_late_end_with_one_model(tmp_
     assert {(*sorted(end.steps), end.lacks_majority) for end in ends} == {
         ("a", "b", *["late"] * bool(num_steps), False)
     }
+    lacking = {tuple(event.members) for event in events if isinstance(event, RowsLacking)}
+    assert lacking == (set() if num_steps else {("late",)})
     described = [json.loads((tmp_path / name / "model" / "global-model.json").read_text()) for name in specs]
     assert len(ends) >= 3 and {each["digest"] for each in described} == {end.digest for end in ends}
     training = copies.students["late"]._training
@@ -309,3 +314,88 @@ def test_a_class_of_a_few_people_is_only_added_to_the_class_counts_as_a_few(tmp_
     task = {"name": "table", "label_column": "label", "classes": [*"xyzw"], "group_column": "patient"}
     spec = spec_with_sums(task | {"data": data, "held_out": data, "hidden_sizes": [4]}, tmp_path / "run", 1)
     assert counts_to_add(Learner(spec, torch.device("cpu"))) == [20, 20, 2.5, 0]
+
+
+@pytest.mark.parametrize(("learning_rate", "keeps_head"), [(3.0, True), (1e-2, False)])
+def test_all_sites_save_the_head_alone_unless_the_steps_lower_the_validation_loss(
+    tmp_path, monkeypatch, learning_rate, keeps_head
+):
+    if not keeps_head:  # a head that leaves the steps something to do
+        write = LastLayer.write
+        monkeypatch.setattr(
+            LastLayer, "write", lambda layer, weight, bias: write(layer, 0 * weight, 0 * bias)
+        )
+    encoder, table = save_sentence_encoder(tmp_path / "encoder"), GlobalModelConfig(own_model_share=0)
+    specs, judged = {}, []
+    for name in "ab":
+        spec = spec_with_sums(
+            text_task(tmp_path, name, "xyz", encoder), tmp_path / name, 4, global_model=table
+        )
+        training = spec.training.model_copy(update={"learning_rate": learning_rate, "warmup_steps": 0})
+        specs[name] = spec.model_copy(update={"training": training, "site": name})
+    copies = Copies(
+        build_topology("full", list(specs)),
+        lambda name, join: ReferenceStudent(specs[name], join, clock=lambda: 0.0),
+        global_model=table,
+        sums=SumsConfig(),
+        step_time_s=1.0,
+        on_event=lambda _time_s, _site, event: isinstance(event, StepsJudged) and judged.append(event),
+    )
+    copies.run()
+    copies.network.sites["a"].kill()
+    copies.network.sites["a"].start()
+    copies.run()
+    assert len(judged) == 3 and len(set(judged)) == 1
+    assert (judged[0].keeps_head, judged[0].num_sites) == (keeps_head, 2)
+    for name in specs:
+        folder = tmp_path / name / "model"
+        adapters = load_file(folder / "adapter_model.safetensors")
+        assert any(tensor.any() for key, tensor in adapters.items() if "lora_B" in key) != keeps_head
+        assert (
+            json.loads((folder / "global-model.json").read_text()).get("steps_discarded", False) == keeps_head
+        )
+    assert len({(tmp_path / name / "model" / "head.safetensors").read_bytes() for name in specs}) == 1
+
+
+def test_a_lone_site_keeps_its_head_if_the_steps_do_harm(tmp_path):
+    spec = spec_with_sums(
+        text_task(tmp_path, "a", "xyz", save_encoder(tmp_path / "base")), tmp_path / "run", 3
+    )
+    harmful = spec.training.model_copy(update={"learning_rate": 3.0, "warmup_steps": 0, "average_decay": 0.5})
+    training = Training(spec.model_copy(update={"training": harmful}), torch.device("cpu"), None)
+    training.run()
+    adapters = load_file(tmp_path / "run" / "model" / "adapter_model.safetensors")
+    assert not any(tensor.any() for key, tensor in adapters.items() if "lora_B" in key)
+    assert training.evaluate(training.model).metrics["accuracy"] > 0.9
+
+
+@pytest.mark.parametrize(
+    ("new_labels", "num_steps", "is_added"),
+    [("", 0, True), ("xy" * 10, 0, False), ("x" * 70 + "y", 0, False), ("xy" * 35, 0, True), ("x", 2, False)],
+)
+def test_no_second_head_has_the_rows_of_a_site_of_which_only_a_few_have_changed(
+    tmp_path, new_labels, num_steps, is_added
+):
+    encoder, events = save_encoder(tmp_path / "encoder"), []
+    held_out = text_task(tmp_path, "held-out", "xy", encoder)["data"]
+    tasks = {name: text_task(tmp_path, name, "xy", encoder, held_out=held_out) for name in "abc"}
+
+    def take(*withdrawals):
+        def work(name):
+            former = FormerMembers(withdrawals=withdrawals)
+            spec = spec_with_sums(tasks[name], tmp_path / name, num_steps, former=former)
+            start = HeadStart(Learner(spec, torch.device("cpu")))
+            return lambda sums: start.take(SimpleNamespace(sums=sums, exchanging=None, report=events.append))
+
+        return sum_in_lockstep({name: (SumsConfig(), work(name)) for name in tasks})["a"]
+
+    take()
+    rows = [{"text": f"{WORDS[label]} {index}", "label": label} for index, label in enumerate(new_labels)]
+    tasks["c"]["data"] += [str(write_rows(tmp_path / "new.jsonl", rows))] if rows else []
+    if is_added:
+        assert take("revoked").members == ("a", "b", "c")
+    elif num_steps:
+        assert take("revoked").members == ("a", "b") and isinstance(events[0], WorkerWarned)
+    else:
+        with pytest.raises(ConfigError, match="have changed"):
+            take("revoked")

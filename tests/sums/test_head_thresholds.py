@@ -70,7 +70,9 @@ def class_counts_of(parts):
     return torch.stack([part[1 : 1 + NUM_CLASSES] for part in parts.get("moments") or parts["means"]])
 
 
-@pytest.mark.parametrize("kind", ["few rows", "one large site", "few people", "copies", "enough"])
+@pytest.mark.parametrize(
+    "kind", ["few rows", "one large site", "few people", "copies", "a strict member", "enough"]
+)
 def test_nothing_that_spans_the_rows_is_summed_unless_the_others_have_twice_the_features(parts, kind):
     sizes = {"few rows": (7, 7, 7), "one large site": (500, 7, 7), "enough": (8, 8, 8)}.get(
         kind, (50, 50, 50)
@@ -79,6 +81,8 @@ def test_nothing_that_spans_the_rows_is_summed_unless_the_others_have_twice_the_
     sites = [Site(size, size, groups=groups) for size in sizes]
     for site in sites if kind == "copies" else ():
         site.features_ND = site.features_ND[::10].repeat_interleave(10, 0)
+    if kind == "a strict member":
+        sites[1].config = SumsConfig(min_rows_per_feature=13)
     head = fit(*sites)
     if kind == "enough":
         assert head.method is not Method.MEANS and {"moments", "gradient"} <= parts.keys()

@@ -175,6 +175,8 @@ class SiteStatus:
             yield "metric", metric
         if state.convergence is not None:
             yield "length", convergence_in_words(state.convergence)
+        if state.steps_judged is not None:
+            yield "steps", state.steps_judged.in_words
         if gain := gain_in_words(state):
             yield "gain", gain
         if advice := advice_in_words(state):

@@ -10,8 +10,8 @@ from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.telemetry.training_events import GlobalModelFinished
 
 
-def describe_global_model(folder: Path, finished: GlobalModelFinished) -> None:
-    """Write that file into `folder`. Raises OSError."""
+def describe_global_model(folder: Path, finished: GlobalModelFinished, *, has_steps: bool = True) -> None:
+    """Write that file into `folder`. Unless the model `has_steps`, it is the head from sums alone. Raises OSError."""
     members = {
         name: {
             "step": step,
@@ -29,5 +29,6 @@ def describe_global_model(folder: Path, finished: GlobalModelFinished) -> None:
         "trained_again_without": finished.without,
         "retired": finished.retired,
         "capped": finished.capped,
+        **({} if has_steps else {"steps_discarded": True}),
     }
     write_durably(folder / GLOBAL_MODEL_FILE, json.dumps(description, indent=2).encode() + b"\n")

@@ -50,6 +50,7 @@ from p2pcodistill.telemetry.sum_events import (
     ConvergenceJudged,
     LengthChosen,
     RowsLacking,
+    StepsJudged,
     SumAwaited,
     SumTaken,
     sum_in_words,
@@ -177,6 +178,7 @@ class SiteState:
     has_summed: bool = False
     is_exact: bool = False
     convergence: ConvergenceJudged | None = None
+    steps_judged: StepsJudged | None = None
     rows_lacking: RowsLacking | None = None
     """Whose rows are not in the result that the workers have last summed."""
     awaited_sum: SumAwaited | None = None
@@ -335,6 +337,8 @@ class SiteState:
                 self.facts = [*map(printable, event.facts)]
             case ConvergenceJudged():
                 self.convergence = event if len(event.steps) == len(event.losses) > 1 else None
+            case StepsJudged():
+                self.steps_judged = event
             case LengthChosen():
                 self.num_steps = event.num_steps
             case RowsLacking():
@@ -361,6 +365,7 @@ class SiteState:
                 self.state = "joining"
             case TrainingStarted():
                 self.state, self.convergence, self.is_exact = "training", None, event.is_exact
+                self.steps_judged = None
                 self.step, self.num_steps = event.start_step, event.num_steps or None
                 self._smooth_step_s = None
             case TrainingEnded():

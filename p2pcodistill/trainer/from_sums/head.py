@@ -14,15 +14,20 @@ from torch import Tensor
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.data.digest import digest_of_data
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.sums.head import Head, Rows, fit_head
 from p2pcodistill.sums.last_layer import LastLayer
 from p2pcodistill.sums.rules import scope_of
 from p2pcodistill.sums.summing import Steps, Sums
 from p2pcodistill.tasks.offers import ClassifyingTask
+from p2pcodistill.telemetry.training_events import WorkerWarned
+from p2pcodistill.trainer.from_sums.head_rows import HeadRows
 from p2pcodistill.trainer.learner import Learner
 
 _SUMMED_FILE = "summed-data.txt"
+_TAKEN_FILE = "head-scope.txt"
+"""The scope of the sums of the last head that the site has taken."""
 
 
 class HeadStart:
@@ -36,17 +41,36 @@ class HeadStart:
 
     def take(self, codistiller: Codistiller) -> Steps[Head]:
         """On every rank: compute the head with the other members, and make it the start of the global model."""
-        spec = self._learner.spec
-        is_watched = not spec.training.num_steps and codistiller.sums.ranks.place[0] == 0
-        has_other_data = is_watched and _has_other_data(spec)
-        head = yield from self.fit(codistiller.sums)
+        spec, is_lead = self._learner.spec, codistiller.sums.ranks.place[0] == 0
+        has_other_data = is_lead and not spec.training.num_steps and _has_other_data(spec)
+        head = yield from self._fit_unless_few_have_changed(codistiller, is_lead=is_lead)
         if has_other_data and head.has_other_moments:
             head = replace(head, has_changed=True)
         if codistiller.exchanging is not None:
             codistiller.exchanging.take_start()
         return head
 
-    def fit(self, sums: Sums) -> Steps[Head]:
+    def _fit_unless_few_have_changed(self, codistiller: Codistiller, *, is_lead: bool) -> Steps[Head]:
+        """If a second head would show a few rows, the site takes the head of the others, and its rows count in the steps.
+        Without steps, it raises ConfigError. Only rank 0 decides what the site adds."""
+        spec, linear = self._learner.spec, self.layer.linear
+        stage = spec.global_model.stage if spec.global_model and not spec.training.num_steps else 1
+        path, scope = spec.training_folder / _TAKEN_FILE, scope_of(stage, spec.former.withdrawals).encode()
+        if not is_lead or (path.exists() and path.read_bytes() == scope):  # the totals are there, and stay
+            return (yield from self.fit(codistiller.sums))
+        rows = HeadRows(self._learner, linear.out_features, linear.in_features)
+        if why := rows.why_not():
+            if not spec.training.num_steps:
+                raise ConfigError(why)
+            codistiller.report(WorkerWarned(f"adds nothing to the head, since {why}"))
+        head = yield from self.fit(codistiller.sums, may_add=not why, before_adding=rows.note)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_durably(path, scope)
+        return head
+
+    def fit(
+        self, sums: Sums, *, may_add: bool = True, before_adding: Callable[[bool], None] | None = None
+    ) -> Steps[Head]:
         """Give the model the head that follows from `sums`. Without steps, each stage has a new one."""
         spec, pooling = self._learner.spec, getattr(self._learner.task, "pooling", "model")
         return fit_head(
@@ -57,6 +81,8 @@ class HeadStart:
             is_lasting=spec.training.num_steps > 0,
             balances_classes=spec.task.is_balanced,
             pooling="" if pooling == "model" else pooling,
+            may_add=may_add,
+            before_adding=before_adding,
         )
 
 
