@@ -32,6 +32,7 @@ BENCHMARKS = (
     "large_fine_tuning",
     "departures",
     "masked_sum",
+    "head_membership",
     "skewed_labels",
     "virtual_1000",
     "faults",
@@ -45,8 +46,9 @@ BENCHMARKS = (
     "picture_folder",
     "privacy",
 )
-_ONLY_IF_NAMED = ("large_fine_tuning", "privacy")
+_ONLY_IF_NAMED = ("head_membership", "large_fine_tuning", "privacy")
 _WITH_ARGUMENTS = (
+    "head_membership",
     "large_exchange",
     "large_fine_tuning",
     "skewed_labels",

@@ -44,10 +44,12 @@ def serve(folder: Path, address: str) -> None:
 def train(site: str, folder: Path, address: str) -> None:
     """Be the client of `site`. Leaves the final model, and the bytes of all weights that were sent to and from it."""
     import torch
+    from safetensors.torch import load_file
 
     from p2pcodistill.simulation.arms.weights import put, weights_of
     from p2pcodistill.simulation.files import NodeFiles
     from p2pcodistill.simulation.virtual.specs import spec_of_node
+    from p2pcodistill.trainer.from_sums.head import HeadStart
     from p2pcodistill.trainer.loop import Training
 
     torch.set_num_threads(1)
@@ -55,6 +57,9 @@ def train(site: str, folder: Path, address: str) -> None:
     place.run_folder.mkdir()
     spec = spec_of_node(place)
     training = Training(spec, torch.device("cpu"), None)
+    if (head := folder / "head.safetensors").exists():
+        layer = load_file(head)
+        HeadStart(training.learner).layer.write(layer["weight"], layer["bias"])
     weights = weights_of(training.model)
     num_bytes = 0
 

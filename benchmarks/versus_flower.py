@@ -6,9 +6,12 @@ Four sites with label skew fine-tune MiniLM on banking77. They have the task of
 
     python -m benchmarks versus_flower FOLDER [SEED ...]
 
-The nodes run once with the defaults, and once without a step. They make no own models, which Flower does not make either.
+Flower runs once from a random head, as usual, and once from the head that the nodes get from sums. That head is computed
+beforehand, and neither its bytes nor its time count. The nodes run once with the defaults, and once without a step.
+They make no own models, which Flower does not make either.
 Processor time is that of all processes from their start. Flower's bytes are those of its weights alone, without headers.
-A seed takes about half an hour of one core. With `--store`, seeds that are run one by one add up in the summary.
+A seed takes about three quarters of an hour of one core.
+With `--store`, seeds that are run one by one add up in the summary.
 """
 
 from __future__ import annotations
@@ -28,16 +31,23 @@ from typing import Any
 
 import tomli_w
 import torch
+from safetensors.torch import save_file
 
 from benchmarks.figure import print_figure
 from benchmarks.site_pair import write_node_files
+from p2pcodistill.config.sums import SumsConfig
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.simulation.comparison.dealing import Dealing, deal
 from p2pcodistill.simulation.comparison.units import Columns, read_units, write_rows
+from p2pcodistill.simulation.files import NodeFiles
+from p2pcodistill.simulation.lockstep_sums import sum_in_lockstep
 from p2pcodistill.simulation.scenario.file import load_scenario_table
+from p2pcodistill.simulation.virtual.specs import spec_of_node
 from p2pcodistill.tasks.model_folder import find_model
 from p2pcodistill.tasks.text_classification.saved import load
 from p2pcodistill.telemetry.log import EventTail
+from p2pcodistill.trainer.from_sums.head import HeadStart
+from p2pcodistill.trainer.learner import Learner
 
 ROOT = Path(__file__).parent.parent
 FLOWER = Path(os.environ.get("FLOWER_FOLDER", ROOT / ".venv-peers" / "flower"))
@@ -46,6 +56,7 @@ _OURS = {"sums": {}, "global_model": {"own_model_share": 0}}
 SETTINGS: dict[str, dict[str, Any]] = {
     # As many steps as the defaults make here. A random head needs a higher rate than one from sums.
     "flower": {"global_model": {}, "training": {"num_steps": 300, "learning_rate": 5e-3}},
+    "flower_head": {"global_model": {}, "training": {"num_steps": 300}},
     "no_step": _OURS | {"training": {"num_steps": 0}},
     "defaults": _OURS,
 }
@@ -71,8 +82,8 @@ def main(arguments: list[str]) -> None:
         name: {key: statistics.fmean(run[key] for run in each) for key in each[0]}
         for name, each in runs.items()
     }
-    flower = means.pop("flower")
-    enough = [run for run in means.values() if run["accuracy"] >= flower["accuracy"]]
+    flower = means["flower"]
+    enough = [run for run in (means["no_step"], means["defaults"]) if run["accuracy"] >= flower["accuracy"]]
     on = f"banking77 at four sites, Dirichlet 0.1, seeds {seeds}; Flower 1.42 with long-lived clients"
     unit = "of our cheapest run that reaches Flower's final accuracy / Flower's"
 
@@ -87,7 +98,20 @@ def measure(name: str, seed: int, data: Path) -> dict[str, float]:
     """The accuracy, bytes and processor time of one run with these of the `SETTINGS`."""
     with tempfile.TemporaryDirectory() as temporary:
         _prepare(Path(temporary), data, SETTINGS[name], seed)
-        return (run_flower if name == "flower" else run_ours)(Path(temporary), data)
+        if name == "flower_head":
+            write_head(Path(temporary))
+        return (run_flower if name.startswith("flower") else run_ours)(Path(temporary), data)
+
+
+def write_head(folder: Path) -> None:
+    """Leave in `folder` the head that sums give its sites. Flower's clients start from it."""
+    starts = {}
+    for file in sorted(folder.glob("site*.toml")):
+        place = NodeFiles(file.stem, file, folder / f"head-{file.stem}")
+        place.run_folder.mkdir()
+        starts[file.stem] = start = HeadStart(Learner(spec_of_node(place), torch.device("cpu")))
+    sum_in_lockstep({site: (SumsConfig(), each.fit) for site, each in starts.items()})
+    save_file(dict(start.layer.linear.named_parameters()), folder / "head.safetensors")
 
 
 def _prepare(folder: Path, data: Path, settings: Mapping[str, Any], seed: int) -> None:
@@ -119,7 +143,8 @@ def run_ours(folder: Path, data: Path) -> dict[str, float]:
         ]
         for site in SITES
     ]
-    if len({(folder / site / "model" / "adapter_model.safetensors").read_bytes() for site in SITES}) != 1:
+    weights = (sorted((folder / site / "model").glob("*.safetensors")) for site in SITES)
+    if len({b"".join(file.read_bytes() for file in files) for files in weights}) != 1:
         raise RuntimeError("the sites have ended with different models")
     num_bytes = sum(records[-1]["num_bytes_sent"] for records in traffic)
     return {"accuracy": _accuracy(folder / SITES[0], data), "bytes": num_bytes, "processor_s": processor_s}

@@ -74,12 +74,16 @@ def _flower_runs(summaries: Summaries) -> Iterator[list[str]]:
     """The means over the seeds."""
     yield ["run", "test accuracy", "bytes sent", "processor time"]
     names = {
-        "flower": "Flower, 300 steps",
+        "flower": "Flower, 300 steps from a random head",
+        "flower_head": "Flower, 300 steps from the head from sums",
         "no_step": "the head from sums alone",
         "defaults": "the defaults: that head and 300 steps",
     }
     seeds = runs_against_flower(summaries)
     for name in names:
+        if not all(name in runs for runs in seeds):
+            yield [names[name], "not measured", "", ""]
+            continue
         mean = {key: sum(runs[name][key] for runs in seeds) / len(seeds) for key in seeds[0][name]}
         yield [
             names[name],

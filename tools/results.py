@@ -42,7 +42,8 @@ _NAMES = {
     "slow-site": "with a slow site",
     "late-site": "with a late site",
     "own-model": "own model",
-    "flower": "Flower with FedAvg",
+    "flower": "Flower with FedAvg, from a random head",
+    "flower-head": "Flower with FedAvg, from the same head",
     "no-step": "global model, without a step",
     "fedavg-shift": "FedAvg with the correction for label shift",
     "plain": "global model with shares by size",
@@ -74,6 +75,8 @@ class Result:
     baseline: dict[str, Any] = field(default_factory=dict)
     published: dict[str, str] = field(default_factory=dict)
     """The `figure`, and the `source`: a sentence that says whose it is, and how its conditions differ."""
+    release: str = ""
+    """The release that was measured, if its head from sums was computed in another way than today's."""
 
     @property
     def bars(self) -> dict[str, list[float]]:
@@ -102,7 +105,8 @@ class Result:
         """What the figures for all sites are."""
         seeds = "one seed" if len(self.seeds) == 1 else f"mean of {len(self.seeds)} seeds ± half their range"
         better = ", lower is better" * (self.metric in ("loss", "rmse"))
-        return f"{self.metric_name} on {self.num_test_rows[ALL_SITES]:,} test rows ({seeds}{better})"
+        release = f", with {self.release}" if self.release else ""
+        return f"{self.metric_name} on {self.num_test_rows[ALL_SITES]:,} test rows ({seeds}{better}){release}"
 
     def figure(self, values: Sequence[float] | None) -> str:
         """The mean over the seeds, with half their range. An accuracy is shown in percent."""
@@ -155,11 +159,14 @@ def _overview(results: Iterable[Result]) -> Iterator[str]:
         arms = result.values[ALL_SITES]
         if OURS in arms:
             anchor = re.sub(r"[^\w -]", "", result.title.lower()).replace(" ", "-")
-            arms = {"fedavg": arms.get("flower", [])} | arms
+            arms = {"fedavg": arms.get("flower-head", [])} | arms
             figures = (result.figure(arms.get(arm)) for arm in _USUAL_ARMS)
             outside = result.figure([result.baseline["value"]]) if result.baseline else ""
             published = result.published.get("figure", "")
-            yield _row(f"[{result.title}](#{anchor})", result.metric_name, *figures, outside, published)
+            release = f" (with {result.release})" if result.release else ""
+            yield _row(
+                f"[{result.title}](#{anchor}){release}", result.metric_name, *figures, outside, published
+            )
 
 
 def _columns(results: Sequence[Result]) -> Iterator[str]:
@@ -189,6 +196,11 @@ def _rows(results: Sequence[Result]) -> Iterator[str]:
 def _origin(results: Sequence[Result]) -> Iterator[str]:
     commits = " and ".join(dict.fromkeys(f"`{result.commit}`" for result in results))
     hardware = " and ".join(dict.fromkeys(result.hardware for result in results))
+    if release := next((result.release for result in results if result.release), ""):
+        yield from (
+            f"A head from sums is that of {release} here, a linear discriminant. Today's differs.",
+            "",
+        )
     yield from (f"Measured at {commits}, on {hardware}:", "", "```sh")
     yield from (*(result.command for result in results), "```")
 
