@@ -73,6 +73,7 @@ def main(arguments: list[str]) -> None:
             on=f"banking77, MiniLM, {len(held)} rows of the other members",
             case=f"{multiple} times",
             found=max(found.values()),
+            means_auc=aucs["means"],
             aucs=aucs,
             found_by_test=found,
         )
