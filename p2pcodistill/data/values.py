@@ -151,6 +151,11 @@ def with_labels(cells: list[Any], labels: Mapping[Any, str]) -> list[Any]:
     return [known.get(cell, cell) for cell in cells] if known else cells
 
 
+def labels_by_code(labels: Mapping[Any, str]) -> list[Any]:
+    """All `labels` as `Labelled`, in the order of their codes."""
+    return with_labels(sorted(labels, key=lambda code: (isinstance(code, str), code)), labels)
+
+
 def answer_of(plain: str, *, is_asked: bool = False) -> bool | None:
     """Whether a `simplified` text says yes or no; None if neither. If the column `is_asked` for one of the two, 1 and 0 and
     more letters count, too."""

@@ -13,7 +13,13 @@ from typing import Any
 
 from p2pcodistill.config.tasks import entry_in
 from p2pcodistill.data.columns import ColumnNames
-from p2pcodistill.data.formats.data_frames import columns_of, index_advice, index_names, write_columns
+from p2pcodistill.data.formats.data_frames import (
+    columns_of,
+    index_advice,
+    index_names,
+    levels_of,
+    write_columns,
+)
 from p2pcodistill.errors import DataError
 
 
@@ -24,6 +30,7 @@ class Data:
         self._name, self._file = name, ""
         self._columns: dict[str, list[Any]] = {}
         self._levels = index_names(given)
+        self._categories = levels_of(given)
         self.paths: list[Path] = []
         """Absolute. Those of a data frame are known once it has been written."""
         entries = given if isinstance(given, list | tuple) and given else [given]
@@ -44,7 +51,7 @@ class Data:
         """Write a data frame into `folder`, which is private and will be removed. Raises OSError."""
         if self.is_frame:
             with self._file_in(folder).open("wb") as file:
-                write_columns(self._columns, file)
+                write_columns(self._columns, self._categories, file)
 
     @contextlib.contextmanager
     def lent(self) -> Iterator[list[Path]]:
@@ -52,7 +59,7 @@ class Data:
         the disk, so nothing of it is left even if this process is killed."""
         with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile() as file:
             if self.is_frame and sys.platform == "linux":
-                write_columns(self._columns, file)
+                write_columns(self._columns, self._categories, file)
                 self._file_in(Path(folder)).symlink_to(f"/proc/self/fd/{file.fileno()}")
             else:
                 self.write_into(Path(folder))
@@ -70,9 +77,10 @@ class Data:
         """`message` with the frame in place of its file, and with its rows as pandas counts them."""
         if not self._file or self._file not in message:
             return message
+        first_line = 2 if self._categories else 1
         return index_advice(message, self._name, self._levels) or re.sub(
             rf"{re.escape(self._file)}(?:, line (\d+))?",
-            lambda found: self._name + (f".iloc[{int(found[1]) - 1}]" if found[1] else ""),
+            lambda found: self._name + (f".iloc[{int(found[1]) - first_line}]" if found[1] else ""),
             message,
         )
 

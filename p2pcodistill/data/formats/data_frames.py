@@ -15,6 +15,7 @@ from typing import IO, Any, Protocol, runtime_checkable
 from p2pcodistill.config.table_format import simplified
 from p2pcodistill.errors import DataError
 
+LEVELS_KEY = "p2pcodistill:levels"
 _PLAIN = frozenset((str, int, bool, type(None)))
 
 
@@ -129,9 +130,22 @@ def index_advice(message: str, source: str, levels: Iterable[str]) -> str | None
     return None
 
 
-def write_columns(columns: Mapping[str, list[Any]], file: IO[bytes]) -> None:
-    """Write the result of `columns_of` as JSON Lines. Their byte-order mark overrules any `task.format.encoding`."""
+def levels_of(frame: object) -> dict[str, list[Any]]:
+    """The categories of each categorical column, in their order, if `frame` is a data frame."""
+    columns = frame.items() if isinstance(frame, DataFrame | Mapping) else ()
+    return {
+        str(name): [*map(plain, _values_of(categories))]
+        for name, cells in columns
+        if (categories := getattr(getattr(cells, "dtype", None), "categories", None)) is not None
+    }
+
+
+def write_columns(columns: Mapping[str, list[Any]], levels: Mapping[str, list[Any]], file: IO[bytes]) -> None:
+    """Write the results of `columns_of` and `levels_of` as JSON Lines. Their byte-order mark overrules any
+    `task.format.encoding`. Any levels take the first line, under `LEVELS_KEY`."""
     file.write("\ufeff".encode())
+    if levels:
+        file.write(json.dumps({LEVELS_KEY: levels}).encode() + b"\n")
     for cells in zip(*columns.values(), strict=True):
         file.write(json.dumps(dict(zip(columns, cells, strict=True))).encode() + b"\n")
     file.flush()

@@ -20,7 +20,7 @@ Record: TypeAlias = tuple[int, list[str]]
 _HEADER_ROWS = 20
 """A header may follow a title and notes, but not later than this."""
 _TOP_ROWS, _TOP_CELLS, _TOP_CHARS = 60, 500_000, 1 << 22
-_MIN_NUMBERS = 3
+_MIN_NUMBERS, _MIN_REPEATS = 3, 3
 _UNIT = re.compile(r"\s*[^\d\s<>=+-]")
 _RULE = re.compile(r"[-=+:|\s]*")
 _MAX_GROUP_ROWS = 2
@@ -47,6 +47,8 @@ class Header:
     """See `Table.unnamed`."""
     begins_with_numbers: bool = False
     """Whether the first column has numbers or dates in the first rows."""
+    rival_row: int | None = None
+    """A later row that looks like a header, if this row lacks the wanted columns and so may be a note."""
 
 
 def top_of(records: Iterable[Record], format: TableFormat) -> list[Record]:
@@ -108,6 +110,7 @@ def find_header(top: Sequence[Record], wanted: Columns, format: TableFormat, sou
         is_joined,
         tuple(sorted(unnamed)),
         all(_is_value(cells[0]) for _, cells in below[:_MIN_NUMBERS]),
+        _rival_row(below, extent) if needed and found is None else None,
     )
 
 
@@ -219,7 +222,33 @@ def _follows_notes(top: Sequence[Record], first: int, found: int) -> bool:
         n == number + 1 for n, _ in top[found + 1 : found + 2]
     )
     above = [cells for _, cells in top[first:found]]
-    return follows_gap or all(_extent(row) < _extent(cells) or any(map(_is_value, row)) for row in above)
+    are_notes = all(_extent(row) < _extent(cells) or any(map(_is_value, row)) for row in above)
+    return follows_gap or are_notes or _heads_columns(cells, top[found + 1 :])
+
+
+def _heads_columns(cells: Sequence[str], below: Sequence[Record]) -> bool:
+    """Whether most `cells` are unlike what is `below` them: words above numbers, or above a few other words that repeat."""
+    names = {place: cell for place, cell in enumerate(cells) if _is_filled(cell)}
+    num_unlike = 0
+    for place, name in names.items():
+        column = [cell for _, row in below for cell in row[place : place + 1] if _is_filled(cell)]
+        has_numbers = len(column) >= _MIN_NUMBERS and all(map(_is_value, column[:_MIN_NUMBERS]))
+        repeats = len(column) >= _MIN_REPEATS * len({*column}) > 0
+        num_unlike += (has_numbers or repeats) and name not in column
+    return len(names) > 1 and 2 * num_unlike > len(names)
+
+
+def _rival_row(below: Sequence[Record], extent: int) -> int | None:
+    """The number of the last of the rows `below` a header that looks like a header, too."""
+    rival = None
+    for place, (number, cells) in enumerate(below[:_HEADER_ROWS]):
+        if _is_full(cells, extent) and not _is_data(cells, below[place + 1 :]):
+            rival = number if _heads_columns(cells, below[place + 1 :]) else rival
+    return rival
+
+
+def _is_filled(cell: str) -> bool:
+    return bool(cell.strip()) and cell.strip() not in MISSING
 
 
 def _is_value(cell: str) -> bool:

@@ -12,6 +12,7 @@ from typing import Any, TypeAlias
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.data.columns import MAX_COLUMNS, ColumnNames, Columns, listed
 from p2pcodistill.data.formats.base import SAMPLE_ROWS, Rows, Table
+from p2pcodistill.data.formats.data_frames import LEVELS_KEY
 from p2pcodistill.data.formats.json_stream import JsonStream
 from p2pcodistill.data.formats.text import opened_text
 from p2pcodistill.errors import DataError
@@ -33,6 +34,8 @@ class JsonTable(Table):
         """The way to the list of rows; None if there is no list around them."""
         self._frame: list[dict[str, Any]] | None = None
         """All rows, if the file is one object of columns."""
+        self._factors: dict[str, Any] = {}
+        """The levels of the categorical columns, if the file was written from a data frame."""
         self._find_rows(wanted, has_lines=has_lines)
         self._row_word = "line" if self._keys is None and self._frame is None else "entry"
         self._read_names(SAMPLE_ROWS)
@@ -98,6 +101,12 @@ class JsonTable(Table):
                 if row:
                     yield number, values
 
+    def _is_factor(self, name: str) -> bool:
+        return name in self._factors
+
+    def _levels(self, name: str) -> Sequence[Any]:
+        return levels if isinstance(levels := self._factors.get(name), list) else ()
+
     @contextmanager
     def _stream(self) -> Iterator[JsonStream]:
         with opened_text(self._path, self.format.encoding) as text:
@@ -111,7 +120,11 @@ class JsonTable(Table):
             if self._keys is None:
                 while stream.peek():
                     number = stream.line
-                    yield number, self._as_row(stream.value(), number)
+                    row = self._as_row(stream.value(), number)
+                    if number == 1 and isinstance(row.get(LEVELS_KEY), dict):
+                        self._factors = row[LEVELS_KEY]
+                    else:
+                        yield number, row
                 return
             for number, _ in enumerate(_entries_under(stream, self._keys), 1):
                 yield number, self._as_row(stream.value(), number)

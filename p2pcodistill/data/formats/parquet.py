@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -30,12 +30,13 @@ class _ArrowTable(Table):
         super().__init__(path, format)
         self._path = path
         with self._opened() as content:
-            names = self._names(content)
+            schema = self._schema(content)
+            names, self._factors = schema.names, _factors_in(schema)
         self._columns = ColumnNames([name for name in names if not name.startswith(_PANDAS_INDEX)])
 
     @abstractmethod
-    def _names(self, content: BinaryIO) -> list[str]:
-        """The names of all columns."""
+    def _schema(self, content: BinaryIO) -> Any:
+        """Arrow's description of all columns."""
 
     @abstractmethod
     def _batches(self, content: BinaryIO, names: list[str]) -> Iterator[Any]:
@@ -66,6 +67,19 @@ class _ArrowTable(Table):
                 yield from enumerate(map(list, zip(*(columns[name] for name in names), strict=True)), number)
                 number += batch.num_rows
 
+    def _is_factor(self, name: str) -> bool:
+        return name in self._factors
+
+    def _levels(self, name: str) -> Sequence[Any]:
+        """Those of the first rows' dictionary. Parquet keeps none for numbers."""
+        if name not in self._factors:
+            return ()
+        with self._opened() as content:
+            for batch in self._batches(content, [name]):
+                levels = getattr(batch.column(name), "dictionary", None)
+                return () if levels is None else self._values(levels, name, 1)
+        return ()
+
     def _values(self, column: Any, name: str, first_row: int) -> list[Any]:
         try:
             values: list[Any] = column.to_pylist()
@@ -89,16 +103,27 @@ class _ArrowTable(Table):
             raise DataError(f"{self.place(row)}: {name!r} has {what}: write the file again") from None
 
 
+def _factors_in(schema: Any) -> set[str]:
+    """The columns that were factors in R or categoricals in pandas, which notes those of numbers beside the schema."""
+    import pyarrow as pa
+
+    names = {field.name for field in schema if pa.types.is_dictionary(field.type)}
+    with suppress(ValueError, TypeError, KeyError, RecursionError):
+        columns = schema.pandas_metadata["columns"]
+        names |= {column["field_name"] for column in columns if column["pandas_type"] == "categorical"}
+    return names
+
+
 class ParquetTable(_ArrowTable):
     """A Parquet file."""
 
     _kind = "Parquet"
 
-    def _names(self, content: BinaryIO) -> list[str]:
+    def _schema(self, content: BinaryIO) -> Any:
         import pyarrow.parquet as pq
 
         with pq.ParquetFile(content) as file:
-            return list(file.schema_arrow.names)
+            return file.schema_arrow
 
     def _batches(self, content: BinaryIO, names: list[str]) -> Iterator[Any]:
         import pyarrow.parquet as pq
@@ -115,8 +140,8 @@ class FeatherTable(_ArrowTable):
 
     _kind = "Feather"
 
-    def _names(self, content: BinaryIO) -> list[str]:
-        return list(self._reader(content).schema.names)
+    def _schema(self, content: BinaryIO) -> Any:
+        return self._reader(content).schema
 
     def _batches(self, content: BinaryIO, names: list[str]) -> Iterator[Any]:
         file, num_bytes = self._reader(content), 0

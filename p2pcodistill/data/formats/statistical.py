@@ -15,7 +15,7 @@ from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.data.columns import ColumnNames, shorten
 from p2pcodistill.data.formats.base import SAMPLE_ROWS, Rows, Table, needs_library
 from p2pcodistill.data.unpacking import opened_to_seek
-from p2pcodistill.data.values import with_labels
+from p2pcodistill.data.values import labels_by_code, with_labels
 from p2pcodistill.errors import DataError
 
 READERS = {
@@ -58,6 +58,9 @@ class StatisticalTable(Table):
             yield from enumerate(map(list, zip(*columns, strict=True)), offset + 1)
             if not columns or len(columns[0]) < limit:
                 return
+
+    def _levels(self, name: str) -> Sequence[Any]:
+        return labels_by_code(self._labels.get(name, {}))
 
     def _read(self, path: Path, function: str, **options: Any) -> Any:
         try:

@@ -49,6 +49,10 @@ def numbers_in_disguise(name: str, sample: Sample) -> str | None:
     texts = sample.texts
     if _most_match(_DATE, texts):
         return None
+    if sample.is_factor and len({*sample.numbers}) > 2 * _MIN_DISTINCT and len(sample.numbers) == len(texts):
+        return (
+            "is a factor whose many levels are all numbers: to read them as numbers, list it in task.scales"
+        )
     with_units = [parts for parts in map(split_unit, texts) if parts]
     units = Counter(unit for _, unit in with_units)
     if (

@@ -22,11 +22,14 @@ class Sample:
         self.texts: list[str] = []
         self.numbers: list[float] = []
         self._labelled: set[Any] = set()
+        self.is_factor = False
+        """Whether the table of the first value declares the column as categories."""
 
     def add(self, table: Table, value: Any, row: int, column: str) -> bool:
         """Add a cell, and return whether it has a value. Raises DataError for lists, and for numbers that may be two."""
         if table.is_missing(value):
             return False
+        self.is_factor = self.is_factor if self.texts else table.is_factor(column)
         self.texts.append(text := table.as_written(value, row, column))
         number = table.as_number(value, row, column)
         if isinstance(value, Labelled):
@@ -45,7 +48,7 @@ class Sample:
         """If most values are numbers, the others are mistakes, which the reader will name. Codes are no numbers if most of
         them have labels, while a scale may have labels at its ends."""
         has_labels = 2 * len(self._labelled) > len({*self.numbers})
-        return 2 * len(self.numbers) >= len(self.texts) and not has_labels
+        return 2 * len(self.numbers) >= len(self.texts) and not has_labels and not self.is_factor
 
     def has_ids(self, name: str, *, is_asked_for: bool) -> bool:
         """Whether a model could only learn the rows by heart from this column."""
