@@ -36,6 +36,7 @@ from p2pcodistill.codistill.checks import (
 from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.codistill.exchanger import NO_STATE, Exchanger
+from p2pcodistill.codistill.progress import Progress
 from p2pcodistill.codistill.selection import Predictions, select_strategies
 from p2pcodistill.codistill.training_log import Number, TrainingLog, to_float
 from p2pcodistill.config.site import CodistillationConfig
@@ -91,6 +92,7 @@ class Codistiller:
         sleep: None if nothing here may wait, as in virtual time: the caller has to `poll` while the student `is_held`.
         own_model_share: That key of `[global_model]`.
         sums: What masked sums need; None without the table `[sums]`.
+        progress: Knows the length of the site's own training; by default, none is known.
     """
 
     def __init__(
@@ -117,6 +119,7 @@ class Codistiller:
         sleep: Callable[[float], None] | None = time.sleep,
         own_model_share: float = 0.0,
         sums: SumSetup | None = None,
+        progress: Progress | None = None,
     ) -> None:
         has_ranks = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
         if process_group is None and exchange is not None and has_ranks:
@@ -180,6 +183,7 @@ class Codistiller:
                 tells_start=stand_in is None and (published == "trained" or mixes_weights),
             )
         self._num_steps, self._has_stepped = 0, False
+        self._progress = progress or Progress()
         self._log = TrainingLog(self._model, self.report, clock=clock)
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
@@ -248,6 +252,21 @@ class Codistiller:
     def num_steps(self) -> int:
         """The number of completed updates."""
         return self._num_steps
+
+    @property
+    def progress(self) -> float:
+        """How much of the run is done, from 0 to 1; the same on every rank. Derive the learning rate from it, and train
+        until it is 1.
+
+        In a global model with `num_tokens`, it counts the tokens of all members, so it jumps when a site joins late or comes
+        back. Otherwise, it is the site's own share of the `num_tokens` or `num_steps` that `join` was given.
+
+        Raises:
+            ConfigError: The length of the run is not known.
+        """
+        if self._exchanging is not None and (of_all := self._exchanging.progress) is not None:
+            return of_all
+        return self._progress.done_share(self._num_steps)
 
     @property
     def has_teachers(self) -> bool:
@@ -361,6 +380,8 @@ class Codistiller:
         if not torch.is_grad_enabled():
             return logits.new_zeros((), dtype=torch.float32)
         batch = Batch(whole(logits), inputs, targets, mask)
+        num_classes = logits.shape[self._gate.outputs.class_axis] if logits.ndim > 1 else 1
+        self._progress.note_predictions(logits.numel() // max(1, num_classes) * self._agreement.place[1])
         terms = [
             term
             for strategy in self._strategies
@@ -393,21 +414,27 @@ class Codistiller:
             )
         return (logits.movedim(axis, -1) + shift_K.to(logits.device, non_blocking=True)).movedim(-1, axis)
 
-    def step(self, *, is_last: bool = False) -> None:
+    def step(self, *, is_last: bool = False, num_tokens: int | None = None) -> None:
         """Call this after every update, on every rank. When it is time, it publishes a snapshot, votes, and swaps
         teachers.
 
         Args:
             is_last: Whether this update was the last. With an `averaging_share`, that saves `publish` a checkpoint that
                 only tells so.
+            num_tokens: The tokens (or examples) of this update, at all ranks of the site together; the same on every rank.
+                They count for `progress`, and for the site's share under an outer optimizer. By default, they are the
+                predictions that `loss` was given on this rank, times the number of ranks.
 
         Raises:
-            ConfigError: The model has been wrapped with Opacus.
+            ConfigError: The model has been wrapped with Opacus, or the run has a budget of tokens that cannot be counted.
         """
         if not self._has_stepped:  # a script may wrap its model after it has joined
             refuse_opacus(self._model)
         self._num_steps, self._has_stepped = self._num_steps + 1, True
         start_s = time.perf_counter()
+        num_tokens = self._progress.end_update(num_tokens)
+        if self._exchanging is not None:
+            self._exchanging.count_tokens(num_tokens)
         for strategy in self._strategies:
             strategy.after_update(self._num_steps)
         if self._exchanger is not None:
@@ -635,6 +662,7 @@ class Codistiller:
         return {
             "run": self._run,
             "num_steps": self._num_steps,
+            "num_tokens": self._progress.num_tokens,
             "exchange_s": self.exchange_s,
             "teachers": self._bank.state_dict(),
             "counters": self._bank.counters(),
@@ -660,7 +688,7 @@ class Codistiller:
         """
         published_step = 0 if self._exchanger is None else self._exchanger.published_step
         check_resumed_steps(*self._agreement.range_of(state["num_steps"]), published_step=published_step)
-        self.exchange_s = state["exchange_s"]
+        self.exchange_s, self._progress.num_tokens = state["exchange_s"], state.get("num_tokens", 0)
         self._count_from(state["num_steps"])
         # In another run, the versions of other sites start again.
         is_same_run = state.get("run", self._run) == self._run

@@ -21,7 +21,7 @@ Predictions: TypeAlias = SharedPredictions
 
 _OWN_KEYS = frozenset(
     {"run", "num_steps", "exchange_s", "teachers", "counters", "ages", "teacher_batch_share", "gate"}
-    | {"held_out_loss", "noted_held_out_loss", "average", "start", "masked_sums"}
+    | {"held_out_loss", "noted_held_out_loss", "average", "start", "masked_sums", "num_tokens"}
 )
 """What the codistiller saves beside the states of its strategies."""
 

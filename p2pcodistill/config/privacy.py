@@ -168,6 +168,8 @@ def _uncovered(config: NodeConfig, privacy: PrivacyConfig) -> Iterator[str]:
     training = config.training
     if config.only_relays:
         yield "a site protects what it trains on, but this one only relays: remove the table"
+    if config.global_model is not None and config.global_model.num_tokens:
+        yield "the noise is made for a fixed number of steps: remove global_model.num_tokens"
     if config.job.listen is not None:
         yield "a job cannot be charged to the ledger: remove [job], and let the node launch group.script"
     if config.group.num_ranks > 1:

@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch import nn
 
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.codistill.progress import Progress
 from p2pcodistill.codistill.selection import add_global_model, roster_of
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.privacy import PrivacySpec
@@ -67,6 +68,7 @@ def join(
     weight: float | None = None,
     class_counts: Sequence[float] | torch.Tensor | None = None,
     num_steps: int | None = None,
+    num_tokens: int | None = None,
     private: PrivateTraining | None = None,
 ) -> Codistiller:
     """Create this rank's `Codistiller` for the model that it trains. Call it once, on every rank, at the same point.
@@ -107,6 +109,8 @@ def join(
         weight: The site's number of training examples, unless `[global_model]` gives one.
         class_counts: The training examples of each class, for `Codistiller.correct`.
         num_steps: The updates that the site will make. Give it if sites make different numbers of them.
+        num_tokens: The tokens that all members together train on, unless `[global_model]` gives them. They replace
+            `num_steps`: train until `Codistiller.progress` is 1. Without a global model, they are the site's own.
         private: The site's private rows. Pass it if the site's file has the table `[privacy]`, and only then.
 
     Returns:
@@ -142,7 +146,7 @@ def join(
         "make_teacher": make_teacher,
         "strategies": strategies,
     }
-    local = LocalTraining(optimizer, weight, class_counts, num_steps)
+    local = LocalTraining(optimizer, weight, class_counts, num_steps, num_tokens)
     launch = read_group_spec()
     if launch is None and not is_in_job():
         _logger.warning("no p2pcodistill node has started this script: it trains alone, without teachers")
@@ -153,6 +157,8 @@ def join(
             teachers=[],
             shared=shared,
             private=private,
+            num_steps=num_steps,
+            num_tokens=num_tokens,
             **options,
         )
     if launch is not None:
@@ -190,6 +196,7 @@ def join(
         run=spec.run,
         shared=predictions,
         teacher_models=others,
+        progress=Progress(num_steps, num_tokens),
         sums=None if spec.sums is None else SumSetup(spec.sums, exchange.sums, privacy is not None, weight),
         **options,
         own_model_share=spec.global_model.own_model_share if spec.global_model else 0.0,
@@ -216,6 +223,7 @@ def make_codistiller(
     added, run = options.get("strategies", ()), (global_model, roster_of(site, options["teachers"], former))
     guarded = private_strategies(private, privacy, model, local.optimizer, added, *run)
     options["strategies"] = guarded or add_global_model(added, *run, local)
+    options["progress"] = Progress(local.num_steps, local.num_tokens)
     if shared is not None:
         return Codistiller(
             model, config, shared=predictions_of(model, shared, options.get("forward")), **options

@@ -32,9 +32,11 @@ from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.training_events import SnapshotSkipped
 from p2pcodistill.transport.rate_limit import MAX_FRAMES_PER_S, publishing_rate_limit
 
-MAX_PASSED_ON_DELTAS = 24
+MAX_PASSED_ON_DELTAS = 60
 """A chain that other members pass on begins anew after this many delta frames. They can only hand out what its origin has
-signed, so a newcomer needs all of it."""
+signed, so a newcomer needs all of it, and the protocol allows 64 frames."""
+_MIN_PASSED_ON_DELTAS, _MAX_CHAIN_SIZE_RATIO = 24, 6.0
+"""From this many delta frames on, it also begins anew once they are this many times as large as the model in fp16."""
 _SLOW_DISK_BYTES_PER_S = 20e6
 
 _logger = logging.getLogger("p2pcodistill")
@@ -146,7 +148,7 @@ class FrameSender:
     def _encode(self, snapshot: Snapshot) -> None:
         if (limit_bytes := self._budget.num_bytes) is not None:
             self._encoder.limit(limit_bytes)
-        if self._is_passed_on and self._encoder.num_deltas >= MAX_PASSED_ON_DELTAS:
+        if self._is_passed_on and self._is_chain_long:
             self._encoder.restart()
         path = self._outbox / f"step-{snapshot.step:08d}.frame"
         try:
@@ -163,6 +165,14 @@ class FrameSender:
             self._skip(snapshot.step, "failed", FULL_DISK if is_full else str(error))
             return
         self._hand_over(path, frame)
+
+    @property
+    def _is_chain_long(self) -> bool:
+        num_deltas, is_large = (
+            self._encoder.num_deltas,
+            self._encoder.chain_size_ratio > _MAX_CHAIN_SIZE_RATIO,
+        )
+        return num_deltas >= (_MIN_PASSED_ON_DELTAS if is_large else MAX_PASSED_ON_DELTAS)
 
     @contextlib.contextmanager
     def _beside_training(self, tensors: Mapping[str, Tensor]) -> Iterator[None]:

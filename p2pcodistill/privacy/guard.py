@@ -65,6 +65,9 @@ class GuardedGlobalModel(GlobalModel):
         self._require_charged(super().published_steps)
         return self._num_charged()
 
+    def count_tokens(self, num_tokens: int | None) -> None:
+        """The sizes of private batches stay at the site, so shares go by steps."""
+
     def _num_spent(self) -> int:
         return self._num_charged()
 

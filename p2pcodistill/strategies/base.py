@@ -352,6 +352,14 @@ class Exchanging(Teaching):
         return 0
 
     @property
+    def progress(self) -> float | None:
+        """The share of the run's budget of tokens that all members together have spent; None without a budget."""
+        return None
+
+    def count_tokens(self, num_tokens: int | None) -> None:
+        """Called before `after_update`, with the tokens of all ranks in that update; None if they are not known."""
+
+    @property
     def logit_shift(self) -> Tensor | None:
         """What is to be added to the logits of each class in the loss on labels; None: nothing."""
         return None
@@ -368,7 +376,7 @@ class Exchanging(Teaching):
         return None
 
     def describe_site(self, **known: Any) -> None:
-        """Before the first `poll`: replace the `optimizer`, `weight`, `class_counts` or `num_steps` that `join` was given.
+        """Before the first `poll`: replace the `optimizer`, `weight`, `class_counts`, `num_steps` or `num_tokens` of `join`.
 
         A library's loop may only know them once training begins. Raises ConfigError like `join`.
         """

@@ -112,6 +112,13 @@ class FrameEncoder:
         newcomers better."""
         return self.num_deltas >= MAX_CHAIN_FRAMES or self._num_delta_bytes > self._num_keyframe_bytes
 
+    @property
+    def chain_size_ratio(self) -> float:
+        """The size of the delta frames since the last keyframe, divided by that of the model in fp16."""
+        return (
+            0.0 if self._reference is None else self._num_delta_bytes / max(1, self._reference.num_fp16_bytes)
+        )
+
     def limit(self, num_bytes: int) -> None:
         """Keep later delta frames to about this size where possible, even if their quality suffers.
 

@@ -50,7 +50,8 @@ class Arrivals:
         self._num_failures: dict[str, int] = {}
         self._retry_s: dict[str, float] = {}
         self._offers: Mapping[str, Offer] = {}
-        self._newest: Mapping[str, Version] = {}
+        self.newest: Mapping[str, Version] = {}
+        """The newest version that each member has announced."""
         self._uncopied: weakref.WeakValueDictionary[str, Amounts] = weakref.WeakValueDictionary()
         self._copied: str | None = None  # the member whose turn it is
         self._queued: list[str] = []
@@ -67,11 +68,11 @@ class Arrivals:
     def is_newer_coming(self, member: str) -> bool:
         """Whether `member` has announced a version that has not been taken yet."""
         taken = self._settled.get(member)
-        return member in self._newest and (taken is None or taken.version < self._newest[member])
+        return member in self.newest and (taken is None or taken.version < self.newest[member])
 
     def note(self, inbox: Inbox) -> None:
         """Remember what the node has for `take`."""
-        self._offers, self._newest = inbox.offers, inbox.newest
+        self._offers, self.newest = inbox.offers, inbox.newest
         self.shut_out = {
             name
             for name, first in inbox.trusted_from.items()

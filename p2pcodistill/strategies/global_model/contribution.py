@@ -20,6 +20,7 @@ from p2pcodistill.config.global_model import MAX_WEIGHT
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.strategies.global_model.history import MAX_COUNT, Heard, History
 from p2pcodistill.strategies.global_model.vectors import Amounts, is_large, rms, zeros
+from p2pcodistill.strategies.global_model.work import Work
 
 HIDDEN_SHARE = 0.035
 """The error (rms) that compression may leave in a contribution, relative to its size. Later frames make up for it."""
@@ -58,6 +59,8 @@ class Note:
     """How far its weights moved in its last interval, if it discarded that as too far."""
 
     history: History = field(default_factory=History)
+    work: Work = field(default_factory=Work)
+    """Only a member with an outer optimizer tells this."""
 
     @property
     def version(self) -> Heard:
@@ -78,8 +81,9 @@ class Note:
 
     def encode(self) -> Tensor:
         """The tensor called `NOTE`."""
-        plain = [getattr(self, each.name) for each in fields(self)[:-1]]
-        body = msgpack.packb([*plain, self.history.encode()])
+        plain = [getattr(self, each.name) for each in fields(self)[:_NUM_PLAIN_FIELDS]]
+        work = [] if self.work == Work() else [self.work.encode()]
+        body = msgpack.packb([*plain, self.history.encode(), *work])
         num_bytes = max(_MIN_NOTE_BYTES, 1 << (len(body) - 1).bit_length())
         return torch.frombuffer(bytearray(body.ljust(num_bytes, b"\0")), dtype=torch.uint8)
 
@@ -97,9 +101,8 @@ class Note:
         known = values[: len(_FIELD_TYPES)] if type(values) is list else []
         if [*map(type, known)] != _FIELD_TYPES[: max(len(known), _NUM_FIRST_FIELDS)]:
             raise MalformedError("the note of its contribution cannot be read")
-        if len(known) == len(_FIELD_TYPES):
-            known[-1] = History.decode(known[-1])
-        note = cls(*known)
+        records = zip((History.decode, Work.decode), known[_NUM_PLAIN_FIELDS:], strict=False)
+        note = cls(*known[:_NUM_PLAIN_FIELDS], *(decode(data) for decode, data in records))
         counts = (note.serial, note.step, note.num_exchanges, note.num_steps, note.interval_steps - 1)
         if not (
             all(0 <= count < MAX_COUNT for count in counts)
@@ -111,7 +114,8 @@ class Note:
         return note
 
 
-_FIELD_TYPES = [*(type(each.default) for each in fields(Note)[:-1]), bytes]
+_NUM_PLAIN_FIELDS = len(fields(Note)) - 2
+_FIELD_TYPES = [*(type(each.default) for each in fields(Note)[:_NUM_PLAIN_FIELDS]), bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,23 +196,30 @@ class Layout:
         return Snapshot(0, tensors, {}, note=self._base_note).schema
 
     def to_snapshot(
-        self, contribution: Contribution, *, step: int, start: Tensor, is_exact: bool
+        self,
+        contribution: Contribution,
+        *,
+        step: int,
+        start: Tensor,
+        is_exact: bool,
+        tolerances: Mapping[str, float] | None = None,
     ) -> Snapshot:
         """The snapshot to publish. `start` tells which weights the site began with.
 
-        With `is_exact`, the amounts lose nothing, so a member can repeat what others hold.
+        With `is_exact`, the amounts lose nothing, so a member can repeat what others hold. Otherwise, each tensor may be off
+        by its entry in `tolerances` (rms), or without any by `HIDDEN_SHARE` of its size.
         """
         amounts = self.split(contribution.amounts.flat_N)
         exact = {name: contribution.buffers[name] for name in self._buffers}
         start = start if self._base_note is None else self._base_note.write_into(start)
         exact |= {_IMPORTANCE: contribution.importance_N, NOTE: contribution.note.encode(), START: start}
         tensors = amounts | exact
-        tolerances = (
-            {}
-            if is_exact
-            else {name: HIDDEN_SHARE * rms(amount.view(-1)) for name, amount in amounts.items()}
-        )
-        return Snapshot(step, tensors, {}, frozenset(tensors if is_exact else exact), tolerances)
+        if is_exact:
+            return Snapshot(step, tensors, {}, frozenset(tensors))
+        tolerances = tolerances or {
+            name: HIDDEN_SHARE * rms(amount.view(-1)) for name, amount in amounts.items()
+        }
+        return Snapshot(step, tensors, {}, frozenset(exact), tolerances)
 
     def from_reference(self, reference: Reference) -> Contribution:
         """What a member's frames have decoded to. Raises RefusedError if its note is wrong.

@@ -13,14 +13,12 @@ from p2pcodistill.strategies.global_model.background import Background
 from p2pcodistill.strategies.global_model.correction import Correction
 from p2pcodistill.strategies.global_model.member import Member
 from p2pcodistill.strategies.global_model.shares import label_shift
+from p2pcodistill.strategies.global_model.work import Interval
 from p2pcodistill.strategies.offers import PoolsBuffers
 from p2pcodistill.telemetry.training_events import WorkerWarned
 
 MAX_LISTENING_S = 2.0
 """How long the background goes on taking in frames, before what it has so far reaches the weights."""
-GATHERING_INTERVALS = 0.25
-"""Each correction of a large model holds training. So while some members have yet to answer, there is at most one in this
-time."""
 _DECODING_POLL_S = 0.02
 
 
@@ -32,9 +30,14 @@ class Orders:
     is_held: bool = False
     step: int = 0
     teaching_share: float = 0.0
+    progress: float = 0.0
+    """The share of the run's budget that is spent."""
     is_busy: bool = False
     """Whether the member is at work in the background."""
+    is_exchange_due: bool = False
     resets_optimizer: bool = False
+    drops_interval: bool = False
+    """Whether the updates since the last exchange count for nothing."""
     replaces: bool = False
     subtracts: bool = False
     loads_teacher: bool = False
@@ -62,7 +65,7 @@ class Lead:
         self.shift_K: Tensor | None = None
         """What follows the order `shifts_labels`."""
         self._changed: set[str] = set()
-        self._corrected_step = 0
+        self._stands_in = False  # whether the weights still hold all the progress of the last interval
         self._far_ahead: list[str] = []
         self._teaching: dict[str, float] = {}
         """The members that teach instead of training along, each with its share in that."""
@@ -103,15 +106,15 @@ class Lead:
 
     def contribute(
         self,
-        num_steps: int,
+        interval: Interval,
         buffers: Mapping[str, Tensor],
         exponents_N: Tensor | None,
         *,
         is_final: bool,
         keeps_progress: bool,
     ) -> None:
-        """Contribute the weights that have been read into the correction. Unless it `keeps_progress` that they make from
-        now on, the global model is to replace them."""
+        """Contribute the weights that have been read into the correction. Unless it `keeps_progress`, the correction does
+        not follow the global model: the weights have to be measured again, or be replaced."""
         member, correction = self.member, self.correction
         is_discarded = correction.replaces
         progress_N = correction.measure()
@@ -120,21 +123,28 @@ class Lead:
             exponents_N = None
         if is_discarded or not keeps_progress:
             correction.replace()
-        member.contribute(progress_N, num_steps, buffers, exponents_N, is_final=is_final)
+        member.contribute(progress_N, interval, buffers, exponents_N, is_final=is_final)
+        self._stands_in = True
         if member.has_diverged:
             correction.replace()
         self._changed.add(member.roster.site)
 
     # --- orders ------------------------------------------------------------------------------------------------------
 
-    def decide(self, num_new_steps: int, *, may_correct: bool, must_correct: bool) -> Orders:
-        """After `collect`. A site that is held is corrected once it goes on, unless it `must_correct` now."""
+    def decide(self, interval: Interval, *, may_correct: bool, is_exchange_due: bool) -> Orders:
+        """After `collect`. A site that is held is corrected once it goes on, unless an exchange is due."""
         member, correction = self.member, self.correction
-        is_held = member.must_wait(num_new_steps)
+        is_held = member.must_wait(interval)
+        drops_interval, member.has_fallen_behind = member.has_fallen_behind, False
+        if drops_interval:
+            interval, is_exchange_due = Interval(), False
+            correction.replace()
         if member.catch_up():
             self._changed.add(member.roster.site)
-            is_held = member.must_wait(0)
-        orders = Orders(member.stop_requested, is_held, member.own.note.step)
+            is_held = member.must_wait(Interval())
+        orders = Orders(member.stop_requested, is_held, member.own.note.step, drops_interval=drops_interval)
+        orders.progress = member.progress(interval)
+        orders.is_exchange_due = is_exchange_due or (may_correct and member.is_exchange_due(interval))
         orders.resets_optimizer, member.has_diverged = member.has_diverged, False
         if not member.has_greeted:
             return orders
@@ -147,14 +157,14 @@ class Lead:
             )
         orders.teaching_share = sum(self._teaching.values())
         orders.replaces = correction.replaces
-        step = orders.step + num_new_steps
-        # A teacher's weights pass through the same vector.
-        is_due = (
-            must_correct or orders.loads_teacher or (may_correct and not is_held and not self._gathers(step))
+        # An exchange in the background needs the vector, and a teacher's weights pass through it.
+        must_correct = orders.loads_teacher or (
+            orders.is_exchange_due and (self._background is not None or member.has_news)
         )
-        orders.subtracts = correction.has_excess and is_due
-        if orders.subtracts and not must_correct:
-            self._corrected_step = step
+        is_corrected = must_correct or (may_correct and not is_held and not self._holds_back(interval))
+        orders.subtracts = correction.has_excess and is_corrected
+        if is_corrected or orders.replaces:
+            self._stands_in = member.has_news = False
         notes = member.vetting.notes
         pooled = [(name, note.history.stage, note.weight) for name, note in notes.items()]
         if pooled != self._pooled:
@@ -166,12 +176,12 @@ class Lead:
                 self.shift_K = label_shift(self._class_counts, told)
         return orders
 
-    def _gathers(self, step: int) -> bool:
-        """Whether the correction should wait for more contributions."""
-        if self._background is None or not self.correction.has_excess:
-            return False
-        is_early = step - self._corrected_step < GATHERING_INTERVALS * self.member.own.note.interval_steps
-        return is_early and not self.member.has_all_answers
+    def _holds_back(self, interval: Interval) -> bool:
+        """Whether the correction waits: for the late frames for which the site's own progress stands in, or, if nothing but
+        early frames have come, for the site's own exchange."""
+        if self._stands_in:
+            return bool(self.member.late)
+        return interval.num_steps > 0 and not self.member.has_news
 
     def _pool_buffers(self) -> None:
         """Let a model that scales its inputs by statistics of its data take those of all members, as that of `table` does.
@@ -186,7 +196,7 @@ class Lead:
     def _teachers(self) -> dict[str, float]:
         """The members that do not train along, each with its share of all weight. Of one that has left early, only the part
         of its training that it has done counts: a model that has hardly begun to learn would hold the others back."""
-        if not self.member.config.distillation_weight or self._context.gate.outputs.kind == "none":
+        if not self.member.config.distils or self._context.gate.outputs.kind == "none":
             return {}
         notes, weights = self.member.others, self.member.known.weights
         done = {

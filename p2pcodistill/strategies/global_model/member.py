@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NoReturn
 
@@ -26,9 +26,10 @@ from p2pcodistill.strategies.global_model.guards.soundness import MAX_UNVETTED_R
 from p2pcodistill.strategies.global_model.guards.vetting import Vetting
 from p2pcodistill.strategies.global_model.history import MAX_BRANCHES, Branch
 from p2pcodistill.strategies.global_model.history import Roster as Roster
+from p2pcodistill.strategies.global_model.outer import OuterOptimizer
 from p2pcodistill.strategies.global_model.pace import Waiting, leads
 from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
-from p2pcodistill.strategies.global_model.shares import Shares, importance_of
+from p2pcodistill.strategies.global_model.shares import Shares, capped, importance_of
 from p2pcodistill.strategies.global_model.vectors import (
     Amounts,
     StochasticRounding,
@@ -38,6 +39,7 @@ from p2pcodistill.strategies.global_model.vectors import (
     pieces,
     rms,
 )
+from p2pcodistill.strategies.global_model.work import Interval, Work, interval_sizes
 from p2pcodistill.telemetry.training_events import (
     ContributionLeftOut,
     TeacherRefused,
@@ -98,7 +100,12 @@ class Member:
         self.waiting = Waiting(config.wait_s, exchange.report)
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
         self.arrivals.before_copy = lambda name: self.separations.make_room(name, exchange.folder)
+        self.outer = OuterOptimizer(config, origin.layout) if config.has_outer_optimizer else None
         self.stop_requested = self.has_trained = False
+        self.has_news = False
+        """Whether the global model has changed by more than early frames since somebody last cleared this."""
+        self.has_fallen_behind = False
+        """Whether the run has gone on without this site since somebody last cleared this. Its progress is then void."""
         self.has_diverged = False
         """Whether an interval has been discarded since somebody last cleared this."""
         self.has_greeted = False
@@ -109,6 +116,7 @@ class Member:
         self._unjudged: dict[str, tuple[Offer, Contribution | RefusedError]] = {}
         self._num_unanswered: Counter[str] = Counter()  # this site's exchanges since each member's last
         self._returned_s: dict[str, float] = {}
+        self._unlike: set[str] = set()
         self._last_frame_step = -1
         self._told_start = origin.samples.describe()
 
@@ -205,6 +213,8 @@ class Member:
         self.own = replace(own, note=replace(own.note, has_importance=has_importance))
         without = self.vetting.without(own.note, *([] if saved is None else [saved.own.note]))
         if without == own.note.history.without:
+            if self.outer is not None and saved is not None and saved.outer is not None:
+                self.outer.resume(saved.outer, saved.own, own)
             self.repeat()
         elif own.note.history.heard is None and origin.num_spent:
             raise ConfigError(
@@ -235,7 +245,7 @@ class Member:
                     "in the first launch and load checkpoints only after p2pcodistill.join, or save and load "
                     "codistiller.state_dict() with them, or start a new run"
                 )
-        step = self.own.note.step + (self.unpublished.num_steps if self.unpublished else 0)
+        step = self.own.note.step + (self.unpublished.interval.num_steps if self.unpublished else 0)
         kept = (
             f"has its training up to step {step}, from a training checkpoint" if step else "loses all of that"
         )
@@ -268,7 +278,12 @@ class Member:
         if isinstance(arrived, RefusedError):
             self._exchange.report(TeacherRefused(step, name, *offer.version, arrived.reason, str(arrived)))
             return set()
+        num_known = self.others.get(name, Note()).num_exchanges
         changed = {name} if self.known.put(name, arrived) else set()
+        is_early = arrived.note.num_exchanges == num_known + 1 and self._is_early(offer, arrived.note)
+        self.has_news |= bool(changed) and not is_early
+        if arrived.note.history.stage == self.config.stage:
+            self._compare_settings(name, arrived.note.work)
         self._num_unanswered[name] = 0
         self.waiting.hear(name, now_s, is_behind=name in self._behind())
         self._exchange.report(TeacherSwapped(step, name, *offer.version))
@@ -276,9 +291,26 @@ class Member:
             self.own = own
             if self.known.put(self.roster.site, own):
                 self._returned_s.setdefault(name, now_s)
+                self.has_news = True
                 changed.add(self.roster.site)
                 self.repeat("")
         return changed
+
+    def _is_early(self, offer: Offer, note: Note) -> bool:
+        """Whether a frame with this `note` belongs to the interval that this site has yet to end."""
+        its_lead = leads(note, {self.roster.site: self.own.note})[self.roster.site]
+        return 0 < its_lead <= 1 + 1 / self.own.note.interval_steps
+
+    def _compare_settings(self, name: str, told: Work) -> None:
+        """Say once if the member `name` has other settings than this site, since their shares then do not add up to 1."""
+        theirs, ours = (
+            f'outer_optimizer = "{work.outer_optimizer}" and num_tokens = {work.budget_tokens or "none"}'
+            for work in (told, self.origin.empty.note.work)
+        )
+        if theirs != ours and name not in self._unlike and name not in self.roster.retired:
+            self._unlike.add(name)
+            warning = f"{name} has {theirs}, but this site has {ours}: give all sites the same [global_model]"
+            self._exchange.report(WorkerWarned(warning))
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 
@@ -287,38 +319,66 @@ class Member:
         return leads(self.own.note, {k: v for k, v in self.others.items() if k not in idle}, num_new_steps)
 
     def _behind(self, num_new_steps: int = 0) -> list[str]:
-        """The members whose next contribution is overdue once this site has made `num_new_steps` since its last."""
-        others, trusted = self.others, self.trusted
+        """The members whose next contribution is overdue once this site has made `num_new_steps` since its last.
+
+        Only a member that has published less than this site can be behind. So sites never wait for each other in a circle.
+        """
+        others, trusted, published_leads = self.others, self.trusted, self._leads()
         return [
             name
             for name, lead in self._leads(num_new_steps).items()
-            if lead >= 1 + self.config.max_lead_intervals and name in trusted and not others[name].is_final
+            if lead >= 1 + self.config.max_lead_intervals
+            and published_leads[name] > 0
+            and name in trusted
+            and not others[name].is_final
         ]
 
-    def must_wait(self, num_new_steps: int) -> bool:
-        """Whether the next update has to wait: for all members at the start, and later for those that are behind."""
+    @property
+    def late(self) -> list[str]:
+        """The members that train along, and whose frames up to this site's last exchange are still to come. A member may be
+        a step off, if it has not waited for the others before its first update."""
+        others, absent, max_lead = self.others, self.absent, 2 + int(self.config.max_lead_intervals)
+        return [
+            name
+            for name, lead in self._leads().items()
+            if max(0.5, 1 - 1.5 / others[name].interval_steps) < lead < max_lead
+            and name not in absent
+            and not others[name].is_final
+        ]
+
+    def must_wait(self, interval: Interval) -> bool:
+        """Whether the update after this `interval` has to wait: for all members at the start, and later for those that are
+        behind."""
         if self.stop_requested:
             return False
-        step, now_s = self.own.note.step + num_new_steps, self.clock()
-        if not self._has_started:
-            if not self.has_greeted:
-                return True
-            begun = {name for name, note in self.others.items() if note.history.stage == self.config.stage}
-            unheard = self.worth_awaiting(
-                {*self.trusted} - begun | {*self.vetting.lost()} - {self.roster.site}
-            )
-            is_coming = any(map(self.arrivals.is_decoding, {*unheard, *self.roster.retired}))
-            if is_coming or self.waiting.goes_on(unheard, "start", step=step, now_s=now_s):
-                return True
-            self._has_started = True
+        step, now_s = self.own.note.step + interval.num_steps, self.clock()
+        if not self._has_started and self._waits_at_start(step):
+            return True
         # Of a member that has trained apart, all has to be here before the next interval closes that time.
         for name, since_s in self._returned_s.items():
             if self.arrivals.is_newer_coming(name) and now_s - since_s < self.config.wait_s:
                 return True
-        # No update follows the last. Its exchange is left to the end, so members in lockstep would wait for each other's.
-        is_last = num_new_steps > 0 and step == self.own.note.num_steps
-        behind = [] if is_last else self.worth_awaiting(self._behind(num_new_steps))
+        is_last = interval.num_steps > 0 and step == self.own.note.num_steps  # no update follows
+        behind = [] if is_last else self.worth_awaiting(self._behind(interval.num_steps))
         return self.waiting.goes_on(behind, "pace", step=step, now_s=now_s)
+
+    def _waits_at_start(self, step: int) -> bool:
+        if not self.has_greeted:
+            return True
+        unheard = self.worth_awaiting(self._unheard())
+        is_coming = any(map(self.arrivals.is_decoding, {*unheard, *self.roster.retired}))
+        if is_coming or self.waiting.goes_on(unheard, "start", step=step, now_s=self.clock()):
+            return True
+        self._has_started = True
+        return False
+
+    def _unheard(self) -> set[str]:
+        """The members whose frames this site needs before its first update."""
+        begun = {name for name, note in self.others.items() if note.history.stage == self.config.stage}
+        return {*self.trusted} - begun | self._lost()
+
+    def _lost(self) -> set[str]:
+        return {*self.vetting.lost()} - {self.roster.site}
 
     @property
     def absent(self) -> list[str]:
@@ -336,12 +396,6 @@ class Member:
             )
 
         return [name for name in self.roster.others if is_absent(name)]
-
-    @property
-    def has_all_answers(self) -> bool:
-        """Whether all members that still train have contributed since this site's last exchange."""
-        training = {name for name, note in self.others.items() if not note.is_final} - {*self.absent}
-        return not any(self._num_unanswered[name] for name in training)
 
     def _gone(self, absent: Sequence[str]) -> list[str]:
         """Those of the `absent` that have left sound training behind."""
@@ -365,18 +419,27 @@ class Member:
 
     # --- contributing ------------------------------------------------------------------------------------------------
 
+    def is_exchange_due(self, interval: Interval) -> bool:
+        """Whether the `interval` ends now, although the site's own steps do not say so."""
+        return False
+
+    def progress(self, interval: Interval) -> float:
+        """The share of the run's budget of tokens that is spent after this `interval`; 0 without a budget."""
+        return 0.0
+
     def catch_up(self) -> bool:
         """Contribute what is `unpublished`, once the members are known with whom it is shared. Returns whether it did."""
         if self.unpublished is None or not self._has_started:
             return False
         saved, self.unpublished = self.unpublished, None
-        self.contribute(saved.progress_N, saved.num_steps, saved.buffers, None, is_final=False)
+        self.contribute(saved.progress_N, saved.interval, saved.buffers, None, is_final=False)
         return True
 
     @property
     def wants_importance(self) -> bool:
         """Whether the next exchange tells the others this site's importance anew. It changes slowly, and costs bytes."""
-        return self.config.uses_importance and self.own.note.num_exchanges % IMPORTANCE_INTERVALS == 0
+        is_used = self.config.uses_importance and self.outer is None
+        return is_used and self.own.note.num_exchanges % IMPORTANCE_INTERVALS == 0
 
     def note_training(self) -> None:
         """The site has made steps from the global model as it is now, and so owes something to all who are in it."""
@@ -387,16 +450,17 @@ class Member:
     def contribute(
         self,
         progress_N: Tensor,
-        num_steps: int,
+        interval: Interval,
         buffers: Mapping[str, Tensor],
         exponents_N: Tensor | None,
         *,
         is_final: bool,
     ) -> None:
-        """Add this site's share of what it has learnt in `num_steps` updates to its contribution, and publish that.
+        """Add this site's share of what it has learnt in an `interval` to its contribution, and publish that.
 
         `exponents_N` are the `root_exponents` of its second moments, if it tells its importance anew.
         """
+        num_steps, work = interval.num_steps, self._count(interval, is_final=is_final)
         if num_steps:
             level = [
                 name for name, lead in self._leads().items() if lead <= 0 or not self._num_unanswered[name]
@@ -410,9 +474,26 @@ class Member:
             self._add(progress_N, buffers, exponents_N, level, is_only=is_final and not note.num_exchanges)
             self._num_unanswered.update(self.roster.others)
             self._returned_s.clear()
-        self.own = replace(self.own, note=replace(self.own.note, is_final=is_final))
+            self._end_interval(interval)
+        self.own = replace(self.own, note=replace(self.own.note, is_final=is_final, work=work))
         self.known.put(self.roster.site, self.own)
+        self.has_news = True
         self._publish(is_exact=not num_steps)
+
+    def _count(self, interval: Interval, *, is_final: bool) -> Work:
+        """What the site tells of its work after this `interval`."""
+        work = self.own.note.work
+        if self.outer is None or not interval.num_steps:
+            return work
+        return replace(
+            work,
+            num_tokens=work.num_tokens + interval.num_tokens,
+            last_tokens=interval.num_tokens,
+            last_steps=interval.num_steps,
+        )
+
+    def _end_interval(self, interval: Interval) -> None:
+        """Called when an `interval` has been added, before it is published."""
 
     def _add(
         self,
@@ -429,7 +510,6 @@ class Member:
         if note.step < note.interval_steps:  # the first steps before a stop say nothing about an interval
             limit = math.inf
         present = [self.known.counted[name] for name in self.others if name not in absent]
-        gone = [self.known.counted[name] for name in self._gone(absent)]
         factor, vetted = 1.0, size
         unvetted_limit = MAX_UNVETTED_RATIO * self._start_rms
         if (
@@ -439,7 +519,8 @@ class Member:
             and 0 < unvetted_limit < size
         ):
             factor, vetted = unvetted_limit / size, 0.0
-        room, why = (_MAX_AMOUNT - find_largest(own.amounts.flat_N)) / (factor or 1.0), None
+        gain = (factor or 1.0) * self.config.outer_gain
+        room, why = (_MAX_AMOUNT - find_largest(own.amounts.flat_N)) / gain, None
         fits = size * math.sqrt(len(progress_N)) < room or find_largest(progress_N) < room
         if not (are_finite(buffers) and math.isfinite(size) and fits):
             why = "its weights are no longer finite, or huge"
@@ -454,12 +535,10 @@ class Member:
             return
         importance_N = None if exponents_N is None or not vetted else importance_of(exponents_N)
         note = self.separations.count(own, absent, level)
-        shares = Shares(own, present, gone, self.config.max_share)
         amounts_N = empty_halves(len(progress_N))
         rounded = StochasticRounding(len(progress_N), note.num_exchanges)
-        for piece in pieces(len(progress_N)):
-            amounts_P = own.amounts[piece].float().addcmul_(shares[piece], progress_N[piece], value=factor)
-            amounts_N[piece] = rounded(amounts_P)
+        for piece, step_P in self._step(progress_N, factor, present, absent):
+            amounts_N[piece] = rounded(own.amounts[piece].float().add_(step_P))
         if not self._has_branched:
             self._has_branched, name = True, digest_of([amounts_N])[:8]
             branches = (*note.history.branches, Branch(name, note.num_exchanges))[-MAX_BRANCHES:]
@@ -473,6 +552,20 @@ class Member:
         )
         self.own = Contribution(
             note, Amounts(amounts_N), own.importance_N if importance_N is None else importance_N, buffers
+        )
+
+    def _step(
+        self, progress_N: Tensor, factor: float, present: Sequence[Contribution], absent: Sequence[str]
+    ) -> Iterator[tuple[slice, Tensor]]:
+        """What `factor` times `progress_N` adds to the contribution, in pieces, each with its place."""
+        if self.outer is not None:
+            sizes = interval_sizes([each.note.work for each in (self.own, *present)])
+            counted = capped({str(index): size for index, size in enumerate(sizes)}, self.config.max_share)
+            return self.outer.step(progress_N, counted["0"] / sum(counted.values()), factor=factor)
+        gone = [self.known.counted[name] for name in self._gone(absent)]
+        shares = Shares(self.own, present, gone, self.config.max_share)
+        return (
+            (piece, shares[piece].mul_(factor).mul_(progress_N[piece])) for piece in pieces(len(progress_N))
         )
 
     def repeat(self, digest: str | None = None, recipe: str = "") -> None:
@@ -500,12 +593,21 @@ class Member:
     def _publish(self, *, is_exact: bool) -> None:
         note = replace(self.own.note, serial=self.own.note.serial + 1)
         self.own = replace(self.own, note=note.with_history(frames_version=RAW_CODES_VERSION))
-        self._last_frame_step = max(self._last_frame_step + 1, note.step)
+        self._last_frame_step = max(self._last_frame_step + 1, self._least_frame_step)
         snapshot = self.origin.layout.to_snapshot(
-            self.own, step=self._last_frame_step, start=self._told_start, is_exact=is_exact
+            self.own,
+            step=self._last_frame_step,
+            start=self._told_start,
+            is_exact=is_exact,
+            tolerances=None if self.outer is None else self.outer.tolerances(is_last=note.is_final),
         )
         self._exchange.publish(replace(snapshot, format_version=self._frames_version))
         self.has_greeted = True
+
+    @property
+    def _least_frame_step(self) -> int:
+        """The number of the next frame, unless an earlier frame had it."""
+        return self.own.note.step
 
     @property
     def _frames_version(self) -> int:

@@ -13,26 +13,29 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note
 from p2pcodistill.strategies.global_model.history import MAX_LINEAGE, History, PastStage
 from p2pcodistill.strategies.global_model.vectors import Amounts
+from p2pcodistill.strategies.global_model.work import Interval, Work
 
 _COUNTERS = ("step", "num_exchanges", "largest_progress")
 
 
 @dataclass(frozen=True, slots=True)
 class Unpublished:
-    """What a site had learnt in the `num_steps` updates between its last exchange and a training checkpoint."""
+    """What a site had learnt in the `interval` between its last exchange and a training checkpoint."""
 
     progress_N: Tensor
-    num_steps: int
+    interval: Interval
     buffers: Mapping[str, Tensor]
 
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """What a training checkpoint holds of a site's contribution. `before` is that of `Separations`."""
+    """What a training checkpoint holds of a site's contribution. `before` is that of `Separations`, and `outer` the
+    state of the outer optimizer."""
 
     own: Contribution
     unpublished: Unpublished | None = None
     before: Mapping[str, Tensor] = field(default_factory=dict)
+    outer: Mapping[str, Any] | None = None
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data and tensors, without what is `unpublished`."""
@@ -42,6 +45,8 @@ class Saved:
             **{key: getattr(note, key) for key in (*_COUNTERS, "weight")},
             "history": note.history.encode().decode(),
             "before": dict(self.before),
+            "work": note.work.encode().decode(),
+            "outer": self.outer,
         }
 
     @classmethod
@@ -51,9 +56,11 @@ class Saved:
             empty.note,
             **{key: state[key] for key in (*_COUNTERS, "weight") if key in state},
             history=History.decode(state["history"].encode()) if "history" in state else History(),
+            work=Work.decode(state["work"].encode()) if "work" in state else Work(),
         )
         own = replace(empty, note=note, amounts=Amounts(state["amounts"].cpu()))
-        return cls(own, unpublished, {name: each.cpu() for name, each in state.get("before", {}).items()})
+        before = {name: each.cpu() for name, each in state.get("before", {}).items()}
+        return cls(own, unpublished, before, state.get("outer"))
 
 
 def why_stale(saved: Note, published: Note | None, stage: int) -> str | None:
@@ -102,13 +109,15 @@ def resume(
         note = replace(note, step=0).with_history(stage=stage, lineage=lineage)
     if not note.step and unpublished is None:
         return begin(empty, replace(own, note=note), num_spent=num_spent), None
-    is_longer = now.num_steps > note.num_steps > 0 and not num_spent
+    has_more_steps = now.num_steps > note.num_steps > 0 and not num_spent
+    is_longer = has_more_steps or now.work.budget_tokens > note.work.spent_tokens
     note = replace(
         note,
         num_steps=note.num_steps if num_spent else now.num_steps,
         interval_steps=now.interval_steps,
         class_rarities=note.class_rarities if now.class_rarities else b"",
         is_final=note.is_final and not is_longer,
+        work=replace(now.work, num_tokens=note.work.num_tokens, spent_tokens=note.work.spent_tokens),
     )
     return replace(own, note=note), unpublished
 

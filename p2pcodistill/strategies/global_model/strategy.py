@@ -13,12 +13,14 @@ from torch import Tensor
 
 from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, Interim, unmeasured
 from p2pcodistill.strategies.checks.inference import Inference
 from p2pcodistill.strategies.global_model import vectors
 from p2pcodistill.strategies.global_model.background import Background, background_for
 from p2pcodistill.strategies.global_model.contribution import Layout, Note
 from p2pcodistill.strategies.global_model.correction import Correction
+from p2pcodistill.strategies.global_model.elastic import ElasticMember
 from p2pcodistill.strategies.global_model.ending import Ending, Result
 from p2pcodistill.strategies.global_model.guards.harm import find_harmful, suspects_of
 from p2pcodistill.strategies.global_model.history import History, Roster
@@ -28,9 +30,16 @@ from p2pcodistill.strategies.global_model.member import Member, Origin
 from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
 from p2pcodistill.strategies.global_model.shares import class_rarities
 from p2pcodistill.strategies.global_model.training.frozen_teacher import FrozenTeacher
+from p2pcodistill.strategies.global_model.training.local_training import (
+    UNCOUNTED_TOKENS,
+    budget_of,
+    counts_of,
+    steps_of,
+    weight_of,
+)
 from p2pcodistill.strategies.global_model.training.local_training import LocalTraining as LocalTraining
-from p2pcodistill.strategies.global_model.training.local_training import counts_of, steps_of, weight_of
 from p2pcodistill.strategies.global_model.training.weights import Weights, forget_moments
+from p2pcodistill.strategies.global_model.work import Interval, Work
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.training_events import GlobalModelJoined, WorkerWarned
 
@@ -61,7 +70,8 @@ class GlobalModel(Exchanging):
         self._has_polled = self._has_begun = self._has_published_last = self._is_due = False
         self._has_saved_start = False
         self._data_digest = self._trained_digest = ""
-        self._num_new_steps = 0
+        self._interval = Interval()
+        self._num_update_tokens = 0
 
     @property
     def wants_class_counts(self) -> bool:
@@ -70,7 +80,8 @@ class GlobalModel(Exchanging):
     def describe_site(self, **known: Any) -> None:
         self._local = local = replace(self._local, **known)
         self._weight = weight_of(self._config, local.weight)
-        self._num_steps = steps_of(local.num_steps)
+        self._budget_tokens = budget_of(self._config, local.num_tokens)
+        self._num_steps = 0 if self._budget_tokens else steps_of(local.num_steps)
         self._class_counts = counts_of(local.class_counts) if self.wants_class_counts else None
 
     def describe_data(self, digest: str) -> None:
@@ -120,7 +131,7 @@ class GlobalModel(Exchanging):
 
     @property
     def distils(self) -> bool:
-        return self._config.distillation_weight > 0
+        return self._config.distils
 
     @property
     def is_held(self) -> bool:
@@ -133,6 +144,15 @@ class GlobalModel(Exchanging):
     @property
     def published_steps(self) -> int:
         return self._orders.step
+
+    @property
+    def progress(self) -> float | None:
+        return self._orders.progress if self._budget_tokens else None
+
+    def count_tokens(self, num_tokens: int | None) -> None:
+        if self._budget_tokens and num_tokens is None:
+            raise ConfigError(UNCOUNTED_TOKENS)
+        self._num_update_tokens = num_tokens or 0
 
     @property
     def logit_shift(self) -> Tensor | None:
@@ -154,28 +174,27 @@ class GlobalModel(Exchanging):
     def after_update(self, step: int) -> None:
         self._inference.after_update(step)
         context, self._has_published_last = self._context, False
-        self._num_new_steps += 1
+        self._interval = self._interval.after_update(self._num_update_tokens)
         if (
             not self._has_begun
         ):  # this update was made without the others' contributions, and is replaced by them
             self.poll()
         else:
-            self._go_on(step % context.config.exchange_interval_steps == 0 and step != self._num_steps, step)
+            ends_interval = step % context.config.exchange_interval_steps == 0 and step != self._num_steps
+            self._go_on(ends_interval and not self._budget_tokens, step)
         self._exchange_if_stopped()
 
     def _go_on(self, ends_interval: bool, step: int) -> None:
         """An exchange that finds the background busy is put off until that is free, but by no more than an interval."""
-        if ends_interval and self._background is None:
-            self._exchange(keeps_progress=False)
-            self._sync()
-            return
         context, is_overdue = self._context, ends_interval and self._is_due
         self._is_due |= ends_interval
-        is_awaited = self._is_due or self._orders.is_busy
+        is_awaited = self._is_due or self._orders.is_busy or bool(self._budget_tokens)
         if is_awaited or context.ranks.place[1] == 1 or step % context.config.agreement_interval_steps == 0:
             self._sync(waits=is_overdue)
         if self._is_due and not (self._orders.is_busy or self.stop_requested):
-            self._exchange(is_beside=True)
+            self._exchange(is_beside=self._background is not None)
+            if self._background is None:
+                self._sync()
 
     def poll(self) -> None:
         if not self._has_polled:
@@ -189,7 +208,7 @@ class GlobalModel(Exchanging):
 
     def _exchange_if_stopped(self) -> None:
         """So that a restart loses nothing. The request may also come while the site waits for others."""
-        if self.stop_requested and self._num_new_steps and self._has_begun:
+        if self.stop_requested and self._interval.num_steps and self._has_begun:
             self._exchange()
 
     def interim(self, step: int, *, is_urgent: bool) -> Interim | None:
@@ -211,6 +230,7 @@ class GlobalModel(Exchanging):
             weight=self._weight,
             class_rarities=b"" if counts is None else class_rarities(counts),
             history=History(self._config.stage, heard={}),
+            work=Work(self._config.outer_optimizer, self._budget_tokens),
         )
         empty = layout.nothing(note, self._buffers)
         saved = None
@@ -218,7 +238,8 @@ class GlobalModel(Exchanging):
             saved = Saved.of(self._saved, replace(empty, buffers=buffers), unpublished)
         context.report(GlobalModelJoined([*self._roster.others], self._weight, counts is not None))
         origin = Origin(layout, self._start_N, self._samples, empty, self._num_spent(), self._is_start_pooled)
-        member = Member(self._roster, self._config, origin, saved, self._link, context.clock)
+        kind = ElasticMember if self._budget_tokens else Member
+        member = kind(self._roster, self._config, origin, saved, self._link, context.clock)
         vector_N = self._weights.new_vector(layout.num_weights)
         correction = Correction(member.known, layout, vector_N, self._weights.wait)
         return Lead(member, correction, self._background, context, counts, self._gone)
@@ -227,11 +248,9 @@ class GlobalModel(Exchanging):
         """How many of its planned steps the site cannot make any more, even if it has to begin again."""
         return 0
 
-    def _exchange(
-        self, *, is_final: bool = False, is_beside: bool = False, keeps_progress: bool = True
-    ) -> None:
+    def _exchange(self, *, is_final: bool = False, is_beside: bool = False) -> None:
         """Contribute what has been learnt since the last time. Only a sharded model needs all ranks for this."""
-        num_steps, self._num_new_steps, self._is_due = self._num_new_steps, 0, False
+        interval, self._interval, self._is_due = self._interval, Interval(), False
         self._orders.is_busy |= is_beside
         lead, weights, optimizer = self._lead, self._weights, self._local.optimizer
         if lead is None and not self._part.is_sharded:
@@ -247,18 +266,18 @@ class GlobalModel(Exchanging):
         if wants_importance and optimizer is not None:
             exponents_N = None if vector_N is None else weights.new_vector(len(vector_N), torch.int8)
             weights.read_exponents(optimizer, exponents_N)
-        if has_excess:  # at the end, when the other ranks cannot be asked to take it from their weights first
+        if has_excess:  # early frames; at the end, also what the other ranks cannot be asked to take any more
             weights.read_less(vector_N)
         buffers = weights.read(None if has_excess else vector_N)
         if lead is not None:
             job = functools.partial(
                 lead.contribute,
-                *(num_steps, buffers, exponents_N),
+                *(interval, buffers, exponents_N),
                 is_final=is_final,
-                keeps_progress=keeps_progress and not has_excess,
+                keeps_progress=not has_excess,
             )
             self._start(job) if is_beside else job()
-        if has_excess and keeps_progress:
+        if has_excess:
             weights.read(vector_N)
             if lead is not None and not lead.member.has_diverged:
                 lead.correction.measure()
@@ -273,15 +292,18 @@ class GlobalModel(Exchanging):
         if lead is not None:
             self._orders, job = self._decide(lead, waits=waits)
         if ranks.place[1] > 1:
-            stop, held, step, share, *kinds = self._repeat(astuple(self._orders))
-            self._orders = Orders(bool(stop), bool(held), int(step), share, *map(bool, kinds))
+            stop, held, step, share, progress, *kinds = self._repeat(astuple(self._orders))
+            self._orders = Orders(bool(stop), bool(held), int(step), share, progress, *map(bool, kinds))
         orders = self._orders
+        self._is_due |= orders.is_exchange_due
+        if orders.drops_interval:
+            self._interval, self._is_due = Interval(), False
         if orders.resets_optimizer and self._local.optimizer is not None:
             forget_moments(self._local.optimizer)
         if orders.replaces:
             self._weights.write(self._global_model())
             if not self._has_begun:
-                self._has_begun, self._num_new_steps, self._saved = True, 0, None
+                self._has_begun, self._interval, self._saved = True, Interval(), None
         if orders.subtracts:
             self._weights.subtract(
                 self._weights.from_lead(None if lead is None else lead.correction.vector_N, ranks)
@@ -309,20 +331,20 @@ class GlobalModel(Exchanging):
             if self._is_due:
                 self._background.is_wanted.set()
             standing = before.stop_requested, before.is_held, before.step, before.teaching_share
-            return Orders(*standing, is_busy=True), None
+            return Orders(*standing, before.progress, is_busy=True), None
         lead.collect()
         job = lead.listen(is_beside=self._background is not None and self._has_begun)
         if not self._has_begun:
             lead.correction.replace()
         orders = lead.decide(
-            self._num_new_steps if self._has_begun else 0,
+            self._interval if self._has_begun else Interval(),
             may_correct=not self._has_published_last,
-            must_correct=self._is_due,
+            is_exchange_due=self._is_due,
         )
         if not self._has_begun and member.has_greeted and orders.step > (self._saved or {}).get("step", 0):
             # Its last frame is later than any checkpoint.
             self._weights.write_running_statistics(member.own.buffers)
-        orders.is_busy = job is not None and not (self._is_due or orders.stop_requested)
+        orders.is_busy = job is not None and not (orders.is_exchange_due or orders.stop_requested)
         return orders, job if orders.is_busy else None
 
     def _global_model(self, without: str | None = None) -> Iterator[tuple[str, Tensor]]:
@@ -420,29 +442,30 @@ class GlobalModel(Exchanging):
             "data_digest": self._trained_digest,
         }
         if lead is not None and (member := lead.member).has_greeted:
-            if self._has_begun and self._num_new_steps:
+            if self._has_begun and self._interval.num_steps:
                 member.note_training()
-            if member.has_trained or self._num_new_steps:
+            if member.has_trained or self._interval.num_steps:
                 state["data_digest"] = self._data_digest
             state["gone"] = lead.gone
-            saved = Saved(member.own, before=member.separations.before)
+            outer = None if member.outer is None else member.outer.state_dict()
+            saved = Saved(member.own, before=member.separations.before, outer=outer)
             state["own"] = saved.state_dict() | {"unpublished": self._describe_unpublished(lead)}
         return state
 
     def _describe_unpublished(self, lead: Lead) -> dict[str, Any] | None:
         """The progress since the last exchange, which a crash would lose although the training checkpoint holds it."""
         if (unpublished := lead.member.unpublished) is not None:
-            return {"num_steps": unpublished.num_steps, "progress": unpublished.progress_N}
-        if not (self._has_begun and self._num_new_steps):
+            return unpublished.interval._asdict() | {"progress": unpublished.progress_N}
+        if not (self._has_begun and self._interval.num_steps):
             return None
         if lead.correction.replaces:  # training has diverged
             progress_N = vectors.zeros(self._layout.num_weights, torch.float32)
-            return {"num_steps": self._num_new_steps, "progress": progress_N}
+            return self._interval._asdict() | {"progress": progress_N}
         vector_N = lead.correction.without_progress()
         if self._part.is_sharded:  # this rank cannot read the weights alone
-            return {"num_steps": self._num_new_steps, "aligned": vector_N}
+            return self._interval._asdict() | {"aligned": vector_N}
         self._weights.read_less(vector_N)
-        return {"num_steps": self._num_new_steps, "progress": vector_N}
+        return self._interval._asdict() | {"progress": vector_N}
 
     def _read_resumed(self) -> tuple[Mapping[str, Tensor], Unpublished | None]:
         """The buffers of the training checkpoint, and the inverse of that description. On every rank, while the model has
@@ -457,8 +480,9 @@ class GlobalModel(Exchanging):
         self._weights.wait()
         if saved is None:
             return buffers, None
+        interval = Interval(saved["num_steps"], saved.get("num_tokens", 0))
         return buffers, Unpublished(
-            saved["progress"].cpu() if progress_N is None else progress_N, saved["num_steps"], buffers
+            saved["progress"].cpu() if progress_N is None else progress_N, interval, buffers
         )
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -20,6 +20,7 @@ from p2pcodistill.strategies.global_model.shares import (
     root_exponents,
 )
 from p2pcodistill.strategies.global_model.vectors import Amounts
+from p2pcodistill.strategies.global_model.work import Work
 
 
 def as_tensor(data: bytes) -> torch.Tensor:
@@ -39,6 +40,8 @@ def share_of(own: Contribution, others: list[Contribution]) -> torch.Tensor:
 
 def test_a_note_survives_its_encoding_and_fields_of_later_versions() -> None:
     note = Note(3, 75, 3, 300, 25, 1500.0, 0.02, True, False, b"\x01\x09", "abc")
+    assert Note.decode(note.encode()) == note
+    note = replace(note, work=Work("orthogonal", 10**9, 5000, 512, 4))
     assert Note.decode(note.encode()) == note
     unpacker = msgpack.Unpacker()
     unpacker.feed(note.encode().numpy().tobytes())

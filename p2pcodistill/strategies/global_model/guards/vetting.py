@@ -109,7 +109,8 @@ class Vetting:
         elif arrived.note.step > held.note.step:
             self._num_discarded[name] += 1
         if arrived.note.history.stage < own.history.stage:  # it has not begun this one
-            return replace(arrived, note=replace(arrived.note, step=0, is_final=False, digest=""))
+            work = replace(arrived.note.work, num_tokens=0, spent_tokens=0)
+            return replace(arrived, note=replace(arrived.note, step=0, is_final=False, digest="", work=work))
         return arrived
 
     def is_diverging(self, name: str) -> bool:
@@ -142,7 +143,7 @@ class Vetting:
         if self._config.max_share is not None:  # which holds any contribution to a fair size
             return math.inf
         others = [each for other, each in self.notes.items() if other != name]
-        return size_limit(note, others, start_rms=self._start_rms)
+        return self._config.outer_gain * size_limit(note, others, start_rms=self._start_rms)
 
     def oversized(self) -> list[str]:
         """The members whose contributions are too large to be training. A first version has nothing to jump from."""

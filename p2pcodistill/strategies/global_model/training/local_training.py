@@ -10,10 +10,15 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from p2pcodistill.config.global_model import MAX_WEIGHT, GlobalModelConfig
+from p2pcodistill.config.global_model import MAX_BUDGET_TOKENS, MAX_WEIGHT, GlobalModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.global_model.contribution import MAX_CLASSES
 from p2pcodistill.strategies.global_model.history import MAX_COUNT
+
+UNCOUNTED_TOKENS = (
+    "a budget of tokens needs those of each update: call codistiller.step(num_tokens=...) with the tokens of all ranks of "
+    "this site"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,12 +29,15 @@ class LocalTraining:
     weight: float | None = None
     class_counts: Sequence[float] | Tensor | None = None
     num_steps: int | None = None
+    num_tokens: int | None = None
 
 
 def weight_of(config: GlobalModelConfig, counted: float | None) -> float:
     """The weight that the site's file gives, or else its size to two digits: the others need not know it more exactly."""
     if config.weight is not None:
         return float(config.weight)
+    if counted is None and config.has_outer_optimizer:  # shares go by tokens
+        return 1.0
     if counted is None:
         raise ConfigError(
             "the global model needs to know how much this site counts: pass its number of training examples as "
@@ -53,6 +61,32 @@ def steps_of(num_steps: object) -> int:
             f"num_steps= is the whole number of updates that this site makes, and cannot be {num_steps}"
         )
     return int(float(num_steps))
+
+
+def tokens_of(num_tokens: object) -> int:
+    """The `num_tokens` of `join` or `step` as a whole number; 0 for None."""
+    if num_tokens is None:
+        return 0
+    if isinstance(num_tokens, Tensor) and num_tokens.numel() == 1:
+        num_tokens = num_tokens.item()
+    if (
+        not isinstance(num_tokens, numbers.Real)
+        or not 0 <= float(num_tokens) <= MAX_BUDGET_TOKENS
+        or float(num_tokens) % 1
+    ):
+        raise ConfigError(f"num_tokens= is a whole number of tokens, and cannot be {num_tokens}")
+    return int(float(num_tokens))
+
+
+def budget_of(config: GlobalModelConfig, num_tokens: object) -> int:
+    """The run's budget of tokens: that of the site's file, or else that of its script; 0 if it has none."""
+    budget_tokens = config.num_tokens or tokens_of(num_tokens)
+    if budget_tokens and not config.has_outer_optimizer:
+        raise ConfigError(
+            'num_tokens= needs an outer optimizer: set outer_optimizer = "orthogonal" under [global_model] at all sites, or '
+            "pass num_steps= instead"
+        )
+    return budget_tokens
 
 
 def counts_of(class_counts: Sequence[float] | Tensor | None) -> list[float] | None:

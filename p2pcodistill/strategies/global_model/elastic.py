@@ -1,0 +1,187 @@
+"""A member of a run with one budget of tokens, in which nobody waits for a slow or absent site. Rank 0 runs this.
+
+`rounds` says when it exchanges. A site that comes late, comes back or has been suspended waits for the others' newest
+frames, and goes on from there. The run ends at all sites when the tokens of all members add up to the budget.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from p2pcodistill.checkpoint.offer import Offer
+from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.errors import RefusedError
+from p2pcodistill.strategies.global_model.contribution import Contribution, Note
+from p2pcodistill.strategies.global_model.history import MAX_COUNT, Roster
+from p2pcodistill.strategies.global_model.member import Member, Origin
+from p2pcodistill.strategies.global_model.resuming import Saved
+from p2pcodistill.strategies.global_model.rounds import MAX_MISSED_ROUNDS, Rounds
+from p2pcodistill.strategies.global_model.work import Interval, Work
+from p2pcodistill.telemetry.training_events import WorkerWarned
+
+if TYPE_CHECKING:
+    from p2pcodistill.codistill.exchange import MemberExchange
+
+SILENCE_S = 60.0
+"""At the start and at the end, a member is awaited until it has been silent for this long, or for three rounds if these
+take longer."""
+_SILENT_ROUNDS = 3
+
+
+class ElasticMember(Member):
+    """A `Member` that follows the rounds of the run, instead of keeping pace by steps."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        config: GlobalModelConfig,
+        origin: Origin,
+        saved: Saved | None,
+        exchange: MemberExchange,
+        clock: Callable[[], float],
+    ) -> None:
+        super().__init__(roster, config, origin, saved, exchange, clock)
+        self._interval_steps = origin.empty.note.interval_steps
+        self._budget_tokens = origin.empty.note.work.budget_tokens
+        self._rounds = Rounds(self._interval_steps)
+        self._interval = Interval()
+        self._progress = 0.0
+        self._launched_s = self._exchanged_s = clock()
+        self._round_s = 0.0
+        self._heard_s: dict[str, float] = {}
+        self._has_told_of_stretch = False
+
+    # --- what arrives ------------------------------------------------------------------------------------------------
+
+    def read_inbox(self) -> bool:
+        has_work = super().read_inbox()
+        trusted, refused = self.trusted, self.vetting.refused
+        self._rounds.announced = {
+            name: self._round_of(name, version.step)
+            for name, version in self.arrivals.newest.items()
+            if name in trusted and name not in refused
+        }
+        return has_work
+
+    def _round_of(self, name: str, frame_step: int) -> int:
+        note = self.vetting.told.get(name)
+        interval_steps = self._interval_steps if note is None else note.interval_steps
+        return min(frame_step, MAX_COUNT) // interval_steps
+
+    def _take(self, offer: Offer, arrived: Contribution | RefusedError) -> set[str]:
+        changed, name = super()._take(offer, arrived), offer.teacher
+        self._heard_s[name] = self.clock()
+        if name in self.others and name not in self.vetting.refused:
+            self._rounds.take(name, self._round_of(name, offer.step), self._interval.num_steps)
+        return changed
+
+    def _is_early(self, offer: Offer, note: Note) -> bool:
+        return self._round_of(offer.teacher, offer.step) == self._rounds.own + 1
+
+    # --- who takes part ----------------------------------------------------------------------------------------------
+
+    @property
+    def late(self) -> list[str]:
+        return self._rounds.late
+
+    @property
+    def absent(self) -> list[str]:
+        trusted, vetting = self.trusted, self.vetting
+        return [
+            name
+            for name in self.roster.others
+            if not (name in trusted and self._rounds.is_present(name))
+            or name in vetting.refused
+            or vetting.is_diverging(name)
+        ]
+
+    def worth_awaiting(self, members: Iterable[str]) -> list[str]:
+        """Nor are those worth it that have yet to finish, and have fallen silent."""
+        since_s = self.clock() - max(SILENCE_S, _SILENT_ROUNDS * self._round_s)
+        finished = {name for name, note in self.others.items() if note.is_final}
+        return [
+            name
+            for name in super().worth_awaiting(members)
+            if name in finished
+            or self.arrivals.is_newer_coming(name)
+            or self._heard_s.get(name, self._launched_s) > since_s
+        ]
+
+    def _unheard(self) -> set[str]:
+        """Once the run is under way, only those whose frames are needed for its present model."""
+        rounds, unheard = self._rounds, super()._unheard()
+        if any(note.step for note in self.others.values()):
+            unheard = {name for name in unheard if self.arrivals.is_newer_coming(name)} | self._lost()
+        return unheard | {
+            name
+            for name, announced in rounds.announced.items()
+            if announced > rounds.taken.get(name, 0) + MAX_MISSED_ROUNDS
+        }
+
+    def must_wait(self, interval: Interval) -> bool:
+        """Only until the site has the present model: at the start, and if the run has left it behind."""
+        self._interval = interval
+        if self._has_started and self._rounds.is_far_behind and not self.stop_requested:
+            self._has_started, self._interval, self.has_fallen_behind = False, Interval(), True
+        if self.stop_requested or self._has_started:
+            return False
+        if self._waits_at_start(self.own.note.step):
+            return True
+        self._join()
+        return False
+
+    def _join(self) -> None:
+        rounds = self._rounds
+        rounds.join(max(0, self._last_frame_step) // self._interval_steps)
+        num_missed = rounds.newest - rounds.own
+        if num_missed > MAX_MISSED_ROUNDS:
+            self.unpublished = None  # it was learnt on a model that is long gone
+        if self.outer is not None:
+            self.outer.skip(num_missed)
+        rounds.join(rounds.newest)
+        self._exchanged_s = self.clock()
+
+    def far_ahead(self, before: Sequence[str]) -> list[str]:
+        return []
+
+    # --- contributing ------------------------------------------------------------------------------------------------
+
+    def is_exchange_due(self, interval: Interval) -> bool:
+        return self._has_started and self._rounds.is_due(interval.num_steps) and self.progress(interval) < 1
+
+    def _count(self, interval: Interval, *, is_final: bool) -> Work:
+        is_spent = is_final and self.progress(interval) >= 1
+        work = super()._count(interval, is_final=is_final)
+        return replace(work, spent_tokens=self._budget_tokens) if is_spent else work
+
+    def _end_interval(self, interval: Interval) -> None:
+        if self._rounds.interval_steps > 2 * self._interval_steps and not self._has_told_of_stretch:
+            self._has_told_of_stretch = True
+            warning = (
+                f"frames arrive so late that this site exchanges every {self._rounds.interval_steps} steps instead of every "
+                f"{self._interval_steps}, which costs some loss: a faster link or larger batches would help"
+            )
+            self._exchange.report(WorkerWarned(warning))
+        self._rounds.exchange(interval.num_steps, {*self.roster.others} - {*self.absent})
+        now_s = self.clock()
+        self._interval, self._round_s, self._exchanged_s = Interval(), now_s - self._exchanged_s, now_s
+
+    @property
+    def _least_frame_step(self) -> int:
+        return self._rounds.own * self._interval_steps
+
+    def progress(self, interval: Interval) -> float:
+        """What the others have trained since their last frames is estimated from this site's own pace."""
+        own, rounds = self.own.note.work, self._rounds
+        works = {name: note.work for name, note in self.others.items()}
+        num_tokens = float(interval.num_tokens + sum(work.num_tokens for work in (own, *works.values())))
+        done_share = min(1.0, interval.num_tokens / own.last_tokens) if own.last_tokens else 0.0
+        for name in works.keys() - {*self.absent}:
+            num_rounds = rounds.own - rounds.taken[name]
+            if (num_rounds == 0 or name in rounds.late) and not self.others[name].is_final:
+                num_tokens += works[name].last_tokens * (min(1, num_rounds) + done_share)
+        is_spent = any(work.spent_tokens >= self._budget_tokens for work in (own, *works.values()))
+        self._progress = 1.0 if is_spent else max(self._progress, min(1.0, num_tokens / self._budget_tokens))
+        return self._progress

@@ -1,0 +1,98 @@
+"""When a site exchanges in a run in which nobody waits. Pure decisions; steps and versions are passed in.
+
+The first member to complete an interval publishes a frame of the next round. Its announcement is small and arrives at once,
+and the other members then exchange, too, however few steps they have made. So the frames of a round travel at the same time,
+and each site learns from the whole round when the last of them is in. Frames are numbered by round times interval, so that
+an announcement tells the round.
+
+An outer step on frames that are a whole interval late overshoots. So if the links are slow, the interval grows.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Collection, Mapping
+
+MAX_MISSED_ROUNDS = 2
+"""A site that the run has left farther behind gives up its progress, and joins at the present."""
+INTERVAL_TO_LATENESS = 3
+"""An interval is at least this many times as long as frames are late."""
+MAX_STRETCH = 16
+"""However late they are, an interval is at most this many times as long as the site's file says."""
+_PATIENCE_INTERVALS = 4
+"""For how many intervals a frame that has been announced is expected. Its sender may have died meanwhile."""
+_NUM_REMEMBERED = 3
+
+
+class Rounds:
+    """The rounds at one site, whose file has this `interval_steps`. `num_steps` always counts from its last exchange."""
+
+    def __init__(self, interval_steps: int) -> None:
+        self._interval_steps = interval_steps
+        self.own = 0
+        """The round of the site's last exchange."""
+        self.taken: dict[str, int] = {}
+        """For each other member, the round of its version that counts here."""
+        self.announced: Mapping[str, int] = {}
+        """For each other member, the round of the newest version that it has announced."""
+        self._expected: set[str] = set()
+        self._silent: set[str] = set()
+        self._ages_steps: dict[int, int] = {}  # of the site's last rounds, at its last exchange
+        self._lateness_steps: dict[int, int] = {}
+
+    @property
+    def newest(self) -> int:
+        """The round that the run has reached."""
+        return max([self.own, *self.taken.values(), *self.announced.values()])
+
+    @property
+    def is_far_behind(self) -> bool:
+        """Whether the run has gone on without this site."""
+        return self.newest > self.own + MAX_MISSED_ROUNDS
+
+    @property
+    def interval_steps(self) -> int:
+        """The length of the present interval. A single late round does not change it."""
+        lateness_steps = statistics.median_high([*self._lateness_steps.values()] or [0])
+        longest = MAX_STRETCH * self._interval_steps
+        return max(self._interval_steps, min(longest, INTERVAL_TO_LATENESS * lateness_steps))
+
+    @property
+    def late(self) -> list[str]:
+        """The members whose frames of the site's last round are expected, and have not come."""
+        return sorted(name for name in self._expected if self.taken.get(name, 0) < self.own)
+
+    def is_present(self, name: str) -> bool:
+        """Whether the member `name` has taken part in one of the last two rounds."""
+        return name in self.taken and max(self.taken[name], self.announced.get(name, 0)) >= self.own - 1
+
+    def take(self, name: str, its_round: int, num_steps: int) -> None:
+        """A frame of `name` has arrived."""
+        is_new = its_round > self.taken.get(name, -1)
+        self.taken[name] = its_round
+        self._silent.discard(name)
+        if is_new and its_round in self._ages_steps:
+            lateness_steps = self._ages_steps[its_round] + num_steps
+            self._lateness_steps[its_round] = max(self._lateness_steps[its_round], lateness_steps)
+
+    def is_due(self, num_steps: int) -> bool:
+        """Whether the site exchanges now."""
+        interval_steps = self.interval_steps
+        is_coming = any(self.announced.get(name, 0) >= self.own for name in self.late)
+        if is_coming and self.newest <= self.own + 1:
+            return num_steps >= _PATIENCE_INTERVALS * interval_steps
+        return num_steps >= interval_steps or (num_steps > 0 and self.newest > self.own)
+
+    def exchange(self, num_steps: int, present: Collection[str]) -> None:
+        """The site begins its next round, in which it counts on the members that are `present`."""
+        self._silent.update(self.late)
+        self._expected = {*present} - self._silent
+        self.own = max(self.own + 1, self.newest)
+        ages_steps = {each: age + num_steps for each, age in self._ages_steps.items()} | {self.own: 0}
+        self._ages_steps = dict([*ages_steps.items()][-_NUM_REMEMBERED:])
+        self._lateness_steps = {each: self._lateness_steps.get(each, 0) for each in self._ages_steps}
+
+    def join(self, present_round: int) -> None:
+        """The site goes on from the model of this round, without having exchanged in it."""
+        self.own = max(self.own, present_round)
+        self._expected, self._ages_steps, self._lateness_steps = set(), {}, {}

@@ -1,0 +1,73 @@
+"""How much a member with an outer optimizer has trained. Shares and the progress of the run follow from it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Annotated, NamedTuple
+
+from pydantic import Field, TypeAdapter, ValidationError
+
+from p2pcodistill.errors import MalformedError
+
+MAX_TOKENS = 1 << 60
+
+_Count = Annotated[int, Field(ge=0, lt=MAX_TOKENS)]
+
+
+class Interval(NamedTuple):
+    """What a site has trained since its last exchange. A site that does not count its tokens has 0 of them."""
+
+    num_steps: int = 0
+    num_tokens: int = 0
+
+    def after_update(self, num_tokens: int) -> Interval:
+        """The interval with one more update, on so many tokens."""
+        return Interval(self.num_steps + 1, self.num_tokens + num_tokens)
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """A part of a member's note. Later versions may add fields, which this one ignores."""
+
+    outer_optimizer: Annotated[str, Field(pattern=r"^[a-z0-9_-]{1,32}$")] = "none"
+    budget_tokens: _Count = 0
+    """The run's budget as the member knows it; 0 if the member makes a fixed number of steps."""
+    num_tokens: _Count = 0
+    """The tokens that have gone into its contribution in this stage of the run."""
+    last_tokens: _Count = 0
+    """The tokens of its last interval; 0 if it does not count them."""
+    last_steps: _Count = 0
+    """The updates of its last interval; 0 before the first interval of a launch."""
+    spent_tokens: _Count = 0
+    """The budget that it has found spent, and so has ended; 0 before that."""
+
+    def encode(self) -> bytes:
+        """As JSON."""
+        return _ADAPTER.dump_json(self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> Work:
+        """The inverse of `encode`, for untrusted bytes. Raises MalformedError."""
+        try:
+            return _ADAPTER.validate_json(data, strict=True)
+        except ValidationError:
+            raise MalformedError(
+                "the note of its contribution does not say how much it has trained"
+            ) from None
+
+
+_ADAPTER = TypeAdapter(Work)
+
+
+def interval_sizes(works: Sequence[Work]) -> list[float]:
+    """How much each of these members trains in an interval: in tokens, or in steps unless all count their tokens. A member
+    that has yet to tell counts as the mean of the others."""
+    told = [work for work in works if work.last_steps]
+    by_tokens = all(work.last_tokens for work in told)
+
+    def size_of(work: Work) -> float:
+        return work.last_tokens if by_tokens else work.last_steps
+
+    mean = sum(map(size_of, told)) / len(told) if told else 1.0
+    return [size_of(work) if work.last_steps else mean for work in works]
