@@ -225,7 +225,7 @@ class _HeadFit:
         if not self._members:
             return Head()
         is_kept_N = yield from self._choose_rows(training, min_rows)
-        validates = len(held_out.people_N.unique()) >= min_rows
+        validates = len(torch.unique(held_out.people_N)) >= min_rows
         rows, validation = (
             training.kept(is_kept_N),
             held_out.kept(torch.full_like(held_out.people_N, validates).bool()),
@@ -302,7 +302,7 @@ class _HeadFit:
         keys_N = torch.zeros_like(training.people_N)
         keys_N[training.own_N] = thresholds.keys_of_features(training.features_ND)
         self._sums.ranks.add_up(keys_N)
-        return min(len(each_N[is_kept_N].unique()) for each_N in (keys_N, training.people_N))
+        return min(len(torch.unique(each_N[is_kept_N])) for each_N in (keys_N, training.people_N))
 
     def _offsets(self, counts_K: Tensor, count: float) -> Tensor:
         """What the frequencies of the classes add to the logits."""
@@ -336,7 +336,7 @@ class _HeadFit:
         """Write the discriminant, with the temperature that suits training rows which are left out one at a time; or the
         `logistic` regression, if its validation loss is lower."""
         fit = self._discriminant(moments, offsets_K)
-        has_bias, num_settings = self._layer.linear.bias is not None, len(fit.grid)
+        has_bias, num_settings = self._layer.has_bias, len(fit.grid)
         losses_G = sum(
             (fit.losses(*chunk) for chunk in rows.chunks(self._num_classes)),
             offsets_K.new_zeros(num_settings),
@@ -362,7 +362,7 @@ class _HeadFit:
         weight_KD, bias_K = layer
         if self._balances_classes:
             bias_K = bias_K - offsets_K - math.log(self._num_classes)
-        if self._layer.linear.bias is None:
+        if not self._layer.has_bias:
             weight_KD, bias_K = fit.whitened.without_bias(weight_KD, bias_K)
         weight_KD, bias_K = weight_KD.float().contiguous(), bias_K.float().contiguous()
         for tensor in (weight_KD, bias_K):  # machines may differ in the last bits

@@ -36,7 +36,9 @@ def people_by_class(labels_N: Tensor, people_N: Tensor, num_classes: int) -> Ten
     if labels_N.ndim == 2:
         rows_N, labels_N = labels_N.nonzero(as_tuple=True)
         people_N = people_N[rows_N]
-    return ((people_N * num_classes + labels_N).unique() % num_classes).bincount(minlength=num_classes)
+    return torch.bincount(
+        torch.unique(people_N * num_classes + labels_N) % num_classes, minlength=num_classes
+    )
 
 
 def sizes_of_cells(people_K: Tensor, min_rows: int) -> Tensor:
@@ -49,7 +51,7 @@ def summed_classes(people_K: Tensor, sizes_2K: Tensor, min_rows: int) -> Tensor:
 
     A site with a few people of a class only adds them if, whichever member looks, the others have `min_rows` for certain.
     """
-    num_enough_K, num_few_K = sizes_2K
+    num_enough_K, num_few_K = sizes_2K[0], sizes_2K[1]
     return (people_K >= min_rows) | (num_enough_K >= 2) | (num_enough_K + num_few_K > min_rows)
 
 

@@ -51,6 +51,11 @@ class LastLayer:
         self.model, self.linear = model, linear
         self._dropouts = [it for it, _, output in calls if isinstance(it, nn.Dropout) and output is features]
 
+    @property
+    def has_bias(self) -> bool:
+        """The heads of causal models have none."""
+        return self.linear.bias is not None
+
     def remove_dropout(self) -> None:
         """Switch off dropout on the layer's inputs: it drowns directions of little variance that a discriminant uses."""
         for dropout in self._dropouts:

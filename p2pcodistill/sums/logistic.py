@@ -180,7 +180,7 @@ class LogisticFit:
         history is kept without the penalty, so it also serves the next one."""
 
         def guess(vector_KE: Tensor) -> Tensor:
-            return (vector_KE @ self._axes_EE / (self._curvatures_E + penalties_E)) @ self._axes_EE.T
+            return torch.mm(vector_KE @ self._axes_EE / (self._curvatures_E + penalties_E), self._axes_EE.T)
 
         pairs = [(step, change + penalties_E * step) for step, change in self._history]
         pairs = [(step, change) for step, change in pairs if (step * change).sum() > 0]
