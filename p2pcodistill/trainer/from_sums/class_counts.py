@@ -28,7 +28,8 @@ def counts_to_add(learner: Learner) -> list[float] | None:
     if counts is None:
         return None
     people, task = counts, cast(IndexedTask, learner.task)
-    if learner.spec.task.is_built_in and len(groups := getattr(task, "groups", ())):
+    groups = getattr(task, "groups", None) if learner.spec.task.is_built_in else None
+    if groups is not None and len(groups):
         labels_N = getattr(task, "labels_N", None)
         if labels_N is None:
             batches = torch.split(torch.arange(len(groups), device="cpu"), _BATCH_ROWS)
