@@ -294,7 +294,10 @@ def test_members_tell_the_class_frequencies_of_their_sum_and_correct_as_with_the
     monkeypatch.setattr(strategy, "class_rarities", note_counts)
     sites = {"a": (200, BRIEF), "b": (9, BRIEF)}
     run(tmp_path, sites, [("kill", "b", 9.0), ("restart", "b", 11.0)], corrects=True)
-    assert told == [require_right_shifts(shifts, tmp_path, sites, 0.1)] * 3
+    first, second = require_right_shifts(shifts, tmp_path, sites, 0.1)
+    assert told == [[first, second - 4 + 2.5]] * 3, (
+        "the four rows that b has of one class only count as a few"
+    )
 
 
 def test_the_classes_of_a_site_that_has_begun_alone_count_once(tmp_path, shifts):
