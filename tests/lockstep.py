@@ -33,8 +33,10 @@ def together(summings: Sequence[Summing[Any]], log: list[Part] | None = None) ->
 
 
 def columns_of(frame: pd.DataFrame, num_classes: int = 0) -> Columns:
-    """All columns but `site`. With classes, their indices are in `y`."""
-    rest = frame.drop(columns=["site", "y"] if num_classes else ["site"])
+    """All columns but `site` and `person`. With classes, their indices are in `y`."""
+    rest = frame.drop(columns=["site", "y"] if num_classes else ["site"]).drop(
+        columns="person", errors="ignore"
+    )
     numbers = {name: rest[name].to_numpy(float) for name in rest.select_dtypes("number")}
     categories = {}
     for name in rest.columns.difference([*numbers]):
@@ -45,6 +47,7 @@ def columns_of(frame: pd.DataFrame, num_classes: int = 0) -> Columns:
         categories,
         frame["y"].to_numpy(int) if num_classes else np.zeros(len(frame), int),
         num_classes,
+        pd.factorize(frame["person"])[0] if "person" in frame else None,
     )
 
 

@@ -1,85 +1,83 @@
-"""The pooled cohort, from two sums: first counts, and then only what enough rows stand behind.
+"""The pooled cohort. Only figures that enough people stand behind are summed.
 
-The first sum also shows whether the sites mean the same model. Categories go into it as hashes; the second has the names of
-those that at least `min_rows` rows have, and the means and deviations.
+The first sum shows whether the sites mean the same model, and has nothing of their rows. Then they find the `common_values`,
+and take categories together until no cell is few (see `thresholds`): first in all rows, and then in each class. The last sum
+has the names and counts of what remains, and the means and deviations.
 
-Axes of arrays: N rows, G groups of rows (all of them, and then each class), L categories of a column.
+Axes of arrays: N rows, G groups of rows (all of them, and then each class), K classes, L categories of a column.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import itertools
+import math
+import os
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
+from typing import TypeVar
 
 import numpy as np
 
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.regression.summing import Array, Summing, add_up
+from p2pcodistill.regression.columns import Coded, Columns
+from p2pcodistill.regression.common_values import CommonValues, find_common_values, require_short_names
+from p2pcodistill.regression.summing import Array, SumAnewError, Summing, add_up
 from p2pcodistill.regression.tally import MAX_IN_KEY, MAX_KEYS, Count, Key, hashed, tally
+from p2pcodistill.regression.thresholds import Thresholds, Verdict, count_people
+
+__all__ = [
+    "GAP",
+    "OTHER",
+    "Coded",
+    "Cohort",
+    "Columns",
+    "Numbers",
+    "describe_cohort",
+    "describe_site",
+    "taken_together",
+]
 
 GAP, OTHER = "", "(Other)"
 """The category of empty cells, and that of all the rare ones. Those of the data are in lower case."""
-MAX_NAME_BYTES = 1000
+_RULES = "p2pcodistill 0.3.0 or later"
+"""A setting of every site, by which the totals of earlier releases are known."""
 _MAX_NAMED = 3
-_PACKED_BYTES = 5
-"""So many bytes of a name go into one number. Its total over all sites is exact in float64."""
-
-
-@dataclass(frozen=True, slots=True)
-class Coded:
-    """A column of categories: each row's index in `names`."""
-
-    index_N: Array
-    names: Sequence[str]
-
-
-@dataclass(frozen=True, slots=True)
-class Columns:
-    """Rows by their columns, in the same order at all sites. Gaps in numbers are NaN. Without classes, `class_N` is all
-    0."""
-
-    numbers: Mapping[str, Array]
-    categories: Mapping[str, Coded]
-    class_N: Array
-    num_classes: int = 0
-
-    def __len__(self) -> int:
-        return len(self.class_N)
-
-    def take(self, chosen: Array | slice) -> Columns:
-        """The `chosen` rows."""
-        numbers = {name: values_N[chosen] for name, values_N in self.numbers.items()}
-        categories = {name: Coded(each.index_N[chosen], each.names) for name, each in self.categories.items()}
-        return replace(self, numbers=numbers, categories=categories, class_N=self.class_N[chosen])
-
-    def by_group(self, values_N: Array) -> Array:
-        """The sums_G of `values_N`."""
-        sums = np.bincount(self.class_N, values_N, self.num_classes or 1)
-        return np.concatenate([[sums.sum()], sums[: self.num_classes]])
+_Level = TypeVar("_Level")
+_Name = TypeVar("_Name", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
 class Numbers:
-    """A column of numbers. Sums are NaN where too few rows stand behind them."""
+    """A column of numbers. Counts and sums are NaN where they are withheld. Those of all sites only count zeros and ones
+    if the column `has_two_values`."""
 
     count_G: Array
     num_zeros: int
     num_ones: int
     sum_G: Array
     squares_G: Array
+    usual: tuple[float, ...] = ()
+    """The values that many rows of some site have, the most frequent first."""
+    has_two_values: bool = False
+    """Or fewer, all of which are `usual`."""
+    has_few_gaps: bool = False
 
     @property
     def is_binary(self) -> bool:
         """Whether it has values, and they are all 0 or 1."""
         return bool(self.num_zeros + self.num_ones == self.count_G[0] > 0)
 
+    @property
+    def fill(self) -> float | None:
+        """What a gap without a term counts as, if not the mean. Among codes, the mean would be a rare code of its own."""
+        return self.usual[0] if len(self.usual) > 1 else None
+
     def is_thin(self, min_rows: int) -> bool:
-        """Whether fewer than `min_rows` rows have a value, or another one than 0, or than 1."""
+        """Whether it is withheld, or fewer than `min_rows` rows have a value, or another one than 0, or than 1."""
         count = self.count_G[0]
-        return bool(
-            count < min_rows or any(0 < count - n < min_rows for n in (self.num_zeros, self.num_ones))
-        )
+        is_lopsided = any(0 < count - n < min_rows for n in (self.num_zeros, self.num_ones))
+        return bool(np.isnan(self.sum_G[0]) or count < min_rows or is_lopsided)
 
     def mean_and_deviation(self, ddof: int = 0) -> tuple[Array, Array]:
         """Both by group. The deviation is 0 if the values differ by no more than rounding does."""
@@ -90,168 +88,359 @@ class Numbers:
                 spread_G * (spread_G > 1e-13 * self.squares_G) / (self.count_G - ddof)
             ) + 0.0
 
+    def for_model(self, num_rows: int) -> Numbers:
+        """The figures of all `num_rows` that a model may hand on. A few gaps are filled, or else the mean and the deviation
+        are rounded: as fractions, they would tell the number of values."""
+        if not self.has_few_gaps or np.isnan(self.sum_G[0]):
+            return self
+        if (fill := self.fill) is not None:
+            num_gaps = num_rows - self.count_G[0]
+            total, squares = self.sum_G[0] + num_gaps * fill, self.squares_G[0] + num_gaps * fill**2
+        else:
+            mean, deviation = (float(each_G[0]) for each_G in self.mean_and_deviation())
+            if deviation:
+                decimals = 1 - math.floor(math.log10(deviation))
+                mean, deviation = round(mean, decimals), round(deviation, decimals)
+            total, squares = num_rows * mean, num_rows * (mean**2 + deviation**2)
+        return Numbers(np.array([num_rows]), 0, 0, np.array([total]), np.array([squares]), self.usual)
+
 
 @dataclass(frozen=True, slots=True)
 class Cohort:
-    """The rows of all sites that add theirs, or those of one site."""
+    """The rows of all sites that add theirs, or those of one site. Counts by class are NaN where they are withheld."""
 
     count_G: Array
     numbers: dict[str, Numbers]
     categories: dict[str, dict[str, Array]]
     """For each column, the count_G of each of its categories, in their order; then that of `OTHER`."""
-    num_sites: int = 1
-    min_rows: int = 1
-    """The largest that any of these sites asks for."""
-    num_rare: dict[str, int] = field(default_factory=dict)
-    """How many categories of a column are in `OTHER`."""
+    thresholds: Thresholds = field(default_factory=Thresholds)
+    num_people: int = 0
+    hosts: dict[str, str] = field(default_factory=dict)
+    """The columns whose rare categories are too few even together, each with the category that they are counted with."""
+    by_class: dict[str, list[tuple[str, ...]]] = field(default_factory=dict)
+    """Each column's categories, taken together so that they have enough people in every class, or none."""
+    rare_classes: tuple[int, ...] = ()
+    """Those with too few people, or none."""
 
     @property
     def num_rows(self) -> int:
         """Of all classes."""
         return int(self.count_G[0])
 
+    @property
+    def num_sites(self) -> int:
+        """Those that add."""
+        return self.thresholds.num_sites
+
+    @property
+    def min_rows(self) -> int:
+        """The largest that any of these sites asks for."""
+        return self.thresholds.min_rows
+
+    def level_of(self, column: str, category: str) -> str:
+        """Among the `categories` of `column`, the one that counts the rows of `category`."""
+        is_named = category in self.categories[column] and category != OTHER
+        return category if is_named else self.hosts.get(column, OTHER)
+
 
 class _Kind(IntEnum):
-    """The first number of a key. Each column of categories has one of its own, from `CATEGORY` on."""
+    """The first number of a key in the first sum."""
 
-    SETTING, MIN_ROWS, ROWS, VALUES, EQUALS, CATEGORY = range(6)
+    SETTING, MIN_ROWS, LOT = range(3)
 
 
-def describe_cohort(own: Columns, settings: Sequence[str], min_rows: int) -> Summing[Cohort]:
+@dataclass(slots=True)
+class _Screening:
+    """What the tests have found. Categories are indices among the `common` ones; the index after these is for the rest."""
+
+    own: Columns
+    common: CommonValues
+    thresholds: Thresholds
+    levels: dict[str, list[tuple[int, ...]]] = field(default_factory=dict)
+    """The categories that are counted together. The rest is in the last, unless nobody has a further category."""
+    hosts: dict[str, int | None] = field(default_factory=dict)
+    """The category that a column's rest has joined; None if one was not enough."""
+    by_class: dict[str, list[tuple[int, ...]]] = field(default_factory=dict)
+    """The indices of the `levels` that are counted together in each class."""
+    numbers: dict[str, Verdict] = field(default_factory=dict)
+    """On each column's `_sets_of`."""
+    told_by_class: set[str] = field(default_factory=set)
+    """The columns of numbers whose means in each class may be summed."""
+
+    def level_N(self, column: str) -> Array:
+        """Each row's index in `levels`."""
+        return _group_of(self.levels[column])[self.common.index_N[column]]
+
+    def named(self, column: str) -> list[int]:
+        """The categories whose names are summed, in the order of `levels`."""
+        rest, host = len(self.common.categories[column]), self.hosts.get(column)
+        named = [level[0] for level in self.levels[column] if rest not in level]
+        return named if host is None else [*named, host]
+
+    def take_verdict(self, column: str, verdict: Verdict) -> None:
+        """Add the `levels` that are few to the rest. If only the rest is few, it joins the largest category."""
+        *named, rest = self.levels[column]
+        if not verdict.is_few_C.any():
+            self.levels[column] = named if verdict.is_empty_C[-1] else [*named, rest]
+            return
+        if not (few := {*np.flatnonzero(verdict.is_few_C[:-1]).tolist()}):
+            few = {largest := int(verdict.size_C[:-1].argmax())}
+            self.hosts[column] = None if column in self.hosts else named[largest][0]
+        rest += tuple(named[place][0] for place in few)
+        self.levels[column] = [*(level for place, level in enumerate(named) if place not in few), rest]
+
+    def is_told(self, column: str) -> bool:
+        """Whether the mean of a column of numbers may be summed."""
+        verdict = self.numbers[column]
+        return not (verdict.is_empty_C[_VALUES] or verdict.is_few_C[_VALUES:].any())
+
+    def has_two_values(self, column: str) -> bool:
+        """See `Numbers`."""
+        return len(self.common.usual[column]) <= 2 and bool(self.numbers[column].is_empty_C[_UNUSUAL])
+
+
+_GAPS, _UNUSUAL, _VALUES = range(3)
+"""The first `_sets_of` a column of numbers. For each usual value, the rows with another value follow."""
+
+
+def describe_cohort(
+    own: Columns, settings: Sequence[str], min_rows: int, secret: bytes | None = None
+) -> Summing[Cohort]:
     """The cohort of all sites, of which this one adds the rows `own`, which may be none.
 
-    `settings` are phrases for all that has to be the same at every site. Raises ConfigError if they differ, and DataError if
-    there are no rows or too many categories.
+    `settings` are phrases for all that has to be the same at every site; see `Thresholds` for the `secret`. Raises
+    ConfigError if the settings differ, DataError if there are too few people or too many categories, and SumAnewError.
     """
-    counts = yield from tally("counts", _counts_of(own, settings, min_rows))
-    if counts is None:
-        raise DataError(
-            f"the sites have over {MAX_KEYS:,} columns and categories, too many for an exact fit: leave out columns with "
-            "many categories, or remove [sums] to train by steps"
-        )
-    thresholds = {key[1]: count.num_sites for key, count in counts.items() if key[0] == _Kind.MIN_ROWS}
-    if not thresholds:
-        raise DataError(
-            "no site may add its rows: too few have the rows that their sums.min_rows asks for, or the company that "
-            "sums.min_members does; add rows or members, or lower these keys"
-        )
-    _require_agreement(counts, settings, sum(thresholds.values()))
-    min_rows, groups = max(thresholds), range(1 + own.num_classes)
-
-    def counted(*key: int) -> int:
-        return counts.get((key[0], key[1], key[2], 0), Count(0, 0)).total
-
-    numbers, moments = {}, []
-    for place, (name, values_N) in enumerate(own.numbers.items()):
-        count_G = np.array([counted(_Kind.VALUES, place, group) for group in groups])
-        unknown_G = np.full(len(groups), np.nan)
-        equal = [counted(_Kind.EQUALS, place, value) for value in (0, 1)]
-        numbers[name] = column = Numbers(count_G, equal[0], equal[1], unknown_G, unknown_G)
-        # The total would give away the one class that is left out.
-        has_classes = not ((count_G > 0) & (count_G < min_rows)).any()
-        is_told_G = ((np.array(groups) == 0) | has_classes) & (not column.is_thin(min_rows))
-        moments.append((is_told_G, _moments_of(own, values_N) * is_told_G))
-    frequent = [
-        (key, count) for key, count in counts.items() if key[0] >= _Kind.CATEGORY and count.total >= min_rows
-    ]
-    held = _categories_of(own)
-    nothing = b"", np.zeros(len(groups))
-    *sums, by_class, spelled = yield from add_up(
-        "columns",
-        *(part for _, part in moments),
-        [held.get(key, nothing)[1] for key, _ in frequent],
-        np.concatenate([[], *(_name_digits(held.get(key, nothing)[0], key[1]) for key, _ in frequent)]),
-        is_wide=True,
-    )
-    for name, (is_told_G, _), total in zip(own.numbers, moments, sums, strict=True):
-        sum_G, squares_G = np.where(is_told_G, total, np.nan)
-        numbers[name] = replace(numbers[name], sum_G=sum_G, squares_G=squares_G)
-    count_G = np.array([counted(_Kind.ROWS, group, 0) for group in groups])
-    found: list[dict[str, Array]] = [{} for _ in own.categories]
-    for (key, count), each_G in zip(frequent, by_class, strict=True):
-        digits, spelled = np.split(spelled, [-(-key[1] // _PACKED_BYTES)])
-        found[key[0] - _Kind.CATEGORY][_name_of(digits / count.num_sites, key[1])] = each_G
-    categories, num_rare = {}, {}
-    for place, (name, levels) in enumerate(zip(own.categories, found, strict=True)):
-        categories[name] = dict(sorted(levels.items())) | {OTHER: count_G - sum(levels.values())}
-        num_rare[name] = sum(key[0] == _Kind.CATEGORY + place for key in counts) - len(levels)
-    return Cohort(count_G, numbers, categories, sum(thresholds.values()), min_rows, num_rare)
+    require_short_names(own)
+    thresholds = yield from _agree(len(own) > 0, [*settings, _RULES], min_rows, secret or os.urandom(32))
+    screening = _Screening(own, (yield from find_common_values(own, thresholds)), thresholds)
+    classes = yield from _screen_all_rows(screening)
+    has_classes = bool(own.num_classes) and not classes.is_few_C.any()
+    screening.by_class = {name: [(*range(len(levels)),)] for name, levels in screening.levels.items()}
+    if has_classes:
+        yield from _screen_classes(screening)
+    cohort = yield from _sum_columns(screening, has_classes=has_classes)
+    return replace(cohort, rare_classes=(*np.flatnonzero(classes.is_few_C | classes.is_empty_C).tolist(),))
 
 
 def describe_site(own: Columns, like: Cohort) -> Cohort:
     """The rows `own` alone, with the categories of the cohort `like`. Nothing is summed."""
-    numbers = {
-        name: Numbers(
-            own.by_group(~np.isnan(values_N)),
-            int((values_N == 0).sum()),
-            int((values_N == 1).sum()),
-            *_moments_of(own, values_N),
+    numbers = {}
+    for name, values_N in own.numbers.items():
+        count_G, sum_G, squares_G = _moments_of(own, values_N)
+        numbers[name] = Numbers(
+            count_G, int((values_N == 0).sum()), int((values_N == 1).sum()), sum_G, squares_G
         )
-        for name, values_N in own.numbers.items()
-    }
-    count_G, categories = own.by_group(np.ones(len(own))), {}
+    categories = {}
     for name, coded in own.categories.items():
-        held = dict(zip(coded.names, _counts_by_category(own, coded), strict=True))
-        levels = {level: held.get(level, 0 * count_G) for level in like.categories[name] if level != OTHER}
-        categories[name] = levels | {OTHER: count_G - sum(levels.values())}
-    return Cohort(count_G, numbers, categories)
+        places = {level: place for place, level in enumerate(like.categories[name])}
+        lookup = np.array([places[like.level_of(name, each)] for each in coded.names], np.int64)
+        categories[name] = dict(zip(places, _counts_of(own, lookup[coded.index_N], len(places)), strict=True))
+    return Cohort(own.by_group(np.ones(len(own))), numbers, categories, num_people=own.num_people)
 
 
-def _counts_of(own: Columns, settings: Sequence[str], min_rows: int) -> dict[Key, int]:
-    counts: dict[Key, int] = {}
-    if len(own):
-        counts |= {(_Kind.SETTING, 0, *hashed(setting)): 0 for setting in settings}
-        counts[_Kind.MIN_ROWS, min(min_rows, MAX_IN_KEY), 0, 0] = 0
-        for group, count in enumerate(own.by_group(np.ones(len(own)))):
-            counts[_Kind.ROWS, group, 0, 0] = int(count)
-        for place, values_N in enumerate(own.numbers.values()):
-            for group, count in enumerate(own.by_group(~np.isnan(values_N))):
-                counts[_Kind.VALUES, place, group, 0] = int(count)
-            for value in (0, 1):
-                counts[_Kind.EQUALS, place, value, 0] = int((values_N == value).sum())
-        counts |= {key: int(count_G[0]) for key, (_, count_G) in _categories_of(own).items()}
-    return counts
+def taken_together(
+    groups: Sequence[tuple[_Level, ...]], chosen: Collection[int], size_L: Array
+) -> list[tuple[_Level, ...]]:
+    """The `groups` of categories, of which the `chosen` ones have become one. The largest stays apart if it can, and a
+    single one joins the smallest of the others."""
+    order = np.argsort(size_L, kind="stable").tolist()
+    joined = {*chosen} - {order[-1]} or {*chosen}
+    if len(joined) == 1:
+        joined.update([place for place in order if place not in joined][:1])
+    merged = tuple(level for place in sorted(joined) for level in groups[place])
+    return [*(group for place, group in enumerate(groups) if place not in joined), merged]
 
 
-def _categories_of(own: Columns) -> dict[Key, tuple[bytes, Array]]:
-    """The name and the count_G of each category that a row has."""
-    held = {}
-    for place, (column, coded) in enumerate(own.categories.items()):
-        for name, count_G in zip(coded.names, _counts_by_category(own, coded), strict=True):
-            if len(spelled := name.encode(errors="replace")) > MAX_NAME_BYTES:
-                raise DataError(
-                    f"a value in {column!r} has over {MAX_NAME_BYTES} bytes, too many for a category: shorten it, or list "
-                    "the column in task.ignored_columns"
-                )
-            if count_G[0]:
-                held[_Kind.CATEGORY + place, len(spelled), *hashed(name)] = spelled, count_G
-    return held
+def _agree(adds: bool, settings: Sequence[str], min_rows: int, secret: bytes) -> Summing[Thresholds]:
+    """The first sum."""
+    lot: Key = (_Kind.LOT, 0, *hashed(f"lot {secret.hex()}"))
+    keys = [lot, (_Kind.MIN_ROWS, min(min_rows, MAX_IN_KEY), 0, 0)]
+    keys += [(_Kind.SETTING, 0, *hashed(setting)) for setting in settings]
+    counts = yield from tally("counts", dict.fromkeys(keys if adds else (), 0))
+    if counts is None:
+        raise DataError(
+            f"the sites have over {MAX_KEYS:,} columns, too many for an exact fit: leave some out"
+        )
+    asked = {key[1]: count.num_sites for key, count in counts.items() if key[0] == _Kind.MIN_ROWS}
+    if not asked:
+        raise DataError(
+            "no site may add its rows: too few have the rows that their sums.min_rows asks for, or the company that "
+            "sums.min_members does; add rows or members, or lower these keys"
+        )
+    if (_Kind.SETTING, 0, *hashed(_RULES)) not in counts:
+        raise SumAnewError  # the stored total of an earlier release
+    _require_agreement(counts, settings, sum(asked.values()))
+    lots = [key for key in counts if key[0] == _Kind.LOT]
+    return Thresholds(max(asked), sum(asked.values()), lots.index(lot) if lot in lots else None, secret)
 
 
-def _counts_by_category(own: Columns, coded: Coded) -> Array:
+def _judge(
+    thresholds: Thresholds, name: str, cells: Mapping[_Name, tuple[Array, bool]]
+) -> Summing[dict[_Name, Verdict]]:
+    """One test of several `cells`, each with this site's counts, and whether a member's own are subtracted."""
+    counts = [np.zeros(0), *(counts_C.ravel() for counts_C, _ in cells.values())]
+    subtracts = [np.zeros(0, bool), *(np.full(counts_C.size, each) for counts_C, each in cells.values())]
+    verdict = yield from thresholds.judge(name, np.concatenate(counts), subtracts_C=np.concatenate(subtracts))
+    ends = itertools.pairwise(itertools.accumulate(map(len, counts)))
+    return {key: verdict[start:end] for key, (start, end) in zip(cells, ends, strict=True)}
+
+
+def _sets_of(values_N: Array, usual: Sequence[float]) -> list[Array]:
+    has_N = ~np.isnan(values_N)
+    return [~has_N, has_N & ~np.isin(values_N, usual), has_N, *(has_N & (values_N != each) for each in usual)]
+
+
+def _screen_all_rows(screening: _Screening) -> Summing[Verdict]:
+    """Find the `levels`, and judge the `numbers`. Returns the verdict on the classes."""
+    own, common, thresholds = screening.own, screening.common, screening.thresholds
+    screening.levels = {
+        name: [(each,) for each in range(len(of) + 1)] for name, of in common.categories.items()
+    }
+
+    def cells_of(columns: Collection[str]) -> dict[str | int, tuple[Array, bool]]:
+        return {
+            name: (count_people(screening.level_N(name), len(screening.levels[name]), own.groups_N), True)
+            for name in columns
+        }
+
+    cells = cells_of(own.categories)
+    for name, values_N in own.numbers.items():
+        sets = _sets_of(values_N, common.usual[name])
+        cells[name] = np.concatenate([count_people(each - 1, 1, own.groups_N) for each in sets]), True
+    everybody, classes = 0, 1
+    cells[everybody] = np.array([own.num_people]), True
+    cells[classes] = count_people(own.class_N, own.num_classes or 1, own.groups_N)[: own.num_classes], True
+    first = found = yield from _judge(thresholds, "cells-0", cells)
+    if first[everybody].is_few_C[0]:
+        raise DataError(
+            f"without the largest site, fewer than {thresholds.min_rows} people are left, which is the largest "
+            "sums.min_rows of the members: add rows or members"
+        )
+    screening.numbers = {name: first[name] for name in own.numbers}
+    columns = [*own.categories]
+    for number in itertools.count(1):
+        for name in columns:
+            screening.take_verdict(name, found[name])
+        if not (columns := [name for name in columns if found[name].is_few_C.any()]):
+            break
+        found = yield from _judge(thresholds, f"cells-{number}", cells_of(columns))
+    return first[classes]
+
+
+def _screen_classes(screening: _Screening) -> Summing[None]:
+    """Find what may be summed in each class."""
+    own, by_class = screening.own, screening.by_class
+
+    def in_classes(index_N: Array, size: int) -> Array:
+        cell_N = np.where(index_N < 0, -1, index_N * own.num_classes + own.class_N)
+        return count_people(cell_N, size * own.num_classes, own.groups_N)
+
+    cells: dict[str, tuple[Array, bool]] = {}
+    for name in filter(screening.is_told, own.numbers):
+        sets = _sets_of(own.numbers[name], screening.common.usual[name])[_UNUSUAL:]
+        cells[name] = np.array([in_classes(each - 1, 1) for each in sets]), not screening.has_two_values(name)
+    by_class |= {name: [(each,) for each in range(len(levels))] for name, levels in screening.levels.items()}
+    columns = [*by_class]
+    for number in itertools.count():
+        for name in columns:
+            group_N = _group_of(by_class[name])[screening.level_N(name)]
+            cells[name] = in_classes(group_N, len(by_class[name])), False
+        found = yield from _judge(screening.thresholds, f"classes-{number}", cells)
+        screening.told_by_class.update(
+            name for name in found.keys() & own.numbers if not found[name].is_few_C.any()
+        )
+        columns, cells = [name for name in columns if found[name].is_few_C.any()], {}
+        for name in columns:
+            is_few_L = found[name].is_few_C.reshape(-1, own.num_classes).any(axis=1)
+            size_L = found[name].size_C.reshape(-1, own.num_classes).sum(axis=1)
+            by_class[name] = taken_together(by_class[name], np.flatnonzero(is_few_L).tolist(), size_L)
+        if not columns:
+            return
+
+
+def _sum_columns(screening: _Screening, *, has_classes: bool) -> Summing[Cohort]:
+    """The last sum. `has_classes`: whether all classes have enough people, or none."""
+    own, common, thresholds = screening.own, screening.common, screening.thresholds
+
+    def told_G(in_all: bool, by_class: bool) -> Array:
+        return np.array([in_all, *[by_class] * own.num_classes])
+
+    figures: dict[
+        tuple[str, str], tuple[Array, Array | bool]
+    ] = {}  # this site's, and which of them are summed
+    figures["", "rows"] = (
+        own.by_group(np.ones(len(own))),
+        told_G(True, has_classes or thresholds.num_sites == 1),
+    )
+    figures["", "people"] = np.array(own.num_people), True
+    for name, values_N in own.numbers.items():
+        is_told_G = told_G(screening.is_told(name), name in screening.told_by_class)
+        is_known = (
+            screening.numbers[name].is_empty_C[[_GAPS, _VALUES]].any()
+        )  # all rows have a value, or none
+        is_counted_G = is_told_G | told_G(is_known, is_known and has_classes)
+        figures[name, "moments"] = _moments_of(own, values_N), np.array([is_counted_G, is_told_G, is_told_G])
+        codes = np.array([(values_N == 0).sum(), (values_N == 1).sum()])
+        figures[name, "codes"] = codes, screening.is_told(name) and screening.has_two_values(name)
+    for name, levels in screening.levels.items():
+        apart = {group[0] for group in screening.by_class[name] if len(group) == 1 and has_classes}
+        is_told_LG = np.array([told_G(True, place in apart) for place in range(len(levels))])
+        figures[name, "counts"] = _counts_of(own, screening.level_N(name), len(levels)), is_told_LG
+        for index in screening.named(name):
+            figures[name, str(index)] = np.array(common.categories[name][index].digits), True
+    sums = yield from add_up("columns", *(part * is_told for part, is_told in figures.values()), is_wide=True)
+    totals = {key: np.where(figures[key][1], total, np.nan) for key, total in zip(figures, sums, strict=True)}
+
+    cohort = Cohort(totals["", "rows"], {}, {}, thresholds, int(totals["", "people"]))
+    for name, verdict in screening.numbers.items():
+        count_G, sum_G, squares_G = totals[name, "moments"]
+        num_zeros, num_ones = np.nan_to_num(totals[name, "codes"]).astype(int).tolist()
+        others = dict(zip(common.usual[name], verdict.size_C[_VALUES + 1 :].tolist(), strict=True))
+        cohort.numbers[name] = Numbers(
+            count_G,
+            num_zeros,
+            num_ones,
+            sum_G,
+            squares_G,
+            usual=tuple(sorted(others, key=others.__getitem__)),
+            has_two_values=screening.has_two_values(name),
+            has_few_gaps=bool(verdict.is_few_C[_GAPS]),
+        )
+    for name, levels in screening.levels.items():
+        names = [
+            common.categories[name][index].name_from(totals[name, str(index)])
+            for index in screening.named(name)
+        ]
+        if screening.hosts.get(name) is not None:
+            cohort.hosts[name] = names[-1]
+        names = [*names, OTHER][: len(levels)]
+        counts = dict(zip(names, totals[name, "counts"], strict=True))
+        rest_G = counts.pop(OTHER, np.zeros(len(cohort.count_G)))
+        cohort.categories[name] = dict(sorted(counts.items())) | {OTHER: rest_G}
+        cohort.by_class[name] = [tuple(names[place] for place in group) for group in screening.by_class[name]]
+    return cohort
+
+
+def _group_of(groups: Sequence[tuple[int, ...]]) -> Array:
+    """For each index, the place of its group."""
+    places = np.zeros(sum(map(len, groups)), np.int64)
+    for place, group in enumerate(groups):
+        places[[*group]] = place
+    return places
+
+
+def _counts_of(own: Columns, level_N: Array, num_levels: int) -> Array:
+    """The rows of each level, as counts_LG."""
     width = own.num_classes or 1
-    counts = np.bincount(coded.index_N * width + own.class_N, minlength=len(coded.names) * width)
-    counts = counts.reshape(-1, width)
+    counts = np.bincount(level_N * width + own.class_N, minlength=num_levels * width).reshape(-1, width)
     return np.column_stack([counts.sum(axis=1), counts[:, : own.num_classes]])
 
 
 def _moments_of(own: Columns, values_N: Array) -> Array:
-    values_N = np.nan_to_num(values_N.astype(np.float64))
-    return np.array([own.by_group(values_N), own.by_group(values_N**2)])
-
-
-def _name_digits(spelled: bytes, num_bytes: int) -> list[int]:
-    """A name as numbers. Their total is the name times the sites that have it; the others add zeros."""
-    return [
-        int.from_bytes(spelled[start : start + _PACKED_BYTES], "little")
-        for start in range(0, num_bytes, _PACKED_BYTES)
-    ]
-
-
-def _name_of(digits: Array, num_bytes: int) -> str:
-    numbers = [round(digit) % 256**_PACKED_BYTES for digit in digits.tolist()]
-    spelled = b"".join(number.to_bytes(_PACKED_BYTES, "little") for number in numbers)
-    return spelled[:num_bytes].decode(errors="replace")
+    """The count_G of the values, their sum_G, and that of their squares."""
+    filled_N = np.nan_to_num(values_N.astype(np.float64))
+    return np.array([own.by_group(~np.isnan(values_N)), own.by_group(filled_N), own.by_group(filled_N**2)])
 
 
 def _require_agreement(counts: Mapping[Key, Count], settings: Sequence[str], num_sites: int) -> None:

@@ -2,31 +2,40 @@
 
 After the intercept come the columns of numbers, then a term for the gaps of those that have enough, then the categories but
 each column's reference. All are centred and numbers are standardised, so the intercept is that of the average row. A gap in
-numbers counts as the mean, and a category without a term as the average of the others.
+numbers counts as the mean, unless its column has a `fill`. A new category counts like the rare ones, or else as the average
+of the others.
 
 Axes of arrays are those of `likelihood`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, Self
 
 import numpy as np
-from pydantic import FiniteFloat, model_validator
+from pydantic import Field, FiniteFloat, model_validator
 
 from p2pcodistill.config.strict import StrictModel
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.regression.cohort import GAP, OTHER, Cohort, Columns
 from p2pcodistill.regression.summing import Array
 
+JOINER = " OR "
+"""Between the names of categories that are taken together. Those of the data are in lower case."""
+OUTCOME = "(Outcome)"
+_MAX_JOINED = 4
+
 
 class Scale(StrictModel):
-    """A column of numbers. With a deviation of 0, it is left out; with a `gap_share` of 0, its gaps have no term."""
+    """A column of numbers. With a deviation of 0, it is left out; with a `gap_share` of 0, its gaps have no term, and
+    count as the `fill` if there is one."""
 
     mean: FiniteFloat = 0.0
     deviation: FiniteFloat = 0.0
     gap_share: FiniteFloat = 0.0
+    fill: FiniteFloat | None = None
 
 
 class Term(NamedTuple):
@@ -58,6 +67,8 @@ class Design(StrictModel):
     categories: dict[str, tuple[tuple[str, FiniteFloat], ...]]
     """For each column, its categories with their shares of the rows. The first is the reference."""
     label: Scale = Scale(deviation=1.0)
+    merged: dict[str, dict[str, str]] = Field(default_factory=dict)
+    """For each column with categories that are taken together, the name of each among `categories`."""
 
     @model_validator(mode="after")
     def _check_label(self) -> Self:
@@ -93,7 +104,9 @@ class Design(StrictModel):
             elif term.category is not None:
                 term_N[:] = np.isnan(rows.numbers[term.column]) - term.centre
             elif term.unit:
-                term_N[:] = np.nan_to_num((rows.numbers[term.column].astype(float) - term.centre) / term.unit)
+                fill, values_N = self.numbers[term.column].fill, rows.numbers[term.column].astype(float)
+                values_N[np.isnan(values_N)] = term.centre if fill is None else fill
+                term_N[:] = np.nan_to_num((values_N - term.centre) / term.unit)
         return terms_ND
 
     def places(self, rows: Columns) -> dict[str, Array]:
@@ -101,6 +114,7 @@ class Design(StrictModel):
         places = {}
         for name, levels in self.categories.items():
             known, coded = {level: place for place, (level, _) in enumerate(levels)}, rows.categories[name]
+            known |= {level: known.get(joint, -1) for level, joint in self.merged.get(name, {}).items()}
             lookup = [known.get(level, known.get(OTHER, -1)) for level in coded.names]
             places[name] = np.array(lookup, np.int64)[coded.index_N]
         return places
@@ -131,50 +145,142 @@ class Design(StrictModel):
         return coefficients_KD
 
 
+@dataclass(slots=True)
+class Terms:
+    """What gets a term: the columns of `numbers`, each with whether its gaps do, and the groups of `categories`."""
+
+    numbers: dict[str, bool]
+    categories: dict[str, list[tuple[str, ...]]]
+    causes: dict[str, set[str]] = field(default_factory=dict)
+    """For each column that has lost terms, the columns along with which these would have picked out a few people."""
+
+    @classmethod
+    def of(cls, cohort: Cohort, numbers: Sequence[str], *, by_class: bool) -> Terms:
+        """All that the `cohort` tells of these `numbers` and of its categories. With `by_class`, only what it tells of each
+        class, since a gradient has these figures."""
+        terms = cls({}, {})
+        for name in numbers:
+            column = cohort.numbers[name]
+            if not column.is_thin(cohort.min_rows):
+                terms.numbers[name] = column.count_G[0] < cohort.num_rows and not column.has_few_gaps
+                if by_class and np.isnan(column.sum_G).any():
+                    terms.leave_out(name, [OUTCOME])
+        for name, levels in cohort.categories.items():
+            terms.categories[name] = [(level,) for level, count_G in levels.items() if count_G[0]]
+            if by_class and len(cohort.by_class[name]) < len(terms.categories[name]):
+                terms.categories[name] = [*cohort.by_class[name]]
+                terms.blame(name, [OUTCOME])
+        return terms
+
+    def leave_out(self, column: str, causes: Iterable[str]) -> None:
+        """Leave out a column of numbers because of the columns `causes`."""
+        del self.numbers[column]
+        self.blame(column, causes)
+
+    def blame(self, column: str, causes: Iterable[str]) -> None:
+        """Note that `column` has lost a term because of the columns `causes`."""
+        self.causes.setdefault(column, set()).update(causes)
+
+
 def design_of(
-    cohort: Cohort, family: str, numbers: Sequence[str], label: str, references: Mapping[str, str]
+    cohort: Cohort,
+    family: str,
+    numbers: Sequence[str],
+    label: str,
+    references: Mapping[str, str],
+    terms: Terms | None = None,
 ) -> tuple[Design, list[str]]:
     """The design with these columns of `numbers` and all categories of `cohort`, and notes on what has no term of its own.
 
     `label` counts if it is a number. A column that is not in `references` has its most frequent category as the reference.
+    By default, the `terms` are all that the cohort tells.
     """
-    notes, scales, min_rows = [], {}, cohort.min_rows
+    terms = terms or Terms.of(cohort, numbers, by_class=False)
+    notes, scales = [], dict.fromkeys(numbers, Scale())
     for name in numbers:
-        column = cohort.numbers[name]
-        mean, deviation = (float(each_G[0]) for each_G in column.mean_and_deviation())
-        num_gaps = cohort.num_rows - int(column.count_G[0])
-        scales[name] = Scale()
-        if column.is_thin(min_rows):
-            notes.append(
-                f"{name!r} is left out: fewer than {min_rows} rows have a value, or another than the usual one"
+        if name in terms.numbers:
+            column, has_gap_term = cohort.numbers[name], terms.numbers[name]
+            gap_share = (cohort.num_rows - column.count_G[0]) / cohort.num_rows
+            mean_G, deviation_G = column.for_model(cohort.num_rows).mean_and_deviation()
+            scales[name] = Scale(
+                mean=float(mean_G[0]),
+                deviation=float(deviation_G[0]),
+                gap_share=float(gap_share) if has_gap_term else 0.0,
+                fill=column.fill if gap_share and not has_gap_term else None,
             )
-            continue
-        if not deviation:
-            notes.append(f"{name!r} has the same value in all rows, and no coefficient")
-        if 0 < num_gaps < min_rows:
-            notes.append(f"{name!r} has fewer than {min_rows} gaps, which count as its mean")
-        gap_share = num_gaps / cohort.num_rows if num_gaps >= min_rows else 0.0
-        scales[name] = Scale(mean=mean, deviation=deviation, gap_share=gap_share)
-    categories = {}
-    for name, levels in cohort.categories.items():
-        counts = {level: int(count_G[0]) for level, count_G in levels.items() if count_G[0] >= min_rows}
-        if num_rare := cohort.num_rare[name]:
-            fate = f"taken together as {OTHER}" if OTHER in counts else "counted as the average of the others"
-            notes.append(
-                f"{name!r}: {num_rare} of its categories have fewer than {min_rows} rows, and are {fate}"
-            )
-        usual = max(counts, key=lambda level: (level not in (GAP, OTHER), counts[level]), default=OTHER)
-        reference = references[name] if references.get(name) in counts else usual
-        if len(counts) < 2:
-            notes.append(f"{name!r} has fewer than two categories with {min_rows} rows, and no coefficient")
-        elif references.get(name, reference) != reference:
+        notes += _notes_on_numbers(name, cohort, terms, scales[name])
+    categories, merged = {}, {}
+    for name, groups in terms.categories.items():
+        levels, host = cohort.categories[name], cohort.hosts.get(name)
+        counts, joint = {}, {}
+        for group in groups:
+            members = sorted(group, key=lambda level: (level in (GAP, OTHER), -levels[level][0], level))
+            counts[title := _joined(members)] = sum(int(levels[level][0]) for level in group)
+            joint |= dict.fromkeys([*members, OTHER] if host in members else members, title)
+        usual = max(sorted(counts), key=lambda level: (level not in (GAP, OTHER), counts[level]))
+        reference = joint.get(references[name], usual) if name in references else usual
+        ordered = sorted(counts, key=lambda level: (level != reference, level in (GAP, OTHER), level))
+        categories[name] = tuple((level, counts[level] / cohort.num_rows) for level in ordered)
+        if others := {level: title for level, title in joint.items() if level != title}:
+            merged[name] = others
+        notes += _notes_on_categories(name, cohort, terms, [title for title in counts if title not in levels])
+        if len(counts) > 1 and name in references and references[name] not in joint:
             notes.append(
                 f"{name!r} has too few rows with {references[name]!r}, so the reference is {shown(usual)!r}"
             )
-        ordered = sorted(counts, key=lambda level: (level != reference, level in (GAP, OTHER)))
-        categories[name] = tuple((level, counts[level] / sum(counts.values())) for level in ordered)
-    design = Design.model_validate({"family": family, "numbers": scales, "categories": categories})
+    design = Design.model_validate(
+        {"family": family, "numbers": scales, "categories": categories, "merged": merged}
+    )
     if family == "gaussian":
         mean, deviation = (float(each_G[0]) for each_G in cohort.numbers[label].mean_and_deviation())
         design = design.model_copy(update={"label": Scale(mean=mean, deviation=deviation)})
     return design, notes
+
+
+def _joined(members: Sequence[str]) -> str:
+    if len(members) == 1:
+        return members[0]
+    more = [f"{len(members) - _MAX_JOINED + 1} MORE"] if len(members) > _MAX_JOINED else []
+    return JOINER.join([*map(shown, members[: _MAX_JOINED - len(more)]), *more])
+
+
+def _why(name: str, cohort: Cohort, terms: Terms) -> str:
+    causes = [
+        "the outcome" if each == OUTCOME else repr(each) for each in sorted(terms.causes[name] - {name})
+    ]
+    if len(causes) > _MAX_JOINED:
+        causes[_MAX_JOINED - 1 :] = ["further columns"]
+    along = f"along with {', '.join(causes)}, " if causes else ""
+    return f"{along}it would pick out fewer than {cohort.min_rows} people (sums.min_rows)"
+
+
+def _notes_on_numbers(name: str, cohort: Cohort, terms: Terms, scale: Scale) -> Iterator[str]:
+    column, min_rows = cohort.numbers[name], cohort.min_rows
+    if column.is_thin(min_rows):
+        yield f"{name!r} is left out: fewer than {min_rows} people have a value, or another than the usual one"
+        return
+    if name not in terms.numbers:
+        yield f"{name!r} is left out: {_why(name, cohort, terms)}"
+        return
+    if not scale.deviation:
+        yield f"{name!r} has the same value in all rows, and no coefficient"
+    fill = "its mean" if scale.fill is None else f"its usual value, {scale.fill:g}"
+    if column.has_few_gaps:
+        yield f"{name!r} has too few gaps for a term of their own (sums.min_rows), so they count as {fill}"
+    elif name in terms.causes:
+        yield f"{name!r} has no term for its gaps, which count as {fill}: {_why(name, cohort, terms)}"
+
+
+def _notes_on_categories(name: str, cohort: Cohort, terms: Terms, joined: Sequence[str]) -> Iterator[str]:
+    rare = f"{name!r}: categories and gaps with fewer than {cohort.min_rows} people (sums.min_rows) are"
+    if name in cohort.hosts:
+        yield f"{rare} counted with {shown(cohort.hosts[name])!r}"
+    elif cohort.categories[name][OTHER][0]:
+        yield f"{rare} taken together as {OTHER}"
+    if len(terms.categories[name]) > 1:
+        if joined:
+            yield f"{name!r} has the joint category {' and '.join(map(repr, joined))}: else, {_why(name, cohort, terms)}"
+    elif name in terms.causes:
+        yield f"{name!r} is left out: {_why(name, cohort, terms)}"
+    else:
+        yield f"{name!r} has fewer than two categories with {cohort.min_rows} people, and no coefficient"

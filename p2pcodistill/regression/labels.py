@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from p2pcodistill.regression.cohort import GAP, OTHER
-from p2pcodistill.regression.design import shown
+from p2pcodistill.regression.design import JOINER, shown
 
 _NUMBER = re.compile(r"((?:^-)?\d{1,30}(?:\.\d{1,30})?)")
 
@@ -32,8 +32,10 @@ class Labels:
 
     def category(self, column: str, name: str) -> str:
         """A category that only other sites have gets the capitals that all of this site's have."""
+        if JOINER in name:
+            return " or ".join(self.category(column, each) for each in name.split(JOINER))
         own = self.categories.get(column, {})
-        if name in (GAP, OTHER) or name in own:
+        if name in (GAP, OTHER, shown(GAP)) or name in own:
             return own.get(name) or shown(name)
         cased = [text for text in own.values() if text.lower() != text.upper()]
         for change in (str.upper, str.capitalize, str.title):

@@ -10,10 +10,11 @@ import numpy as np
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.regression.cohort import Cohort, Columns
-from p2pcodistill.regression.design import Design, design_of
+from p2pcodistill.regression.design import Design, Terms, design_of
 from p2pcodistill.regression.likelihood import Sample
 from p2pcodistill.regression.newton import Fit, Problem, fit_regression
 from p2pcodistill.regression.pooling import Pooling, pool
+from p2pcodistill.regression.small_cells import clear_small_cells
 from p2pcodistill.regression.summing import Array, Summing
 
 ROWS_PER_PARAMETER = 3
@@ -70,9 +71,8 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
     Raises DataError if the cohort has too few rows for the model, and like `fit_regression`.
     """
     _require_outcomes(cohort, question)
-    design, notes = design_of(cohort, question.family, question.numbers, question.label, question.references)
+    design, notes = yield from _choose_design(own, cohort, question)
     is_used_P = np.tile([term.unit > 0 for term in design.terms], question.num_outputs).astype(bool)
-    _require_size(design, cohort, question, int(is_used_P.sum()))
     start_KD = np.zeros((question.num_outputs, len(design.terms)))
     mean = 0.0 if question.family != "poisson" else cohort.numbers[question.label].mean_and_deviation()[0][0]
     exposure = 1.0 if question.time is None else cohort.numbers[question.time].mean_and_deviation()[0][0]
@@ -101,12 +101,44 @@ def null_intercepts(family: str, class_counts: Array, mean: float, exposure: flo
     return math.log(max(mean, 1e-3) / (exposure if exposure > 0 else 1.0)) if family == "poisson" else 0.0
 
 
+def _choose_design(own: Columns, cohort: Cohort, question: Question) -> Summing[tuple[Design, list[str]]]:
+    """See `design_of`. A model that is shared only has terms that pick out enough people."""
+    family, label = question.family, question.label
+    by_class = question.is_shared and family in ("binomial", "multinomial")
+    terms = Terms.of(cohort, question.numbers, by_class=by_class)
+    design, notes = design_of(cohort, family, question.numbers, label, question.references, terms)
+    if question.is_shared and _num_parameters(design, cohort, question) <= MAX_PARAMETERS:
+        yield from clear_small_cells(own, cohort, terms, family, label, _stratum_of(own, question))
+        design, notes = design_of(cohort, family, question.numbers, label, question.references, terms)
+    _require_size(design, cohort, question, notes)
+    return design, notes
+
+
+def _stratum_of(own: Columns, question: Question) -> Array | None:
+    """If each site has a baseline of its own, the rows that have a bearing on the slopes: those that are at risk when an
+    event happens, or those of a site whose outcomes vary."""
+    if question.family == "cox":
+        assert question.time is not None
+        times_N = own.numbers[question.time]
+        return np.asarray(times_N >= times_N[own.class_N == 1].min(initial=np.inf))
+    if not question.has_site_intercepts:
+        return None
+    if question.classes:
+        return np.full(len(own), len(np.unique(own.class_N)) > 1)
+    return np.full(len(own), question.family == "gaussian" or own.numbers[question.label].any())
+
+
+def _num_parameters(design: Design, cohort: Cohort, question: Question) -> int:
+    num_intercepts = cohort.num_sites - 1 if question.has_site_intercepts else 0
+    return (sum(term.unit > 0 for term in design.terms) + num_intercepts) * question.num_outputs
+
+
 def _require_outcomes(cohort: Cohort, question: Question) -> None:
-    needed = list(zip(question.classes, cohort.count_G[1:], strict=True))[question.family == "cox" :]
-    if rare := [name for name, count in needed if count < cohort.min_rows and question.is_shared]:
+    rare = [question.classes[index] for index in cohort.rare_classes if index or question.family != "cox"]
+    if rare and question.is_shared:
         raise DataError(
-            f"all sites together have fewer than {cohort.min_rows} rows (sums.min_rows) of the class {rare[0]!r}: add rows, "
-            "or merge it with another class at all sites"
+            f"all sites together, or all but one, have fewer than {cohort.min_rows} rows or people (sums.min_rows) of the "
+            f"class {rare[0]!r}: add rows, or merge it with another class at all sites"
         )
     if not question.classes and not cohort.numbers[question.label].mean_and_deviation()[1][0] > 0:
         raise DataError(
@@ -115,17 +147,17 @@ def _require_outcomes(cohort: Cohort, question: Question) -> None:
         )
 
 
-def _require_size(design: Design, cohort: Cohort, question: Question, num_parameters: int) -> None:
+def _require_size(design: Design, cohort: Cohort, question: Question, notes: Sequence[str]) -> None:
     if not any(term.column and term.unit for term in design.terms):
         raise DataError(
             f"no column differs in at least {cohort.min_rows} rows (sums.min_rows): add columns or rows"
+            + (f". {notes[-1]}" if notes else "")
         )
-    num_parameters += question.has_site_intercepts * (cohort.num_sites - 1) * question.num_outputs
-    has_few_rows = question.is_shared and num_parameters * ROWS_PER_PARAMETER > cohort.num_rows
+    num_parameters, num_people = _num_parameters(design, cohort, question), cohort.num_people
+    has_few_rows = question.is_shared and num_parameters * ROWS_PER_PARAMETER > num_people
     if has_few_rows or num_parameters > MAX_PARAMETERS:
-        limit = (
-            f"{cohort.num_rows:,} rows allow {cohort.num_rows // ROWS_PER_PARAMETER} without giving rows away"
-        )
+        units = "rows" if num_people == cohort.num_rows else "people"
+        limit = f"{num_people:,} {units} allow {num_people // ROWS_PER_PARAMETER} without giving rows away"
         if not has_few_rows:
             limit = f"an exact fit takes {MAX_PARAMETERS}"
         largest = max(design.categories, key=lambda name: len(design.categories[name]), default=None)

@@ -31,6 +31,10 @@ Summing: TypeAlias = Generator[Part, Array, _Result]
 """Yields parts, is sent the total of each, and returns a result."""
 
 
+class SumAnewError(Exception):
+    """The totals so far cannot be built on, as all members find at the same sum: they have to begin again."""
+
+
 def fits(*arrays: ArrayLike) -> bool:
     """Whether all numbers in `arrays` are finite, and small enough for `add_up`."""
     return all(bool((np.abs(each) < _MAX_NUMBER).all()) for each in arrays)

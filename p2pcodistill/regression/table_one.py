@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from p2pcodistill.regression.cohort import GAP, OTHER, Cohort, Numbers
+from p2pcodistill.regression.cohort import GAP, Cohort, Numbers
 from p2pcodistill.regression.labels import Labels
 from p2pcodistill.regression.paper_table import (
     COUNT,
@@ -69,12 +69,13 @@ def _of_column(
         yield [MEAN, *_of_numbers(column, own.numbers[name], rest.numbers[name], min_rows)]
     levels, own_levels, rest_levels = (_levels_of(each, name, lower) for each in (cohort, own, rest))
     unprinted = _UNPRINTED if column is not None and _UNPRINTED in levels else None
-    remainder, host = OTHER if column is None else GAP, None
-    if remainder in levels and 0 < levels[remainder][0] < min_rows <= cohort.num_rows - levels[remainder][0]:
-        # Withholding the few rows would take a large category with them, from which they would follow.
-        host = unprinted or max(levels, key=lambda level: levels[level][0])
+    host = cohort.hosts.get(name)
+    if column is not None and column.has_few_gaps:
+        # Withholding the few rows would take a large category with them, from which they would follow. They are counted
+        # as in the model, or else they would follow from that.
+        host = _UNPRINTED if lower is None else f"{column.usual[0]:.0f}"
         for each in (levels, own_levels, rest_levels):
-            each[host] = each[host] + each.pop(remainder)
+            each[host] = each[host] + each.pop(GAP)
     order = [level for level in labels.ordered_categories(name, levels) if levels[level][0]]
     shown_LG = _shown(np.array([levels[level] for level in order]), min_rows) & shown_G
     for level, is_shown_G in zip(order, shown_LG, strict=True):

@@ -37,7 +37,10 @@ def cohort_of(
     frame: pd.DataFrame, log: list[Part] | None = None, min_rows: tuple[int, ...] = (5, 5, 5)
 ) -> Cohort:
     sites = zip(frame.groupby("site"), min_rows, strict=True)
-    return together([describe_cohort(columns_of(rows, 2), [], least) for (_, rows), least in sites], log)[0]
+    summings = [
+        describe_cohort(columns_of(rows, 2), [], least, bytes([site])) for (site, rows), least in sites
+    ]
+    return together(summings, log)[0]
 
 
 def table_at(site: int, frame: pd.DataFrame) -> dict[tuple[str, str], list[str]]:
@@ -79,7 +82,7 @@ def test_means_and_deviations_are_those_of_the_pooled_rows_in_any_unit(unit: flo
     assert deviation_G == pytest.approx(
         [frame["age"].std(), *frame.groupby("y")["age"].std()], rel=1e-10, abs=0
     )
-    assert len(log) == 2 and all(np.abs(part.values).max() < 1e15 for part in log)
+    assert all(np.abs(part.values).max() < 1e15 for part in log)
 
 
 def test_table_one() -> None:
@@ -124,7 +127,8 @@ def test_what_few_rows_have_is_never_summed() -> None:
     cohort = cohort_of(frame, logs[0])
     cohort_of(other, logs[1])
 
-    assert np.array_equal(logs[0][1].values, logs[1][1].values)
+    differing = {one.name for one, another in zip(*logs, strict=True) if (one.values != another.values).any()}
+    assert all(name.endswith(("-padded", "-terms")) for name in differing)  # which are under pads
     assert [*cohort.categories["ward"]] == ["east", "north", "süd 🏥", OTHER]
     design, notes = design_of(cohort, "binomial", ["dose", "rare"], "y", {})
     assert [term.name for term in design.terms if term.unit] == ["(Intercept)", "ward=east", "ward=süd 🏥"]
@@ -133,7 +137,8 @@ def test_what_few_rows_have_is_never_summed() -> None:
 
 def test_the_strictest_site_sets_the_threshold() -> None:
     cohort = cohort_of(patients(), min_rows=(5, 25, 5))
-    assert cohort.min_rows == 25 and cohort.categories["ward"][OTHER][0] == 20
+    # The south has 20 rows, and so has the east without those of the first site.
+    assert cohort.min_rows == 25 and cohort.categories["ward"][OTHER][0] == 20 + 60
 
 
 @pytest.mark.parametrize(

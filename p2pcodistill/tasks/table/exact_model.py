@@ -66,8 +66,8 @@ def summary_of(study: Study, cohort: Cohort, config: TableConfig) -> str:
     """What was fitted to what, as a phrase."""
     family, fit = study.design.family, study.fit
     outcome = (
-        f" ({cohort.count_G[2]:,} with {config.label_column} = {config.classes[1]})"
-        if len(config.classes) == 2
+        f" ({cohort.count_G[2]:,.0f} with {config.label_column} = {config.classes[1]})"
+        if len(config.classes) == 2 and not cohort.rare_classes
         else ""
     )
     sites = f"{cohort.num_sites} site{'s' * (cohort.num_sites > 1)}"
@@ -109,7 +109,7 @@ def _write(
 
 def moments_of(cohort: Cohort, names: Sequence[str]) -> Array:
     """The moments_3M of these columns, as `statistics` defines them; 0 for those that too few rows have."""
-    columns = [cohort.numbers[name] for name in names]
+    columns = [cohort.numbers[name].for_model(cohort.num_rows) for name in names]
     sums_M3 = np.array([[each.count_G[0], each.sum_G[0], each.squares_G[0]] for each in columns]).reshape(
         -1, 3
     )
@@ -166,7 +166,9 @@ class Regression:
         self._digest = hashlib.sha256(self.parameters_KD.tobytes()).hexdigest()[:16]
         self._used_KD = self.parameters_KD
         """The parameters that it predicts with."""
-        self._levels = {name: {level for level, _ in levels} for name, levels in design.categories.items()}
+        self._levels = {
+            name: {*dict(levels), *design.merged.get(name, ())} for name, levels in design.categories.items()
+        }
 
     def keep_site_intercepts(self, intercepts_K: Array) -> None:
         """Write those of this site beside the model's folder, for `use_site_intercepts`. Raises OSError."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -53,10 +53,13 @@ class ExactRows:
         # Rows that are left out belong to no shard. They are dealt in turn, so that all shards together count each once.
         left_out = range(site.left_out.num_unlabelled + site.left_out.num_incomplete)
         shards = config.shards or range(config.num_shards)
+        added = labelled_columns(rows, features, site.categories, config, source)
+        if (groups_N := site.all_groups if uses_all else site.groups) is not None:
+            added = replace(added, groups_N=np.unique(groups_N, return_inverse=True)[1])
         return cls(
             config,
             features,
-            labelled_columns(rows, features, site.categories, config, source),
+            added,
             site.all_groups if uses_all else site.held_out_groups,
             None
             if uses_all
