@@ -10,7 +10,7 @@ Axes of arrays are those of `likelihood`.
 from __future__ import annotations
 
 import itertools
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from scipy.special import softmax
@@ -97,7 +97,12 @@ def pool(sample: Sample, problem: Problem, fit: Fit) -> Summing[tuple[Pooling, A
     spread = _SPREADS[int(np.argmin(np.round(surprises, 6)))]
 
     own = _marginal(loss, precision_of(spread)) * unit  # which keeps the sum in range if errors are tiny
-    gradient_P, half = yield from add_up("centre", own.gradient_P, upper(own.hessian_PP), is_last=True)
+    has_total, gradient_P, half = yield from add_up(
+        "centre", 1, own.gradient_P, upper(own.hessian_PP), is_last=True
+    )
+    if not has_total:
+        pooling = Pooling.around(point_P, problem.ridge_PP, sample, dispersion)
+        return replace(pooling, spread=spread), common_P / num_members
     others = (Quadratic(point_P, 0.0, gradient_P, symmetric(half, len(point_P))) - own) * (1 / unit)
     prior_PP = fit.best_penalty * problem.ridge_PP / dispersion
     others += Quadratic.around(

@@ -20,7 +20,7 @@ _DIGIT_UNITS = tuple(2.0 ** (40 * place) for place in range(3, -4, -1))
 @dataclass(frozen=True, slots=True)
 class Part:
     """What a site adds to the sum of this `name`: a vector in float64. One that `is_last` comes after the pooled fit is
-    settled, which therefore stands even if a member drops out of it."""
+    settled, which therefore stands even if a member drops out of it. Its total is then 0."""
 
     name: str
     values: Array

@@ -52,7 +52,8 @@ class SumAnswered:
 
     The `private` members have added nothing because of differential privacy. `has_changed`: the site's part is in it as
     it was asked for at first, with other numbers than this time. Each member of that time that is neither revoked nor
-    retired is `present` or `absent`: the absent ones were given up, and may have another total.
+    retired is `present` or `absent`: the absent ones were given up, and may have another total. A site that was given up
+    itself, and has come since, is both.
     """
 
     name: str

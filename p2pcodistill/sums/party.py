@@ -456,7 +456,7 @@ class Party:
                 self._name in total.members,
                 has_changed,
                 " ".join(sorted(self._members.intersection(total.roster or self._members) - absent)),
-                " ".join(sorted(absent)),
+                " ".join(sorted(self._members.intersection(total.absent))),
                 data=numbers,
             )
         )

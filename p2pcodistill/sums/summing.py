@@ -43,6 +43,8 @@ class SumResult:
     """The members that were there, with this site, whether they have added or not. None is revoked or retired."""
     absent: tuple[str, ...] = ()
     """The other such members. They were given up, and may have another total."""
+    was_absent: bool = False
+    """Whether the others had given this site up when they summed."""
 
     def why_lacking(self, member: str) -> str:
         """Why the total has no part of `member`, as far as the records of the sum tell; empty if it has one."""
@@ -247,13 +249,16 @@ class Sums:
                 raise ConfigError(str(error))
             if members is not None:
                 self.ranks.repeat(part)
+                present, absent = (str(names).split() for names in more[2:])
                 return SumResult(
                     part.to(device),
                     tuple(str(members).split()),
                     tuple(str(private).split()),
                     bool(more[0]),
                     bool(more[1]),
-                    *(tuple(str(names).split()) for names in more[2:]),
+                    tuple(present),
+                    tuple(name for name in absent if name not in present),
+                    was_absent=any(name in present for name in absent),
                 )
             self.stop_requested |= bool(stop)
             yield

@@ -25,6 +25,7 @@ from p2pcodistill.tasks.table.exact_rows import LABEL, ExactRows
 from p2pcodistill.tasks.table.labels import labels_of
 from p2pcodistill.tasks.table.statistics import Statistics, differences
 from p2pcodistill.tasks.table.task import TableTask
+from p2pcodistill.telemetry.sum_events import RowsLacking
 from p2pcodistill.telemetry.training_events import (
     GlobalModelJoined,
     TaskDescribed,
@@ -76,8 +77,8 @@ class ExactFit:
             return False
         question = rows.question(is_shared=len(self._members) > 1)
 
-        def work(own: Columns) -> Summing[tuple[Cohort, Study]]:
-            cohort = yield from self._describe(own)
+        def work(own: Columns, secret: bytes) -> Summing[tuple[Cohort, Study]]:
+            cohort = yield from self._describe(own, secret)
             self._tell_of(cohort, has_added=len(own) > 0)
             return cohort, (yield from study(own, cohort, question))
 
@@ -124,11 +125,11 @@ class ExactFit:
         sums = self._training.codistiller.sums
         return Series(sums, self._spec, self._members, self._rows, purpose, heeds_privacy=heeds_privacy)
 
-    def _describe(self, own: Columns) -> Summing[Cohort]:
+    def _describe(self, own: Columns, secret: bytes) -> Summing[Cohort]:
         min_rows = self._spec.sums.min_rows if self._spec.sums else 1
         if len(self._members) == 1:  # nothing is disclosed, so the smallest site has a model, too
-            min_rows = max(1, min(min_rows, len(own) // 4))
-        return describe_cohort(own, self._rows.settings, min_rows)
+            min_rows = max(1, min(min_rows, own.num_people // 4))
+        return describe_cohort(own, self._rows.settings, min_rows, secret)
 
     def _report_start(self, what: str) -> None:
         rows = self._rows
@@ -157,20 +158,14 @@ class ExactFit:
                     "since, see `p2pcodistill continue --help`"
                 )
             )
-        if lacking := self._lacking(summed):
-            whose = ", ".join(f"{name} ({why})" for name, why in lacking.items())
-            self._training.report(
-                WorkerWarned(
-                    f"the result lacks the rows of {whose}. To sum anew, see `p2pcodistill continue --help`: the "
-                    "difference of the two results then shows the totals of those rows"
-                )
+        retired = [name for name in self._spec.former.retired if name not in summed.members]
+        if (lacking := RowsLacking(self._lacking(summed), retired)).members or retired:
+            self._training.report(lacking)
+            advice = (
+                ". To sum anew, describe again, or see `p2pcodistill continue --help` for a fit: the difference of the two "
+                "results then shows the totals of those rows"
             )
-        if retired := [name for name in self._spec.former.retired if name not in summed.members]:
-            self._training.report(
-                WorkerWarned(
-                    f"the result lacks the rows of {', '.join(retired)}: a member that has retired cannot add to new sums"
-                )
-            )
+            self._training.report(WorkerWarned(lacking.in_words + (advice if lacking.members else "")))
 
     def _tell_of(self, cohort: Cohort, *, has_added: bool) -> None:
         """Write Table 1, and warn of columns that seem to mean something else at the other sites."""

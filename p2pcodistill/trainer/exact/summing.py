@@ -3,7 +3,11 @@
 An *attempt* is one series of sums among the same members with the same rows. A sum that is asked for again has the total
 that it had, so a restart simply runs the series again, and a member that comes late follows it without its rows. The node
 waits for a member that has added. If that member is retired instead, or has other rows than before, all go on to the next
-attempt. Only the last sum may lack a retired member, which may have completed that sum and have ended with the result.
+attempt: the thresholds were tested for these members, so there is no total of fewer. Only the last sum may then be left
+out, since a retired member may have completed that sum and have ended with the result.
+
+The first sum has nothing of the rows. In it, a site refuses to go on if its rows differ in a few people from any that it has
+added before, and all stop.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ import secrets
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import Generic, TypeAlias, TypeVar
 
 import numpy as np
 import torch
@@ -24,16 +28,23 @@ from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.errors import DataError, UserError
 from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.regression.cohort import Columns
-from p2pcodistill.regression.summing import Part, Summing, alone
-from p2pcodistill.sums.asking import UNTIL_ENOUGH, UNTIL_OVERDUE
+from p2pcodistill.regression.summing import Part, SumAnewError, Summing, alone
+from p2pcodistill.sums.added_rows import AddedRows
+from p2pcodistill.sums.asking import FOR_ALL, UNTIL_ENOUGH, UNTIL_OVERDUE
 from p2pcodistill.sums.summing import Steps, SumResult, Sums, attendance_of
 from p2pcodistill.tasks.table.exact_rows import ExactRows
+from p2pcodistill.trainer.exact.changes import differs_in_few, views_of
 
 NOTES_FILE = "attempts.json"
 """In the training folder: for each attempt, a digest of the rows that the site has added, or how it has ended."""
 _MARK = "mark"
-"""The key of a random number there, which the site adds to each sum, to know its own parts from those of a lost folder."""
+"""The key of a random number there, which the site adds to each sum, to know its own parts from those of a lost folder.
+A site that refuses adds it with a minus."""
+_SECRET = "secret"
+"""The key of another, which never leaves the site; see `regression.thresholds`."""
 _Result = TypeVar("_Result")
+Work: TypeAlias = Callable[[Columns, bytes], Summing[_Result]]
+"""Is given the rows that this site adds, and its secret for this attempt."""
 _OVER, _FAILED = "over", "failed"
 """Notes on an attempt that is not to be run again, and on one that has failed once without this site's rows."""
 
@@ -84,31 +95,36 @@ class Series:
             sorted(members),
             heeds_privacy,
         )
-        self._rows, self._digest = rows.rows, rows.digest
+        self._rows, self._digest, self._num_people = rows.rows, rows.digest, rows.rows.num_people
         self._path = spec.training_folder / NOTES_FILE
         self._notes = _read(self._path)
         self._mark = int(self._notes.setdefault(_MARK, str(1 + secrets.randbits(32))))
+        self._secret = self._notes.setdefault(_SECRET, secrets.token_hex(32))
         self._members: tuple[str, ...] | None = None
+        self._min_rows = spec.sums.min_rows if spec.sums else 1
+        self._added, self._views = AddedRows(spec.training_folder, "table"), views_of(self._rows)
+        self._refuses = differs_in_few(self._rows, self._added.changes(self._views), self._min_rows)
 
-    def run(
-        self, work: Callable[[Columns], Summing[_Result]], *, is_repeated: bool = False
-    ) -> Steps[Summed[_Result]]:
-        """Do `work`, which is given the rows that this site adds. With `is_repeated`, the next start sums anew.
+    def run(self, work: Work[_Result], *, is_repeated: bool = False) -> Steps[Summed[_Result]]:
+        """Do `work`. With `is_repeated`, each start sums anew, and takes no totals that were made without it.
 
-        Raises what `work` raises; DataError if the site's rows have changed since the sums were made; PrivateMembersError.
+        Raises what `work` raises; DataError if the site's rows have changed since the sums were made, or if a few rows of
+        any member have since earlier ones; PrivateMembersError.
         """
         if len(self._roster) == 1:
-            return Summed(alone(work(self._rows)), (self._site,), True, 0, present=(self._site,))
+            return Summed(alone(work(self._rows, b"")), (self._site,), True, 0, present=(self._site,))
         for attempt in itertools.count():
             key = self._key(attempt)
             if (noted := self._notes.get(key)) == _OVER:
                 continue
             is_stale = self._enter(attempt)
             try:
-                summed = yield from self._attempt(attempt, work, is_stale)
+                summed = yield from self._attempt(attempt, work, is_stale, is_repeated)
+            except SumAnewError:
+                summed = None
             except UserError:
                 if is_stale and self._has_added:
-                    raise _changed() from None
+                    raise self._changed() from None
                 if noted == _FAILED:
                     continue
                 # All that have added know of this failure, and will meet in the next attempt once it is corrected.
@@ -118,16 +134,18 @@ class Series:
                 self._note(key, _OVER)
             if summed is not None:
                 if is_stale and summed.has_added:
-                    raise _changed()
+                    raise self._changed()
                 return summed
         raise AssertionError("attempts do not run out")
 
-    def decline(self, work: Callable[[Columns], Summing[_Result]]) -> Steps[tuple[str, ...]]:
+    def decline(self, work: Work[_Result]) -> Steps[tuple[str, ...]]:
         """At a site with `[privacy]`: add nothing to the first sum of `work`, and tell the others why. Returns the members
         that have come without `[privacy]`."""
         if len(self._roster) == 1:
             return ()
-        total = yield from self._add(0, next(work(self._rows.take(slice(0)))), False, None, UNTIL_OVERDUE)
+        total = yield from self._add(
+            0, next(work(self._rows.take(slice(0)), b"")), False, None, UNTIL_OVERDUE
+        )
         return tuple(name for name in total.present if name not in (*total.private, self._site))
 
     def _key(self, attempt: int) -> str:
@@ -144,27 +162,34 @@ class Series:
         return self._members is not None and self._site in self._members
 
     def _attempt(
-        self, attempt: int, work: Callable[[Columns], Summing[_Result]], is_stale: bool
+        self, attempt: int, work: Work[_Result], is_stale: bool, is_repeated: bool
     ) -> Generator[None, None, Summed[_Result] | None]:
         """None if it has to be given up."""
-        self._members, summing = None, work(self._rows)
+        secret = hashlib.sha256(f"{self._secret} {self._key(attempt)}".encode()).digest()
+        self._members, summing = None, work(self._rows, secret)
         part, is_lost, totals = next(summing), False, list[SumResult]()
         for num_sums in itertools.count(1):
-            total = yield from self._add(attempt, part, is_stale, self._members)
+            if num_sums == 2 and self._has_added and not is_stale and self._sums.ranks.place[0] == 0:
+                self._added.note(self._views)
+            patience = FOR_ALL if self._members else UNTIL_ENOUGH
+            total = yield from self._add(attempt, part, is_stale, self._members, patience)
             values, marks, (num_stale,) = np.split(total.tensor.numpy(), [-1 - len(self._roster), -1])
+            is_lost |= total.has_own_part and abs(marks[self._roster.index(self._site)]) != self._mark
             if self._members is None:
                 private = [name for name in total.private if name in total.present]
                 if self._heeds_privacy and private:
                     raise PrivateMembersError(", ".join(private))
                 self._members = total.members
+                if num_stale or (is_repeated and (total.was_absent or is_lost)):
+                    break
+                if refusing := [name for name, mark in zip(self._roster, marks, strict=True) if mark < 0]:
+                    raise self._refusal(refusing)
                 if not self._has_added:
-                    next(summing := work(self._rows.take(slice(0))))
-            if (total.members != self._members and not part.is_last) or num_stale:
-                break
-            if total.has_own_part:
-                is_lost |= bool(marks[self._roster.index(self._site)] != self._mark)
-            elif self._has_added:  # it is the one that has dropped out
-                values = values + part.values
+                    next(summing := work(self._rows.take(slice(0)), secret))
+            if total.members != self._members:
+                if not part.is_last:
+                    break
+                values = np.zeros_like(values)
             totals = [*totals[:1], total]
             try:
                 part = summing.send(values)
@@ -172,7 +197,14 @@ class Series:
                 present, absent = attendance_of(*totals)
                 why_lacking = {name: totals[0].why_lacking(name) for name in self._roster}
                 return Summed(
-                    end.value, self._members, self._has_added, num_sums, is_lost, present, absent, why_lacking
+                    end.value,
+                    self._members,
+                    self._has_added,
+                    num_sums,
+                    bool(is_lost),
+                    present,
+                    absent,
+                    why_lacking,
                 )
         return None
 
@@ -184,11 +216,33 @@ class Series:
         among: tuple[str, ...] | None,
         patience: str = UNTIL_ENOUGH,
     ) -> Steps[SumResult]:
-        marks = [self._mark * (name == self._site) for name in self._roster]
+        mark = -self._mark if self._refuses else self._mark
+        marks = [mark if name == self._site else 0 for name in self._roster]
         values = torch.from_numpy(np.concatenate([part.values, marks, [float(is_stale)]]))
+        # Other rows than in the attempt's earlier sums would show in the difference.
+        num_people = 0 if is_stale and among else self._num_people
         name = f"{self._name}-{part.name}"
         return self._sums.add(
-            name, values, num_rows=len(self._rows), among=among, number=attempt, patience=patience
+            name, values, num_rows=num_people, among=among, number=attempt, patience=patience
+        )
+
+    def _changed(self) -> DataError:
+        if self._refuses:
+            return self._refusal([self._site])
+        return DataError(
+            "this site's rows have changed since it added them to the regression: to fit it anew, see `p2pcodistill "
+            "continue --help`; or else restore the rows"
+        )
+
+    def _refusal(self, members: Sequence[str]) -> DataError:
+        if self._site in members and self._refuses:
+            return DataError(
+                f"this site's rows have changed in fewer than {self._min_rows} people (sums.min_rows) since it added them, "
+                "and the difference of two totals would give these away: restore the rows, or wait until more have changed"
+            )
+        return DataError(
+            f"nothing is summed, since only a few rows have changed at {', '.join(members)}, which the difference of two "
+            "totals would give away: run this again once they are restored there, or more have changed"
         )
 
     def _note(self, key: str, note: str) -> None:
@@ -203,10 +257,3 @@ def _read(path: Path) -> dict[str, str]:
     except (FileNotFoundError, ValueError):
         notes = {}
     return notes if isinstance(notes, dict) else {}
-
-
-def _changed() -> DataError:
-    return DataError(
-        "this site's rows have changed since it added them to the regression: to fit it anew, see `p2pcodistill continue "
-        "--help`; or else restore the rows"
-    )

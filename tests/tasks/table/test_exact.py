@@ -122,7 +122,7 @@ def fitted(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, li
 def test_all_end_with_the_model_of_the_pooled_rows_and_send_only_sums(fitted: tuple[Path, dict]) -> None:
     folder, events = fitted
     assert_pooled(folder, [*SIZES], patients())
-    assert 4 < sum(site == "lima" for site, _ in events["sum-taken"]) <= 10
+    assert 4 < sum(site == "lima" for site, _ in events["sum-taken"]) <= 24
     assert not events["worker-warned"] and not events["frame-published"]
     described = json.loads((folder / "lima/model/global-model.json").read_text())
     assert {event.digest for _, event in events["global-model-finished"]} == {described["digest"]}

@@ -1,0 +1,48 @@
+"""Tells whether a site's rows differ in only a few people from rows that it has added before; see `sums.added_rows`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import numpy as np
+
+from p2pcodistill.regression.cohort import Columns
+from p2pcodistill.sums.added_rows import Keys, by_person, keys_of, mixed
+
+_ROWS = "(Rows)"
+"""The view of whole rows. The others are columns, each with the class."""
+_VALUES_PER_PERSON = 4
+"""In a column with fewer distinct values for each of `min_rows` people, changes of many rows may cancel."""
+
+
+def views_of(rows: Columns) -> dict[str, Keys]:
+    """They do not depend on the order of rows or columns."""
+    class_N = mixed(rows.class_N.astype(np.uint64))
+    cells = {
+        name: np.where(np.isnan(values_N), np.inf, values_N + 0.0).astype(np.float64).view(np.uint64)
+        for name, values_N in rows.numbers.items()
+    }
+    cells |= {name: keys_of(coded.names)[coded.index_N] for name, coded in rows.categories.items()}
+    views = {name: mixed(mixed(cells_N) + class_N + keys_of([name])) for name, cells_N in cells.items()}
+    views[_ROWS] = mixed(sum(views.values(), class_N))
+    return {name: by_person(keys_N, rows.groups_N) for name, keys_N in views.items()}
+
+
+def differs_in_few(rows: Columns, changes: Iterable[Mapping[str, int]], min_rows: int) -> bool:
+    """Given the `changes` in the `views_of` these `rows` since each earlier version.
+
+    A column that is new or recoded changes every row, and still leaves the other columns' totals to be compared.
+    """
+    for change in changes:
+        few = {name for name, count in change.items() if 0 < count < min_rows}
+        if not few:
+            continue
+        if _ROWS in few or all(count < min_rows for name, count in change.items() if name != _ROWS):
+            return True
+        if any(_num_values(rows, name) >= _VALUES_PER_PERSON * min_rows for name in few):
+            return True
+    return False
+
+
+def _num_values(rows: Columns, column: str) -> int:
+    return len(np.unique(rows.numbers[column]) if column in rows.numbers else rows.categories[column].names)
