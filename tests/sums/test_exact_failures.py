@@ -39,5 +39,5 @@ def test_one_of_two_dies_in_the_middle_and_the_other_fits_with_a_latecomer_once_
     sites.copies.network.clock.call_at(80.0, lambda: sites.copies.revoke("tokyo", keeps_contribution=True))
     sites.copies.run()
     events = sites.events
-    assert any("newton-0" in event.title and "tokyo" in event.members for _, event in events["sum-taken"])
+    assert any("tokyo" in event.members for _, event in events["sum-taken"])
     assert_pooled(tmp_path, ["berlin", "lima"], frame[frame["site"] != "tokyo"])

@@ -261,7 +261,7 @@ def test_a_small_site_adds_nothing_and_gets_the_models(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("restart_s", [2.0, 70.0, None])
-def test_a_member_that_is_killed_between_two_newton_steps_is_awaited_until_it_is_retired(
+def test_a_member_that_is_killed_between_two_sums_is_awaited_until_it_is_retired(
     restart_s: float | None, tmp_path: Path
 ) -> None:
     faults = [{"kind": "kill", "sites": ["tokyo"], "at_s": 0.45}]
@@ -355,7 +355,8 @@ def test_a_member_that_is_retired_during_the_last_sum_causes_no_second_fit(
     monkeypatch.setattr(OwnParts, "_publish", publish_in_vain)
     sites.copies.network.clock.call_at(10.0, lambda: sites.copies.revoke("tokyo", keeps_contribution=True))
     sites.copies.run()
-    assert dict(sites.events["sum-taken"])["lima"].members == ["berlin", "lima"]
+    assert dict(sites.events["sum-taken"])["lima"].members == []  # no thresholds were tested for two
+    assert (tmp_path / "lima/own-model").is_dir()
     assert {event.number for _, event in sites.events["sum-taken"]} == {0}
     assert_pooled(tmp_path, ["berlin", "lima"], patients())
 
@@ -466,7 +467,8 @@ def test_the_cohort_is_described_without_a_fit_and_again_after_a_correction(
         sites.copies.run()
         print_table_one(tmp_path / "berlin")
         assert capsys.readouterr().out.splitlines()[2].split()[:3] == ["rows", "n", str(num_rows)]
-    assert len(sites.events["sum-taken"]) == 2 * 2 * 2 and not (tmp_path / "berlin/model").exists()
+    assert sum(event.title.endswith("columns") for _, event in sites.events["sum-taken"]) == 2 * 2
+    assert not (tmp_path / "berlin/model").exists()
 
 
 def test_a_lone_site_fits_its_own_rows_even_if_it_has_one_class(tmp_path: Path) -> None:
