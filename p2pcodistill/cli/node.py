@@ -159,7 +159,10 @@ def _node(options: argparse.Namespace) -> int:
                 node = node.successor()
         if outcome.reason == "finished" and options.evaluate:
             print_evaluation(node.run_folder)
-            return 0
+            if (lacking := node.state.rows_lacking) is None:
+                return 0
+            print(f"p2pcodistill: {escaped(lacking.in_words)}", file=sys.stderr)
+            return ConfigError.exit_status
         if outcome.reason == "finished":
             for told in tell_endings(config.name, node.state):
                 print(f"p2pcodistill: {told}", file=sys.stderr)

@@ -21,7 +21,7 @@ from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.sums.summing import Sums, SumSetup
 from p2pcodistill.tasks.folder import saved_module
 from p2pcodistill.tasks.model_folder import find_model
-from p2pcodistill.telemetry.sum_events import SCORES_SUM
+from p2pcodistill.telemetry.sum_events import SCORES_SUM, RowsLacking
 
 _LAYOUT = {"text_column", "label_column", "format"}
 
@@ -48,6 +48,9 @@ def evaluate_together(spec: GroupSpec, model: Path, data: list[Path]) -> None:
         scores, digest = saved.evaluate(data, lambda _num_rows: _go_on(sums)), _digest_of(path)
         part = torch.tensor(part_of(scores), dtype=torch.float64)
         total = sums.wait(sums.add(f"{SCORES_SUM} {digest}", part, num_rows=scores.num_rows))
+        lacking = {name: why for name in (*total.present, *total.absent) if (why := total.why_lacking(name))}
+        if lacking and total.members:
+            exchange.report(RowsLacking(lacking, []))
     except SystemExit:
         return
     finally:
