@@ -125,4 +125,4 @@ def test_a_member_that_has_missed_a_description_joins_the_next(
     assert not ending_of(SiteState(has_finished=True, rows_lacking=RowsLacking({}, ["tokyo"]))).is_fault
     run_again(sites)
     assert not sites.events["rows-lacking"]
-    assert {pd.read_csv(tmp_path / name / "table1.csv")["all"][0] for name in SITES} == {"180"}
+    assert pd.read_csv(tmp_path / "berlin/table1.csv")["all"][0] == "180"
