@@ -131,7 +131,8 @@ class NodeConfig(StrictModel):
     PyTorch. All others set the same key in their `[[peers]]` table of it."""
     relays_may_read: bool = True
     """Whether a member with `only_relays` gets this site's checkpoints and card if it, or a member behind it, runs a version
-    before 0.2.0, which needs this. The node then warns. With `false`, the site exchanges nothing that way."""
+    before 0.2.0, which needs this. The node then warns. With `false`, the site exchanges nothing that way. With `[sums]`,
+    which those versions lack, it never does."""
     proxy: Annotated[str, read_by(check_proxy)] | None = None
     """Dial peers through this proxy: `http://HOST:PORT`, `https://HOST:PORT` or `socks5://HOST:PORT`, with `USER@` before
     the host if it needs a login; or `environment`, for what the variables `https_proxy` and `no_proxy` say; none: dial
@@ -253,6 +254,11 @@ class NodeConfig(StrictModel):
     def uses_task(self) -> bool:
         """Whether the reference loop trains `task` here."""
         return not (self.has_own_training or self.only_relays)
+
+    @property
+    def lets_relays_read(self) -> bool:
+        """No release that needs a relay to read can be in a run with `[sums]`, so only a lie would ask for it there."""
+        return self.relays_may_read and self.sums is None
 
     @property
     def relay_members(self) -> tuple[str, ...]:

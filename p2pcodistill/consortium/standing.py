@@ -3,6 +3,7 @@
 Lists reach a site in its copy of the run's file, and from its peers, through the store. The newest that the lead has signed
 counts, so neither an old file nor an old message can bring back a member that was revoked. That also holds at a site which
 has not agreed to all of it: it keeps its settings, and takes no member that it has not pinned, but whoever is out is out.
+Nor does a newer list bring a key back: see `revocations`.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from p2pcodistill.config.global_model import MAX_MEMBERS as MAX_GLOBAL_MEMBERS
 from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.consortium.members import MemberList, fingerprint, with_members
+from p2pcodistill.consortium.revocations import Revocations
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.settings import merge_settings
 from p2pcodistill.consortium.signed_list import LATER_TOPIC, TOPIC, SignedList
@@ -68,7 +70,7 @@ def among_members(config: NodeConfig, base_folder: Path) -> NodeConfig:
         return config
     standing = Standing(config, base_folder)
     require_own_part(config, standing.run_file)
-    listed = standing.newest.listed
+    listed = standing.revocations.applied_to(standing.newest.listed)
     known = {member.name for member in (*listed.members, *listed.revoked, *listed.retired)}
     for key, names in (("revoked", config.revoked), ("retired", config.retired)):
         if unknown := [name for name in names if name not in known]:
@@ -151,32 +153,45 @@ def _lists_on_disk(
         yield copy.signed, copy.run
 
 
-def _newest_of(lists: list[tuple[SignedList, str]]) -> SignedList:
-    """Of two histories of keys, the one that comes first in `lists` counts."""
+def _newest_of(lists: list[tuple[SignedList, str]], copy: Path) -> tuple[SignedList, Revocations]:
+    """The list that counts, and all revocations up to it, with those beside the site's `copy` of the run's file. Of two
+    histories of keys, the one that comes first in `lists` counts. Raises ConfigError."""
     newest = lists[0][0]
+    revocations = Revocations.read(copy, newest.listed.keys[0]).with_those_of(newest.listed)
     for signed, _ in lists:
         with contextlib.suppress(RefusedError):
-            signed.require_in_line(newest, [one.run for one in signed.listed.handovers])
+            _require_successor(signed, newest, [one.run for one in signed.listed.handovers], revocations)
             if signed.rank > newest.rank and signed.listed.keys[0] == newest.listed.keys[0]:
-                newest = signed
-    return newest
+                newest, revocations = signed, revocations.with_those_of(signed.listed)
+    return newest, revocations
+
+
+def _require_successor(
+    signed: SignedList, known: SignedList, runs: list[str], revocations: Revocations
+) -> None:
+    """Raise RefusedError unless `signed` is in line with the `known` list, and hands the lead to no revoked key since."""
+    signed.require_in_line(known, runs)
+    revocations.require_unrevoked(signed.listed.keys[len(known.listed.keys) :])
 
 
 def require_newest(
     config: NodeConfig, base_folder: Path, run_file: RunFile, path: Path, *, may_be_edited: bool = False
-) -> None:
-    """Raise ConfigError if the site of `config` has a list on its disk that supersedes `run_file`, which is at `path`, or
+) -> Revocations:
+    """The revocations that the site knows of, with those of `run_file`.
+
+    Raises ConfigError if the site of `config` has a list on its disk that supersedes `run_file`, which is at `path`, or
     (unless that `may_be_edited`) another one with the same number."""
-    if not (lists := list(_lists_on_disk(config, base_folder, run_file))):
-        return
-    known, given = _newest_of(lists), run_file.signed
+    assert config.consortium is not None, "other sites list their peers themselves"
+    given = run_file.signed
+    lists = list(_lists_on_disk(config, base_folder, run_file)) or [(given, run_file.run)]
+    known, revocations = _newest_of(lists, base_folder / config.consortium.run_file)
     if given.listed.keys[0] != known.listed.keys[0]:
         raise ConfigError(
             f"{path} is forged, or of another run: it goes back to another first key than this site's list "
             f"{known.number}. Tell {known.listed.lead_name}, or accept another run in another folder"
         )
     try:
-        given.require_in_line(known, [run_file.run, *(run for _, run in lists)])
+        _require_successor(given, known, [run_file.run, *(run for _, run in lists)], revocations)
     except RefusedError as error:
         raise ConfigError(f"{path} is refused: {error}") from None
     if given.rank < known.rank:
@@ -188,6 +203,7 @@ def require_newest(
             f"{path} has another list {given.number} than this site: the lead has signed from an old copy of the run's "
             "file. It has to make its change again in the newest one"
         )
+    return revocations.with_those_of(given.listed)
 
 
 def remember(signed: SignedList, copy: Path) -> None:
@@ -210,8 +226,13 @@ class Standing:
         self.run_file = read_run_file(config.consortium, base_folder)
         self.identity = Identity.load(identity_file_of(config, base_folder))
         lists = [*_lists_on_disk(config, base_folder, self.run_file), (self.run_file.signed, config.run)]
-        self.newest = _newest_of(lists)
+        newest, self.revocations = _newest_of(lists, self.path)
+        self.newest = newest
         """The newest list that the lead has signed, whether or not the site agrees with it."""
+        try:
+            self.revocations.require_unrevoked(newest.listed.keys[-1:])
+        except RefusedError as error:
+            raise ConfigError(f"{self.path} is refused: {error}. Put the former file back") from None
         self._first_key = self.newest.listed.keys[0]
         self._pinned: set[tuple[str, str, bool]] | None = None
         if (digest := config.consortium.pinned) is not None:
@@ -250,7 +271,7 @@ class Standing:
     def check(self, statement: Statement) -> SignedList:
         """The list in `statement`. Raises RefusedError unless the lead has signed it, with a key whose turn it was."""
         signed = SignedList.read(statement, self._config.run, self._first_key)
-        signed.require_in_line(self.newest, [self._config.run])
+        _require_successor(signed, self.newest, [self._config.run], self.revocations)
         return signed
 
     def adopt(self, statement: Statement) -> bool:
@@ -260,7 +281,7 @@ class Standing:
         except RefusedError:
             return False
         if is_newer := signed.rank > self.newest.rank:
-            self.newest = signed
+            self.newest, self.revocations = signed, self.revocations.with_those_of(signed.listed)
             self.save_list()
         return is_newer
 
@@ -271,6 +292,8 @@ class Standing:
         """
         listed = self.newest.listed
         fits = listed.settings == self._consortium.agreed and self._consortium.pinned in (None, listed.digest)
+        with contextlib.suppress(UserError, OSError):
+            self.revocations.keep(self.path)
         with contextlib.suppress(UserError, OSError):
             copy = read_run_file(self._consortium, self._base_folder)
             if fits and copy.signed.rank < self.newest.rank:
@@ -289,8 +312,8 @@ class Standing:
 
     @property
     def listed(self) -> MemberList:
-        """The list that counts here: the newest, without members that the site has not pinned."""
-        listed = self.newest.listed
+        """The list that counts here: the newest, without members that were revoked or that the site has not pinned."""
+        listed = self.revocations.applied_to(self.newest.listed)
         if self._pinned is None:
             return listed
         members = tuple(member for member in listed.members if member.seat in self._pinned)
@@ -305,6 +328,8 @@ class Standing:
                 f"list {self.newest.number} is for other settings than this site has agreed to: get the run's file from "
                 f"{listed.lead_name}, and accept it"
             )
+        if objection := self.revocations.objection_to(listed, self.newest.number):
+            return objection
         if unpinned := [member.name for member in listed.members if member not in self.listed.members]:
             return (
                 f"list {self.newest.number} has members that this site has not pinned ({', '.join(unpinned)}): to accept "

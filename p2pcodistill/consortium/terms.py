@@ -72,7 +72,7 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
 
 def _what_relays_see(relays: Iterable[str], config: NodeConfig) -> Iterator[str]:
     yield f"not to {' or '.join(relays)}, which only sees who sends how many bytes to whom, and when"
-    if config.relays_may_read:
+    if config.lets_relays_read:
         yield "unless it or a member runs a version before 0.2.0: the node then warns; relays_may_read = false refuses that"
 
 

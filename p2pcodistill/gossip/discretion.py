@@ -5,7 +5,8 @@ frames. But a release before version 9 cannot use that, and an older relay canno
 sites, and pass on their frames and cards as any member would (`relaying`). It can read these, so each site says so, or
 refuses.
 
-A relay can pretend that it or a member is older. Only the refusal holds against that.
+A relay can pretend that it or a member is older. Only the refusal holds against that, so a site with `[sums]`, which no
+older release can work with, always refuses.
 """
 
 from __future__ import annotations

@@ -161,7 +161,7 @@ class Node:
             max_frame_bytes=config.max_frame_bytes,
             is_relay=config.is_relay,
             relay_members=config.relay_members,
-            relays_may_read=config.relays_may_read,
+            relays_may_read=config.lets_relays_read,
             model_digest=plan.model_digest,
             neighbours_of=flooded_neighbours(plan.topology) if plan.teachers else None,
         )

@@ -209,8 +209,8 @@ class RelayReads(Event):
         if self.is_refused:
             whom = "nothing" if self.relay in self.older else f"nothing with {names}"
             return (
-                f"{cause}, and relays_may_read is false, so this site exchanges {whom} through {self.relay}: "
-                f"update {names}"
+                f"{cause}, and this site has [sums] or relays_may_read = false, so it exchanges {whom} through "
+                f"{self.relay}: update {names}"
             )
         return (
             f"{cause}, so the relay {self.relay} can read this site's checkpoints and card: update {names}, or refuse "

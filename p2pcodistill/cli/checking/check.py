@@ -199,7 +199,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         yield f"learns from: {', '.join(plan.teachers) or 'nobody'}; teaches: {', '.join(plan.students) or 'nobody'}"
     if blind := ", ".join(plan.detours.relays):
         older = "unless they or a member run a version before 0.2.0 (relays_may_read = false refuses that)"
-        older = older if config.relays_may_read else "even if they or a member run a version before 0.2.0"
+        older = older if config.lets_relays_read else "even if they or a member run a version before 0.2.0"
         yield f"relays that see only sizes and times, {older}: {blind}"
     if reading := [name for name in plan.relays if name not in plan.detours.relays]:
         yield f"relays that train, and can read the checkpoints that they pass on: {', '.join(reading)}"

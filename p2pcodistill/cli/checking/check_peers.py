@@ -154,7 +154,7 @@ class PeerCheck:
         self._plan = plan
         self._unknown, self._has_lead = config.distrusted, config.consortium is not None
         self._only_relays, self._relay_members = config.only_relays, config.relay_members
-        self._relays_may_read = config.relays_may_read
+        self._relays_may_read = config.lets_relays_read
         self._peers = [name for name in dict.fromkeys(plan.dialled) if name not in config.distrusted]
         self._membership = Membership(
             run=config.run,
@@ -381,7 +381,7 @@ class PeerCheck:
         elif self._relays_may_read:
             found.facts.append("until it is updated, it can read what this site sends through it")
         else:
-            what = f"{found.peer} could read what it passes on, which relays_may_read = false refuses: update {found.peer}"
+            what = f"{found.peer} could read what it passes on, which this site's file refuses: update {found.peer}"
             found.faults.append(Fault(Stage.AGREEING, what))
 
     def _expected_model(self, peer: str) -> bytes:

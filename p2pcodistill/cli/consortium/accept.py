@@ -6,7 +6,7 @@ import argparse
 import contextlib
 import shlex
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ from p2pcodistill.config.tasks.base import DATA_FRAME
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import Member, MemberList, fingerprint
 from p2pcodistill.consortium.request import PREFIX, Request, terms_of
+from p2pcodistill.consortium.revocations import Revocations
 from p2pcodistill.consortium.run_file import SUFFIX, RunFile
 from p2pcodistill.consortium.settings import merge_settings
 from p2pcodistill.consortium.site_file import full_address, listen_for, set_key, write_site_file
@@ -123,6 +124,7 @@ class _Agreement:
 
     config: NodeConfig
     identity: Identity
+    revocations: Revocations
     changes: list[str]
     record: Callable[[], None]
     has_new_settings: bool = False
@@ -144,18 +146,21 @@ def accept(options: argparse.Namespace) -> None:
     require_not_over(config)
     _tell_table(
         f"{config.name} {'would agree' if options.dry_run else 'agrees'} to:",
-        describe_terms(run_file, config),
+        describe_terms(replace(run_file, listed=agreement.revocations.applied_to(run_file.listed)), config),
     )
     _tell_table("Changed since it last agreed:", (("", change) for change in changes))
     tell()
+    if objection := agreement.revocations.objection_to(run_file.listed, run_file.statement.serial):
+        tell(f"Warning: {objection}.")
     if options.dry_run:
         tell(
             f"Nothing was written. To agree, run this again without --dry-run. The file is signed by the key {lead_key}."
         )
         return
+    assert config.consortium is not None, "it has just been checked"
+    agreement.revocations.keep(config.consortium.run_file)
     agreement.record()
     if run_file.listed.handovers:
-        assert config.consortium is not None, "it has just been checked"
         remember(run_file.signed, config.consortium.run_file)
     if is_new:
         tell(
@@ -195,8 +200,8 @@ def _first(options: argparse.Namespace, run_file: RunFile, path: Path) -> _Agree
         raise ConfigError(
             f"{copy} in this folder is of another run, or has other settings: accept in another folder"
         )
-    require_newest(config, Path(), run_file, options.run_file)
-    require_place(config, identity, run_file.listed, run_file.statement.serial)
+    revocations = require_newest(config, Path(), run_file, options.run_file)
+    require_place(config, identity, revocations.applied_to(run_file.listed), run_file.statement.serial)
 
     def record() -> None:
         if there != run_file:
@@ -205,7 +210,7 @@ def _first(options: argparse.Namespace, run_file: RunFile, path: Path) -> _Agree
             identity.save(key_path)
         write_site_file(path, table, run=run_file.run)
 
-    return _Agreement(config, identity, [], record)
+    return _Agreement(config, identity, revocations, [], record)
 
 
 def _again(options: argparse.Namespace, run_file: RunFile, path: Path) -> _Agreement:
@@ -223,32 +228,38 @@ def _again(options: argparse.Namespace, run_file: RunFile, path: Path) -> _Agree
         keys |= {"consortium.address": address, "listen": listen_for(address)}
     table = override(table, [f'{key}="{value}"' for key, value in keys.items()])
     config = check_new_site(table, run_file, Path(), source=str(path), run_source=str(options.run_file))
-    require_newest(config, Path(), run_file, options.run_file)
+    revocations = require_newest(config, Path(), run_file, options.run_file)
+    listed = revocations.applied_to(run_file.listed)
     old = None
     with contextlib.suppress(ConfigError):  # a copy that is lost or damaged is replaced
         old = RunFile.read(before.run_file, may_be_edited=True)
     if before.pinned not in (None, run_file.listed.digest):
-        _require_pinned(options, run_file, old, before, path)
+        _require_pinned(options, run_file, old, before, path, revocations)
         keys["consortium.pinned"] = run_file.listed.digest
     identity = Identity.load(identity_file_of(config, Path()))
-    require_place(config, identity, run_file.listed, run_file.statement.serial)
+    require_place(config, identity, listed, run_file.statement.serial)
     has_new_settings, changes = before.agreed != run_file.listed.settings, []
     if has_new_settings:
         changes = ["the settings; the file with the former ones has been replaced"]
         if old is not None and old.listed.settings == before.agreed:
             changes = changed_settings(old.settings, run_file.settings)
-    changes += _changed_members(old.listed, run_file.listed) if old else []
+    changes += _changed_members(old.listed, listed) if old else []
 
     def record() -> None:
         for key, value in keys.items():
             set_key(path, key, value)
         run_file.write(before.run_file)
 
-    return _Agreement(config, identity, changes, record, has_new_settings)
+    return _Agreement(config, identity, revocations, changes, record, has_new_settings)
 
 
 def _require_pinned(
-    options: argparse.Namespace, run_file: RunFile, old: RunFile | None, before: ConsortiumConfig, path: Path
+    options: argparse.Namespace,
+    run_file: RunFile,
+    old: RunFile | None,
+    before: ConsortiumConfig,
+    path: Path,
+    revocations: Revocations,
 ) -> None:
     """Raise ConfigError if `run_file` has members that are not pinned. Whom it revokes is out all the same."""
     pinned = old.listed.members if old is not None and old.listed.digest == before.pinned else ()
@@ -257,6 +268,7 @@ def _require_pinned(
     why = f"{options.run_file} has other members than are pinned: `p2pcodistill members {path} --unpin` allows it"
     gone = old.listed.without(run_file.listed) if old is not None and old.run == run_file.run else []
     if gone and not options.dry_run:
+        revocations.keep(before.run_file)
         remember(run_file.signed, before.run_file)
         why += f". That it revokes {', '.join(gone)} counts from now on"
     raise ConfigError(why)

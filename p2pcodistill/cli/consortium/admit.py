@@ -26,7 +26,7 @@ def admit(options: argparse.Namespace) -> None:
                 raise ConfigError(
                     f"{member.name} has accepted another run, or other settings of this one: send it {lead.run_path} again"
                 )
-            if lead.former.has_revoked(member.identity):
+            if lead.revocations.applied_to(lead.former).has_revoked(member.identity):
                 raise ConfigError(
                     f"the line of {member.name} is replayed: its key has been revoked. It needs a new one"
                 )

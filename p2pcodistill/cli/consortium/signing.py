@@ -19,6 +19,7 @@ from p2pcodistill.config.consortium import ConsortiumConfig
 from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.consortium.members import MemberList, fingerprint
+from p2pcodistill.consortium.revocations import Revocations
 from p2pcodistill.consortium.run_file import RunFile, is_run_file
 from p2pcodistill.consortium.settings import check_settings, merge_settings
 from p2pcodistill.consortium.site_file import set_key
@@ -29,7 +30,7 @@ from p2pcodistill.consortium.standing import (
     require_newest,
     require_own_part,
 )
-from p2pcodistill.errors import ConfigError, UserError
+from p2pcodistill.errors import ConfigError, RefusedError, UserError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.membership.lists import deliver
 from p2pcodistill.node.plan import SitePlan
@@ -51,11 +52,13 @@ class Signing:
         if is_run_file(table):
             self.run_file = RunFile.read(path, may_be_edited=is_edited)
             """The newest settings and list."""
+            self.revocations = Revocations.read(path, self.run_file.listed.keys[0])
+            """Those that are known here, which the newest list may lack."""
         elif is_edited:
-            self.run_file = self._read_edited()
+            self.run_file, self.revocations = self._read_edited()
         else:
             self.config, standing = Standing.of_file(path)
-            self.run_path, newest = standing.path, standing.newest
+            self.run_path, newest, self.revocations = standing.path, standing.newest, standing.revocations
             self.run_file = RunFile(standing.run_file.settings, newest.listed, newest.statement)
             if newest.listed.settings != standing.run_file.listed.settings:
                 raise ConfigError(str(standing.objection))
@@ -63,7 +66,7 @@ class Signing:
         """The list before this command."""
         self.key = self._load_key(key_path)
 
-    def _read_edited(self) -> RunFile:
+    def _read_edited(self) -> tuple[RunFile, Revocations]:
         if not isinstance(self._table.get("consortium"), dict):
             raise ConfigError(
                 f"{self.path} has no [consortium]: give the lead's own file, which `new --lead` wrote"
@@ -75,8 +78,9 @@ class Signing:
         edited = RunFile.read(self.run_path, may_be_edited=True)
         require_lead(edited, consortium, self.run_path)
         self.config = self._config_with(edited.settings)
-        require_newest(self.config, self.path.parent, edited, self.run_path, may_be_edited=True)
-        return edited
+        return edited, require_newest(
+            self.config, self.path.parent, edited, self.run_path, may_be_edited=True
+        )
 
     def _config_with(self, settings: Mapping[str, Any]) -> NodeConfig:
         source = str(self.path)
@@ -119,6 +123,11 @@ class Signing:
         settings = self.run_file.settings if settings is None else settings
         check_settings(settings, source=str(self.run_path))
         listed = self.run_file.listed.model_copy(update=entries)
+        try:
+            self.revocations.require_unrevoked(listed.keys[-1:])
+        except RefusedError as error:
+            raise ConfigError(f"the next list is not signed, since {error}") from None
+        listed = self.revocations.applied_to(listed)
         run_file = RunFile.sign(settings, listed, self.next_number, self.key)
         require_fit(settings, run_file.listed)
         if self.config is not None:
@@ -129,6 +138,7 @@ class Signing:
                     f"the members are pinned: `p2pcodistill members {self.path} --unpin` allows changes"
                 )
         run_file.write(self.run_path)
+        self.revocations.with_those_of(listed).keep(self.run_path)
         self.run_file = run_file
         if self.config is not None:
             set_key(self.path, "consortium.agreed", run_file.listed.settings)

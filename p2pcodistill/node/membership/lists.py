@@ -74,7 +74,7 @@ class MemberWatch:
 
     def _with_owner(self, why: str) -> str:
         """Why an unknown key was refused, with whose it is. The transport only knows the keys of today's peers."""
-        listed = self.standing.newest.listed
+        listed = self.standing.listed
         for member in (*listed.revoked, *listed.retired):
             if (key := unlisted(member.identity.curve_key)) in why:
                 return why.replace(key, f"the key of {member.name}, which {listed.lead_name} has revoked")
