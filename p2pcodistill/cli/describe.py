@@ -9,8 +9,8 @@ from pathlib import Path
 
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.tasks.table import DESCRIBE_VARIABLE, TableConfig
-from p2pcodistill.errors import ConfigError, escaped
-from p2pcodistill.regression.paper_table import TABLE_ONE_FILE, TABLE_ONE_PAGE, footnotes_of, read_table_one
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.regression.paper_table import TABLE_ONE_FILE, TABLE_ONE_PAGE, aligned_lines, read_table_one
 
 
 def require_describable(config: NodeConfig) -> None:
@@ -37,14 +37,7 @@ def describing(is_wanted: bool) -> Iterator[None]:
 
 def print_table_one(run_folder: Path) -> None:
     """Print the table that the ranks have written. Raises OSError."""
-    rows = [[*map(escaped, row)] for row in read_table_one(run_folder / TABLE_ONE_FILE)]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    print()
-    for row in rows:
-        print("  ".join([*map(str.ljust, row[:2], widths), *map(str.rjust, row[2:], widths[2:])]).rstrip())
-    print("\nSMD: the standardised mean difference between this site and the rest.")
-    for footnote in footnotes_of(rows):
-        print(footnote)
+    print("", *aligned_lines(read_table_one(run_folder / TABLE_ONE_FILE)), sep="\n")
     print(
         f"This table is in the run folder, as {TABLE_ONE_FILE} and, laid out for a paper, as {TABLE_ONE_PAGE}."
     )

@@ -160,6 +160,10 @@ class Overview:
     has_global_model: bool = False
     lacks_baseline: bool = False
     """Whether this site has ended without one, and could have one."""
+    is_exact: bool = False
+    """Whether the model is an exact regression. The steps on cards then count sums, and are not shown."""
+    lacking: str = ""
+    """Whose rows the result lacks, as a sentence."""
 
     @classmethod
     def of(
@@ -187,6 +191,8 @@ class Overview:
             Advice.of(state),
             state.has_global_model,
             _lacks_baseline(state),
+            state.is_exact,
+            state.lacking_in_words,
         )
 
     @property
@@ -296,7 +302,8 @@ def _problems(state: SiteState, members: Sequence[Member]) -> Iterable[str]:
     for member in members:
         progress = member.card and member.card.progress
         if progress and progress.state in ("failed", "killed", "stopping", "stopped"):
-            yield f"{member.name} has not finished: {progress.state} at step {progress.step}"
+            step = "" if state.is_exact else f" at step {progress.step}"
+            yield f"{member.name} has not finished: {progress.state}{step}"
     if len(digests := _by_digest(members)) > 1:
         models = "; ".join(f"{digest} at {', '.join(names)}" for digest, names in digests.items())
         yield f"members have ended with different global models: {models}"

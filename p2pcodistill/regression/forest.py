@@ -18,9 +18,8 @@ from matplotlib.textpath import text_to_path
 from matplotlib.ticker import FixedLocator, FuncFormatter, MaxNLocator, NullLocator
 
 from p2pcodistill.regression.estimates import RATIOS
-from p2pcodistill.regression.printed import Line, measure_of
+from p2pcodistill.regression.printed import MAX_LINES, Line, measure_of
 
-MAX_LINES = 120
 _LABEL_CHARS, _MAX_LABEL_LINES = 42, 4
 _LINE, _FURTHER_LINE, _INDENT, _GAP, _PLOT, _AXIS = 0.21, 0.15, 0.16, 0.18, 2.6, 0.55
 """In inches: a row, each further line of text in it, a level of indentation, the space between two columns, the plot's

@@ -9,6 +9,8 @@ from html import escape
 from itertools import groupby
 from pathlib import Path
 
+from p2pcodistill.errors import escaped
+
 TABLE_ONE_FILE, TABLE_ONE_PAGE = "table1.csv", "table1.html"
 MEAN, COUNT = "mean (SD)", "n (%)"
 """The kinds of rows, with which the cells in the column `figure` end. A count follows its category and a colon."""
@@ -39,13 +41,29 @@ def read_table_one(path: Path) -> list[list[str]]:
     return rows
 
 
-def footnotes_of(rows: Rows) -> list[str]:
+def _footnotes_of(rows: Rows) -> list[str]:
     """A line for each mark that `rows` have."""
     is_used = {
         WITHHELD: any(WITHHELD in row[2:] for row in rows),
         MERGED: any(row[1].endswith(MERGED) for row in rows),
     }
     return [f"{mark} {text}" for mark, text in _FOOTNOTES.items() if is_used[mark]]
+
+
+def aligned_lines(rows: Rows) -> list[str]:
+    """All columns of `rows` for a terminal, and what they mean."""
+    cells = [[*map(escaped, row)] for row in rows]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    lines = [
+        "  ".join([*map(str.ljust, row[:2], widths), *map(str.rjust, row[2:], widths[2:])]).rstrip()
+        for row in cells
+    ]
+    return [
+        *lines,
+        "",
+        "SMD: the standardised mean difference between this site and the rest.",
+        *_footnotes_of(rows),
+    ]
 
 
 def table_one_html(rows: Rows, *, compares_site: bool = False) -> str:
@@ -71,7 +89,7 @@ def table_one_html(rows: Rows, *, compares_site: bool = False) -> str:
     lines += [
         f'<tr><td colspan="{1 + len(places)}" style="font-size:85%;text-align:left;white-space:normal;border:0;'
         f'padding:2px 8px">{escape(note)}</td></tr>'
-        for note in footnotes_of(chosen)
+        for note in _footnotes_of(chosen)
     ]
     return '<table style="border-collapse:collapse;width:auto">\n' + "\n".join(lines) + "\n</table>"
 

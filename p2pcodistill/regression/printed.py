@@ -12,6 +12,8 @@ from p2pcodistill.regression.design import Term
 from p2pcodistill.regression.estimates import RATIOS, REFERENCE, Coefficient
 from p2pcodistill.regression.labels import Labels
 
+MAX_LINES = 120
+"""A plot or a report shows no more."""
 _MAX_LOG_RATIO = 30.0
 _MAX_NAME_CHARS = 100
 _PLAIN_NAMES = {GAP: "Missing", OTHER: "Other"}

@@ -33,7 +33,7 @@ def read_overview(folder: Path, state: SiteState) -> Overview:
 def overview_lines(overview: Overview) -> Iterator[str]:
     """For people: a few lines for each member, then who gained and who contributed."""
     for member in overview.members:
-        step = f", step {member.step}" if member.step else ""
+        step = f", step {member.step}" if member.step and not overview.is_exact else ""
         yield f"{member.name}{' (here)' if member.is_here else ''}: {member.state}{step}{'' if member.card else ', no card'}"
         linked = [
             one if other == member.name else other
@@ -65,6 +65,10 @@ def show_federation(folder: Path, *, as_json: bool, stream: TextIO) -> int:
             f"no node has run in {folder}: --all needs the run folder of a site, such as runs/trial-berlin"
         )
     overview = read_overview(folder, SiteStatus.read(folder).state)
-    lines = [*overview_lines(overview), *(f"! {problem}" for problem in overview.problems)]
+    lines = [
+        *filter(None, [overview.lacking]),
+        *overview_lines(overview),
+        *(f"! {problem}" for problem in overview.problems),
+    ]
     print(json.dumps(overview.as_json(), indent=2) if as_json else "\n".join(lines), file=stream)
     return 0

@@ -301,7 +301,8 @@ class SiteHistory:
     @property
     def steps_per_s(self) -> float | None:
         """Mean speed of training."""
-        return self.num_measured_steps / self.duration_s if self.has_steps and self.duration_s > 0 else None
+        is_measured = self.has_steps and self.num_measured_steps > 0 and self.duration_s > 0
+        return self.num_measured_steps / self.duration_s if is_measured else None
 
 
 def _put(curve: list[tuple[int, Value]], step: int, value: Value) -> None:

@@ -25,7 +25,8 @@ def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
                 found.append(f"There is no {kind} arm{of_seed(seed, summary)}.")
     for arm in arms:
         for site, history in arm.sites.items():
-            found += [] if summary["is_compared"] else [f"{site}: {fact}." for fact in history.state.facts]
+            if not summary["is_compared"] and history.state.regression is None:  # whose headline has them
+                found += [f"{site}: {fact}." for fact in history.state.facts]
             name = f"{site} ({arm.name}{of_seed(arm.seed, summary)})" if summary["is_compared"] else site
             found += [f"{told}." for told in tell_endings(name, history.state)]
             found += [f"{name} {told}" for told in _on_training(history, summary["num_steps"])]
@@ -49,7 +50,9 @@ def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
 def _on_training(history: SiteHistory, num_steps: int) -> Iterator[str]:
     if (privacy := history.state.privacy) is not None:
         yield f"trained with differential privacy: {privacy.in_words}. This report itself is not covered."
-    if not history.evaluations:
+    if history.state.is_exact and not (history.evaluations and history.reached_end):
+        yield "has not compared any model." if history.reached_end else "did not finish."
+    elif not history.evaluations:
         yield "was never evaluated."
     elif history.final_val_loss is None or not math.isfinite(history.final_val_loss):
         yield "diverged: its last held-out loss is not finite."

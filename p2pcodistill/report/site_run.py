@@ -22,6 +22,7 @@ from p2pcodistill.report.recorded import (
     read_examples,
     settings_of,
 )
+from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.results import REPORT_FILE, tell, write_summary
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.table import table
@@ -52,7 +53,11 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
         raise RunFolderError(
             f"the training script has told of no step in {folder} yet: have it call codistiller.log(loss=...)"
         )
-    if not history.evaluations and not described.group.script:
+    if history.state.is_exact and not history.evaluations and not history.state.has_finished:
+        raise RunFolderError(
+            f"the regression in {folder} has no result yet: `p2pcodistill status` says what it waits for"
+        )
+    if not history.evaluations and not described.group.script and not history.state.is_exact:
         raise RunFolderError(
             f"nothing in {folder} has been evaluated yet: wait for step "
             f"{described.training.evaluation_interval_steps}, the first evaluation (training.evaluation_interval_steps)"
@@ -62,6 +67,8 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
     if described.training.num_passes:
         num_steps = history.state.num_steps or num_steps
     told = f"{described.name}: not finished, at step {step_in_words(history.num_steps, num_steps)}"
+    if history.state.is_exact:
+        told = f"{described.name}: not finished"
     kind = "codistilled" if len(described.members) > 1 else "alone"
     settings = settings_of(described.model_dump(mode="json", exclude={"name", "run", "members"}))
     return RecordedRun(
@@ -101,6 +108,7 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     summary = summarise(run.name, run.results, run.num_steps, loss_unit=run.loss_unit, is_compared=False)
     (history,) = run.results[0].sites.values()
     overview = read_overview(run.folder, history.state)
+    regression = RegressionResults.read(run.folder, history.state) if history.state.is_exact else None
     write_summary(summary | {"federation": overview.as_json()}, out)
     write_report(
         out / REPORT_FILE,
@@ -111,15 +119,20 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
         configuration_name="The site's configuration, in full",
         versions={},
         overview=overview,
+        regression=regression,
     )
     endings = [
         told for site, history in run.results[0].sites.items() for told in tell_endings(site, history.state)
     ]
     warnings = [f"{overview.site} warns: {warning}" for warning in history.state.warnings]
+    if overview.lacking:
+        print(overview.lacking, end="\n\n", file=stream)
+    for line in () if regression is None else regression.lines():
+        print(line, file=stream)
     if len(overview.members) > 1 or overview.outcome:
         print(*overview_lines(overview), sep="\n", end="\n\n", file=stream)
     tell(
-        [table(summary)],
+        [table(summary)] if regression is None else [],
         [*run.unfinished, *endings, *convergence_of_arms(run.results, is_simulated=False), *warnings],
         out,
         stream,

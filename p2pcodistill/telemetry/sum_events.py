@@ -55,6 +55,43 @@ class RowsLacking(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class RegressionFitted(Event):
+    """The site has the exact regression that the `summary` describes. Its estimates are of this `measure`, such as odds
+    ratios, and have this kind of `interval`. The four lists have an entry for each line as it is printed; `num_more` lines
+    are left out."""
+
+    name: ClassVar[str] = "regression-fitted"
+    summary: str
+    measure: str
+    interval: str
+    depths: list[int]
+    labels: list[str]
+    estimates: list[str]
+    p_values: list[str]
+    num_more: int
+
+    @property
+    def rows(self) -> list[tuple[int, str, str, str]]:
+        """The depth, label, estimate and p-value of each line."""
+        return [*zip(self.depths, self.labels, self.estimates, self.p_values, strict=False)]
+
+    @property
+    def has_tests(self) -> bool:
+        """Whether there are p-values."""
+        return any(self.p_values)
+
+    @property
+    def heading(self) -> str:
+        """As in `odds ratio (95% CI)`."""
+        return f"{self.measure} ({self.interval})"
+
+    @property
+    def in_words(self) -> str:
+        """The summary as a sentence."""
+        return f"{self.summary[:1].upper()}{self.summary[1:]}."
+
+
+@dataclass(frozen=True, slots=True)
 class LengthChosen(Event):
     """The run has `num_steps`, in which the `num_rows` training rows of `num_sites` are read `num_passes` times."""
 
@@ -120,9 +157,16 @@ class StepsJudged(Event):
         return f"the steps have improved the model: {figures}"
 
 
-def sum_in_words(event: SumAwaited | SumTaken) -> str | None:
-    """What a site tells its user; None if there is nothing to say."""
+def sum_in_words(event: SumAwaited | SumTaken, *, is_exact: bool = False) -> str | None:
+    """What a site tells its user; None if there is nothing to say. The titles of the sums of a fit that `is_exact` mean
+    nothing to the user."""
     if isinstance(event, SumTaken):
+        if is_exact:
+            return (
+                f"goes on without {', '.join(event.absent)}, which did not come in time"
+                if event.absent
+                else None
+            )
         if (event.number or not event.members) and not event.absent:
             return None
         without = f"; {', '.join(event.absent)} did not come in time" if event.absent else ""
@@ -140,7 +184,8 @@ def sum_in_words(event: SumAwaited | SumTaken) -> str | None:
             "without a limit, as too few are there to hide a part (sums.min_members). Have them start their nodes. If "
             f"they have left for good, {retire}"
         )
-    told = f"waits for {', '.join(event.members)} to add to the sum {event.title!r}, {how_long}"
+    what = "the sums" if is_exact else f"the sum {event.title!r}"
+    told = f"waits for {', '.join(event.members)} to add to {what}, {how_long}"
     if event.title.startswith(SCORES_SUM):
         told += ". A member that evaluates another model adds to another sum: all need the same one"
     if event.elsewhere:

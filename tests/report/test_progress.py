@@ -288,4 +288,4 @@ def test_a_node_that_is_stopped_while_it_closes_keeps_its_last_peers() -> None:
 def test_a_sum_is_no_longer_awaited_once_its_workers_are_gone(end: Event) -> None:
     awaited = SumAwaited("length", ["lima"], 600.0, [])
     assert progress_of(awaited).awaited_sum == awaited
-    assert progress_of(awaited, end).sum_awaited is None
+    assert progress_of(awaited, end).sum_wait_in_words is None

@@ -28,6 +28,7 @@ from p2pcodistill.report.html.steps_behind_figures import steps_behind_picture
 from p2pcodistill.report.html.traffic import traffic
 from p2pcodistill.report.link_words import link_rows
 from p2pcodistill.report.main_metric import loss_in_words
+from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.table import has_pooled_read_less, headline
 from p2pcodistill.telemetry.state.scores import LOSS
@@ -47,12 +48,13 @@ def write_report(
     topology: Topology | None = None,
     comparison: Mapping[str, Any] | None = None,
     overview: Overview | None = None,
+    regression: RegressionResults | None = None,
 ) -> None:
     """Write the report of `arms`, with their `summary` (from `summarise`), to `path`.
 
     `configuration_text` is shown verbatim under `configuration_name`; `versions` maps software to its version. `edges` and
     `topology` are those of the first codistilled arm under the first seed. `comparison` comes from `comparison_section`.
-    The report of a site's own run begins with its `overview` of all members.
+    The report of a site's own run begins with its `overview` of all members, and before that with any `regression`.
     """
     codistilled = next((arm for arm in arms if arm.kind == "codistilled"), None)
     has_timeline = codistilled is not None and _timeline_adds_something(codistilled)
@@ -63,7 +65,9 @@ def write_report(
     page = render(
         Path(__file__).with_name("template.html"),
         title=title,
-        headline=(overview and overview.outcome) or headline(summary),
+        headline=_headline(summary, overview, regression),
+        lacking=overview and overview.lacking,
+        regression=regression,
         tiles=_tiles(summary) if overview is None else [],
         transport_tiles=_transport_tiles(summary) if overview is None else [],
         quality=quality_table(summary) if summary["is_compared"] else None,
@@ -96,6 +100,15 @@ def write_report(
         versions=dict(versions),
     )
     path.write_text(page, encoding="utf-8")
+
+
+def _headline(summary: Summary, overview: Overview | None, regression: RegressionResults | None) -> str:
+    outcome = "" if overview is None else overview.outcome
+    if regression is None:
+        return outcome or headline(summary)
+    if regression.fitted is None:
+        return outcome or "The cohort of an exact regression."
+    return f"{regression.fitted.in_words} {outcome}".strip()
 
 
 def _tiles(summary: Summary) -> list[dict[str, str]]:

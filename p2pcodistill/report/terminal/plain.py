@@ -11,6 +11,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import Self, TextIO
 
+from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.terminal.averaging import final_mean_in_words, wait_in_words
 from p2pcodistill.report.terminal.progress import (
     advice_in_words,
@@ -48,7 +49,14 @@ from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.telemetry.state.global_model import GLOBAL_MODEL_EVENTS, event_in_words
 from p2pcodistill.telemetry.state.site import SiteState, printable
-from p2pcodistill.telemetry.sum_events import LengthChosen, SumAwaited, SumTaken, sum_in_words
+from p2pcodistill.telemetry.sum_events import (
+    LengthChosen,
+    RegressionFitted,
+    RowsLacking,
+    SumAwaited,
+    SumTaken,
+    sum_in_words,
+)
 from p2pcodistill.telemetry.training_events import (
     BaselineAdvanced,
     BaselineCompared,
@@ -123,6 +131,9 @@ class PlainView:
             self._print(f"{group} {site}: could not publish {shown.progress.unpublished}")
         if isinstance(event, TaskDescribed):
             self._print_facts(f"{group} {site}", event.facts)
+        if isinstance(event, RegressionFitted) and len(self._sites) == 1:  # simulated sites would repeat it
+            for line in estimate_lines(event):
+                self._print(f"{group} {site}: {line}")
         if event is not None and (news := _news(event, shown.progress)) is not None:
             self._print(f"{group} {site}: {printable(news, max_characters=MAX_NEWS_CHARACTERS)}")
             if isinstance(event, Refused):
@@ -235,7 +246,9 @@ def _news(event: Event, progress: SiteState) -> str | None:
         case LengthChosen():
             return event.in_words
         case SumAwaited() | SumTaken():
-            return sum_in_words(event)
+            return sum_in_words(event, is_exact=progress.is_exact)
+        case RowsLacking() if progress.lacking_in_words:
+            return f"warning: {event.in_words}"
         case WorkerWarned():
             return f"warning: {event.why}"
         case TeacherGated(teacher=teacher) | TeacherExpired(teacher=teacher):

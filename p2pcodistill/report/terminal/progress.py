@@ -47,6 +47,8 @@ def advice_in_words(progress: SiteState) -> str | None:
 
 def published_in_words(progress: SiteState) -> str:
     """What the sites of this run send each other, in the singular."""
+    if progress.is_exact:
+        return "sum"
     return "contribution" if progress.has_global_model else "checkpoint"
 
 
@@ -65,7 +67,7 @@ def _others_in_words(progress: SiteState) -> list[str]:
 
 def describe(progress: SiteState) -> str:
     """One line about a site, with everything that is known."""
-    parts: list[str] = [progress.state]
+    parts: list[str] = [progress.state_in_words]
     if progress.state in _LATER and (later := progress.later_progress):
         return f"{_LATER[progress.state]}, step {later.step}/{later.num_steps}"
     if progress.num_steps is not None:
@@ -74,6 +76,8 @@ def describe(progress: SiteState) -> str:
         parts.append("exact fit")
     elif progress.step:
         parts.append(f"step {progress.step}")
+    if (lacking := progress.rows_lacking) is not None and progress.lacking_in_words:
+        parts.append(printable(f"without the rows of {' and '.join([*lacking.members, *lacking.retired])}"))
     if progress.loss is not None:
         parts.append(f"loss {progress.loss:.3f}")
     if progress.val_loss is not None:

@@ -12,6 +12,7 @@ from p2pcodistill.federation.overview import metric_in_words
 from p2pcodistill.metrics.scores import FEW_ROWS, show
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, times
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
+from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.terminal.averaging import wait_in_words
 from p2pcodistill.report.terminal.progress import (
     advice_in_words,
@@ -72,6 +73,7 @@ def screen(
     `jobs` are those that the sites belong to.
     """
     lines = [Text(printable(title), style="bold")]
+    lines += _wrap(_lacking_lines(groups), num_columns, num_rows // 6)
     if jobs is not None:
         lines.append(Text(jobs.describe()))
         if waiting := jobs.waiting():
@@ -107,6 +109,8 @@ def screen(
     # The last groups are the ones at work, so lines that do not fit are dropped at the top.
     lines += body[max(0, len(body) - max_body_lines) :] + notices
     room = max(0, max_body_lines - len(body))
+    estimates = _estimate_lines(groups, room)
+    lines, room = lines + estimates, room - len(estimates)
     lines += _wrap(_link_lines(groups), num_columns, room)[:room]
     for line in lines:
         line.no_wrap = True
@@ -155,6 +159,8 @@ _HEADINGS = {
 _LEFT_ALIGNED = frozenset({"site", "state"})
 _DISPENSABLE = ("peers", "loss", "received", "frame_ratio", "speed", "metric")
 """Columns that a narrow screen drops, the most dispensable first."""
+_OF_STEPS = ("step", "loss", "stale", "frame_ratio", "speed", "time_left")
+"""Columns that a model from sums has no use for."""
 _HEADINGS_WITHOUT_TRAINING = {
     name: _HEADINGS[name] for name in ("site", "state", "step", "stale", "sent")
 } | {"stale": ("steps", "behind")}
@@ -174,6 +180,8 @@ def _lay_out(sites: Sequence[tuple[str, SiteState]], num_columns: int) -> tuple[
         words.pop("metric", None)
     if any(progress.has_global_model for _, progress in sites):
         words["stale"] = "steps", "to fetch"
+    if sites and not any(progress.shows_steps for _, progress in sites):
+        words = {name: heading for name, heading in words.items() if name not in _OF_STEPS}
     widths = {
         name: max([len(word) for word in heading] + [len(row[name]) for row in rows])
         for name, heading in words.items()
@@ -221,8 +229,8 @@ def _cells(site: str, progress: SiteState) -> dict[str, Text]:
     shown = (progress.state in ("own model", "baseline") and progress.later_progress) or progress
     return {
         "site": name,
-        "state": Text(progress.state, style=_STATE_STYLES.get(progress.state, "")),
-        "step": Text(_of(shown.step, shown.num_steps)),
+        "state": Text(progress.state_in_words, style=_STATE_STYLES.get(progress.state, "")),
+        "step": Text(ABSENT if progress.is_exact else _of(shown.step, shown.num_steps)),
         "loss": Text(number(progress.loss, 3)),
         "val_loss": Text(number(progress.val_loss, 3), style="bold"),
         "metric": Text(_metric(progress.scores), style="bold"),
@@ -231,7 +239,7 @@ def _cells(site: str, progress: SiteState) -> dict[str, Text]:
         "sent": Text(byte_count(progress.num_bytes_sent)),
         "received": Text(byte_count(progress.num_bytes_received)),
         "frame_ratio": Text(times(progress.frame_ratio)),
-        "speed": Text(number(progress.steps_per_s, 1) if is_training else ABSENT),
+        "speed": Text(number(progress.steps_per_s or None, 1) if is_training else ABSENT),
         "time_left": Text(ABSENT if progress.time_left_s is None else duration(progress.time_left_s)),
     }
 
@@ -305,6 +313,21 @@ def _fact_lines(groups: Groups) -> list[Text]:
     return [Text(fact) for progress in progresses for fact in progress.facts if len(progresses) == 1]
 
 
+def _lacking_lines(groups: Groups) -> list[Text]:
+    """Whose rows the result lacks. This stands below the title, where nothing can push it off."""
+    told = {progress.lacking_in_words: None for sites in groups.values() for progress in sites.values()}
+    return [Text(line, style="bold red") for line in told if line][:1]
+
+
+def _estimate_lines(groups: Groups, max_lines: int) -> list[Text]:
+    """Those of a single site's regression."""
+    progresses = [progress for sites in groups.values() for progress in sites.values()]
+    if len(progresses) != 1 or progresses[0].regression is None:
+        return []
+    lines = estimate_lines(progresses[0].regression, max_lines)
+    return [Text(line, style="" if index else "dim") for index, line in enumerate(lines)]
+
+
 def _result_lines(groups: Groups) -> list[Text]:
     """With which global model sites have ended, and whether they have gained."""
     lines = []
@@ -346,7 +369,7 @@ def _warning_lines(groups: Groups) -> list[Text]:
         for group, sites in groups.items()
         for site, progress in sites.items()
         if progress.state not in ENDED
-        for warning in filter(None, (*progress.warnings, progress.sum_awaited))
+        for warning in filter(None, (*progress.warnings, progress.sum_wait_in_words))
     ]
     lines += [
         f"! {site} ({group}): its workers {progress.last_crash.how}{progress.last_crash.last_words}"

@@ -17,6 +17,7 @@ from p2pcodistill.errors import RunFolderError
 from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.figure_words import byte_count, number
 from p2pcodistill.report.link_words import link_sentence
+from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words, wait_in_words
 from p2pcodistill.report.terminal.progress import (
     advice_in_words,
@@ -152,6 +153,9 @@ class SiteStatus:
             "free_bytes": self.disk.free,
             "run_folder_bytes": self.disk.total,
             "bytes_by_part": dict(self.disk.parts),
+            "rows_lacking": [*state.rows_lacking.members, *state.rows_lacking.retired]
+            if state.rows_lacking
+            else [],
             "shortfalls": list(ending_of(state).shortfalls),
         }
 
@@ -162,15 +166,21 @@ class SiteStatus:
         silent_s = self.age_s(state.time_s or None) or 0.0
         yield (
             "state",
-            f"{state.state} ({about}{f', last heard {duration(silent_s)} ago' if self.is_running else ''})",
+            f"{state.state_in_words} ({about}{f', last heard {duration(silent_s)} ago' if self.is_running else ''})",
         )
+        if state.lacking_in_words:
+            yield "warning", state.lacking_in_words
+        if state.regression is not None:
+            yield "fit", printable(state.regression.summary, max_characters=1000)
+            yield from (("", line) for line in estimate_lines(state.regression))
         of = "" if state.num_steps is None else f" of {state.num_steps}"
         speed = (
             f", {state.steps_per_s:.1f} steps/s" if state.steps_per_s and state.state == "training" else ""
         )
         left = "" if state.time_left_s is None else f", {duration(state.time_left_s)} left"
-        yield "step", "none: an exact fit" if state.is_exact else f"{state.step}{of}{speed}{left}"
-        yield "loss", f"{number(state.loss, 3)}, held-out {number(state.val_loss, 3)}"
+        if not state.is_exact:
+            yield "step", f"{state.step}{of}{speed}{left}"
+            yield "loss", f"{number(state.loss, 3)}, held-out {number(state.val_loss, 3)}"
         if metric := main_metric_in_words(state):
             yield "metric", metric
         if state.convergence is not None:
@@ -183,7 +193,7 @@ class SiteStatus:
             yield "use", advice.removeprefix("use ")
         for name, teacher in self.teachers.items():
             yield (
-                "member" if state.has_global_model else "teacher",
+                "member" if state.has_global_model or state.is_exact else "teacher",
                 f"{name}: {self._teacher_in_words(name, teacher)}",
             )
             if told := averaging_in_words(name, teacher):
@@ -197,7 +207,7 @@ class SiteStatus:
         if state.global_model is not None:
             for told in state_in_words(state.global_model, state.site):
                 yield "model", printable(told)
-        if state.students or state.num_published:
+        if (state.students and not state.is_exact) or state.num_published:
             age_s = self.age_s(state.published_s)
             last = "" if age_s is None else f", the last {duration(age_s)} ago"
             yield (
@@ -213,8 +223,8 @@ class SiteStatus:
         refused = state.refusals
         if refused.last is not None:
             yield "refused", f"{refusals_in_words(refused.by_reason)}, the last: {refused.last}"
-        if state.sum_awaited is not None:
-            yield "sum", state.sum_awaited
+        if state.sum_wait_in_words is not None:
+            yield "sum", state.sum_wait_in_words
         for warning in state.warnings:
             yield "warning", warning
         if state.last_crash is not None:
@@ -237,6 +247,12 @@ class SiteStatus:
         end = self.state.global_model and self.state.global_model.finished
         if end and name in end.steps and not end.weights:  # an exact fit
             return "has added its rows to the sums"
+        if (lacking := self.state.rows_lacking) is not None and name in (*lacking.members, *lacking.retired):
+            return "its rows are not in the result"
+        if self.state.is_exact:
+            if not self.state.has_finished:
+                return "the sums are not complete"
+            return "its rows are not in the result" if end else "has added its rows to the sums"
         if teacher.in_use is None:
             if teacher.num_refused:
                 return teacher.refused_in_words

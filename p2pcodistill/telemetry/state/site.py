@@ -49,6 +49,7 @@ from p2pcodistill.telemetry.state.totals import TrafficTotals
 from p2pcodistill.telemetry.sum_events import (
     ConvergenceJudged,
     LengthChosen,
+    RegressionFitted,
     RowsLacking,
     StepsJudged,
     SumAwaited,
@@ -177,6 +178,8 @@ class SiteState:
     """None unless the site trains one."""
     has_summed: bool = False
     is_exact: bool = False
+    regression: RegressionFitted | None = None
+    """The result of an exact fit since the workers last began."""
     convergence: ConvergenceJudged | None = None
     steps_judged: StepsJudged | None = None
     rows_lacking: RowsLacking | None = None
@@ -339,6 +342,8 @@ class SiteState:
                 self.convergence = event if len(event.steps) == len(event.losses) > 1 else None
             case StepsJudged():
                 self.steps_judged = event
+            case RegressionFitted():
+                self.regression = event
             case LengthChosen():
                 self.num_steps = event.num_steps
             case RowsLacking():
@@ -367,7 +372,7 @@ class SiteState:
                 self.state, self.convergence, self.is_exact = "training", None, event.is_exact
                 self.steps_judged = None
                 self.step, self.num_steps = event.start_step, event.num_steps or None
-                self._smooth_step_s = None
+                self._smooth_step_s = self.regression = None
             case TrainingEnded():
                 self.state = ("serving" if self.neighbours else "finished") if event.finished else "stopping"
                 self.step, self.has_finished = event.step, event.finished
@@ -427,9 +432,30 @@ class SiteState:
         return is_absence and refused.peer in self.finished_peers
 
     @property
-    def sum_awaited(self) -> str | None:
+    def sum_wait_in_words(self) -> str | None:
         """`awaited_sum` in words."""
-        return None if self.awaited_sum is None else printable(sum_in_words(self.awaited_sum) or "")
+        if self.awaited_sum is None:
+            return None
+        return printable(sum_in_words(self.awaited_sum, is_exact=self.is_exact) or "", max_characters=600)
+
+    @property
+    def state_in_words(self) -> str:
+        """`state` for people."""
+        return "fitting" if self.is_exact and self.state == "training" else self.state
+
+    @property
+    def lacking_in_words(self) -> str:
+        """Whose rows the result lacks, as a sentence; empty if it has those of all members."""
+        if self.rows_lacking is None or not (self.rows_lacking.members or self.rows_lacking.retired):
+            return ""
+        told = self.rows_lacking.in_words
+        return printable(f"{told[0].upper()}{told[1:]}.", max_characters=600)
+
+    @property
+    def shows_steps(self) -> bool:
+        """Not for a model that comes from sums, nor while a global model may still turn out to."""
+        has_begun = self.step or self.num_steps or self.later_progress
+        return not self.is_exact and bool(has_begun or not self.has_global_model)
 
     @property
     def has_global_model(self) -> bool:

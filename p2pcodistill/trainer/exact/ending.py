@@ -14,7 +14,7 @@ from p2pcodistill.regression.estimates import cautions_of, coefficients_of
 from p2pcodistill.regression.labels import Labels
 from p2pcodistill.regression.likelihood import Sample
 from p2pcodistill.regression.paper_table import TABLE_ONE_FILE, TABLE_ONE_PAGE
-from p2pcodistill.regression.printed import printed_lines
+from p2pcodistill.regression.printed import MAX_LINES, interval_of, measure_of, printed_lines
 from p2pcodistill.regression.study import Study
 from p2pcodistill.runfolder import OWN_MODEL_FILE
 from p2pcodistill.tasks.table.exact_model import (
@@ -25,6 +25,7 @@ from p2pcodistill.tasks.table.exact_model import (
     summary_of,
 )
 from p2pcodistill.tasks.table.exact_rows import ExactRows
+from p2pcodistill.telemetry.sum_events import RegressionFitted
 from p2pcodistill.telemetry.training_events import Evaluated, ModelsCompared, TaskDescribed, WorkerWarned
 from p2pcodistill.trainer.ending import describe_summed_model, finished_by_sums
 from p2pcodistill.trainer.exact.home import ExactHome, keep_other_sites, save_folder
@@ -65,6 +66,7 @@ class ExactEnding:
         save_folder(spec.model_path, rows, self._summary, self._write)
         places = f"model/{COEFFICIENTS_FILE}, model/{FOREST_FILE}, {TABLE_ONE_FILE} and {TABLE_ONE_PAGE}"
         report(TaskDescribed([f"has fitted a {self._summary}", f"its run folder has {places}"]))
+        report(self._fitted())
         for caution in cautions_of(found):
             report(WorkerWarned(caution))
         if spec.global_model is not None:
@@ -81,6 +83,19 @@ class ExactEnding:
             report(self._evaluated(*home.compared))
             if models:
                 announce(home.compared[0], folder, self._digest, report)
+
+    def _fitted(self) -> RegressionFitted:
+        lines = self._lines[:MAX_LINES]
+        return RegressionFitted(
+            self._summary,
+            measure_of(self._study.design.family),
+            interval_of(self._study.fit.penalty),
+            [line.depth for line in lines],
+            [line.label for line in lines],
+            [line.estimate for line in lines],
+            [line.p_value for line in lines],
+            len(self._lines) - len(lines),
+        )
 
     def _write(self, folder: Path) -> None:
         save_regression(self._study, self._cohort, self._summary, self._lines, folder)
