@@ -94,10 +94,15 @@ def test_rows_that_are_lent_have_no_file_that_could_be_left(tmp_path: Path, monk
     assert [*tmp_path.iterdir()] == []
 
 
-def test_messages_speak_of_the_frame(tmp_path: Path) -> None:
-    data = Data(odd_frame(), "data")
+@pytest.mark.parametrize("dropped", [[], ["band", "ward"]], ids=["categoricals", "none"])
+def test_messages_speak_of_the_frame(dropped: list[str], tmp_path: Path) -> None:
+    frame = odd_frame().drop(columns=dropped).astype({"ill": object})
+    frame.iloc[2, -1] = "perhaps"
+    data = Data(frame, "data")
     data.write_into(tmp_path)
-    assert data.reword(f"{data.paths[0]}, line 3: no number") == "data.iloc[2]: no number"
+    with pytest.raises(UserError) as refused:
+        read(data.paths[0])
+    assert data.reword(str(refused.value)).startswith("data.iloc[2]")
     assert "reset_index()" in data.reword(f"{data.paths[0]} has no column 'patient': add it")
     assert "reset_index()" in data.reword(f"{data.paths[0]} lacks columns of the model ('a', 'patient')")
     assert "reset_index" not in data.reword(f"{data.paths[0]} lacks columns of the model ('a')")

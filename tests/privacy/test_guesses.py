@@ -100,9 +100,10 @@ def test_what_no_key_settles_has_to_be_changed(tmp_path: Path, name: str, conten
 
 def test_rows_choose_neither_a_sheet_nor_the_files_of_a_folder(tmp_path: Path) -> None:
     book = openpyxl.Workbook()
-    for title, above in (("new", []), ("old", [["a", "b", "c"]])):
+    # With more rows, the second row of "old" would be taken for a header, too.
+    for title, above, rows in (("new", [], ROWS), ("old", [["a", "b", "c"]], ROWS[:2])):
         sheet = book.create_sheet(title)
-        for row in [*above, [*ROWS[0]], *([*row.values()] for row in ROWS)]:
+        for row in [*above, [*ROWS[0]], *([*row.values()] for row in rows)]:
             sheet.append(row)
     book.save(tmp_path / "a.xlsx")
     (tmp_path / "texts").mkdir()

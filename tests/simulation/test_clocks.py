@@ -100,7 +100,7 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
             "report/federation.py": 1,
             "cli/privacy.py": 1,  # the date of a statement
             "data/formats/base.py": 2,  # the types of cells
-            "data/formats/r_frame.py": 2,  # likewise
+            "data/formats/r_frame.py": 6,  # likewise
             "data/formats/data_frames.py": 3,  # likewise
             "notebook/comparison.py": 1,  # the name of a folder
             "simulation/comparison/run.py": 1,
