@@ -17,11 +17,11 @@ from p2pcodistill.config.cards import FIGURES, CardsConfig
 from p2pcodistill.config.codistillation import CodistillationConfig as CodistillationConfig
 from p2pcodistill.config.codistillation import FramesConfig as FramesConfig
 from p2pcodistill.config.consortium import ConsortiumConfig, PublicIdentityText
-from p2pcodistill.config.departures import Departures
 from p2pcodistill.config.global_model import MAX_MEMBERS, GlobalModelConfig
 from p2pcodistill.config.length import choose_passes
 from p2pcodistill.config.privacy import PrivacyConfig, PrivacySpec, fit_to_privacy
 from p2pcodistill.config.proxy import check_proxy, check_rule
+from p2pcodistill.config.roster import Departures, Member, Roster, Status
 from p2pcodistill.config.strict import (
     NonNegativeFloat,
     NonNegativeInt,
@@ -73,11 +73,6 @@ class JobConfig(StrictModel):
     stops_with_node: bool = True
     """Whether a node that is stopped asks its job to stop, and waits for that up to `group.stop_grace_s`. Otherwise, the job
     trains on, and attaches again when the node is back."""
-
-
-REVOKED_WHY = "it is listed under `revoked`"
-RETIRED_WHY = "it has retired, and only its contribution stays"
-NO_KEY_WHY = "its public identity is not listed yet"
 
 
 class PeerConfig(StrictModel):
@@ -273,24 +268,43 @@ class NodeConfig(StrictModel):
         return tuple(name for name in self.ordered_members if name not in relays)
 
     @property
-    def placed_members(self) -> tuple[str, ...]:
-        """The `training_members` without those whom the lead has retired: the topology's graph. Raises ConfigError."""
-        return tuple(name for name in self.training_members if name not in self._departures.unplaced)
-
-    @property
     def has_own_training(self) -> bool:
         """Whether the user's code trains, as a script or a job: then `task` and `training` do not apply."""
         return self.group.script is not None or self.job.listen is not None
 
     @property
-    def distrusted(self) -> dict[str, str]:
-        """The peers to refuse, each with the reason."""
-        unknown = [peer.name for peer in self.peers if peer.public_identity is None]
-        return (
-            dict.fromkeys(unknown, NO_KEY_WHY)
-            | dict.fromkeys(self.retired, RETIRED_WHY)
-            | dict.fromkeys(self.revoked, REVOKED_WHY)
-        )
+    def roster(self) -> Roster:
+        """The members with their keys and statuses, from this file and the lead's list. `ordered_members` checks them."""
+        departures, places = self._departures, {name: place for place, name in enumerate(self.members)}
+        former_keys = {
+            name: tuple(map(PublicIdentity.parse, keys)) for name, keys in self.former_keys.items()
+        }
+        former_keys.update(departures.former_keys)
+        members = [
+            Member(self.name, only_relays=self.only_relays, former_keys=former_keys.get(self.name, ()))
+        ]
+        members += [
+            Member(
+                peer.name,
+                self._status_of(peer),
+                peer.identity,
+                peer.address,
+                peer.only_relays,
+                is_placed=peer.name not in departures.unplaced,
+                former_keys=former_keys.get(peer.name, ()),
+            )
+            for peer in self.peers
+        ]
+        last = len(self.members) + 1
+        members.sort(key=lambda one: (last if one.only_relays else places.get(one.name, 0), one.name))
+        return Roster(self.name, tuple(members), tuple(sorted({*self.revoked, *departures.withdrawals})))
+
+    def _status_of(self, peer: PeerConfig) -> Status:
+        if peer.name in self.revoked:
+            return Status.REVOKED
+        if peer.name in self.retired:
+            return Status.RETIRED
+        return Status.KEYLESS if peer.public_identity is None else Status.ACTIVE
 
     @property
     def departures(self) -> Departures:
@@ -302,23 +316,6 @@ class NodeConfig(StrictModel):
         config = self.model_copy()
         config._departures = departures
         return config
-
-    @property
-    def vouching_keys(self) -> dict[str, tuple[PublicIdentity, ...]]:
-        """For each member, the former keys whose frames still count: those in the file, or in the lead's list."""
-        own = {name: tuple(map(PublicIdentity.parse, keys)) for name, keys in self.former_keys.items()}
-        return own | dict(self._departures.former_keys)
-
-    @property
-    def withdrawals(self) -> tuple[str, ...]:
-        """One token for each revocation whose contribution has to go, sorted: `NAME` for the file's own `revoked`, and
-        `NAME/FINGERPRINT` for the lead's."""
-        return tuple(sorted({*self.revoked, *self._departures.withdrawals}))
-
-    @property
-    def withdrawn(self) -> tuple[str, ...]:
-        """The names in `withdrawals`, sorted. One that was admitted again with a new key is among them, and also a peer."""
-        return tuple(sorted({token.partition("/")[0] for token in self.withdrawals}))
 
     @property
     def ordered_members(self) -> tuple[str, ...]:
@@ -366,7 +363,7 @@ class NodeConfig(StrictModel):
             raise ConfigError(
                 f"members ({', '.join(self.members)}) must list this site and its peers ({', '.join(everyone)}), each once"
             )
-        return (*(listed or everyone), *relays)
+        return self.roster.names
 
 
 def identity_file_of(config: NodeConfig, base_folder: Path) -> Path:

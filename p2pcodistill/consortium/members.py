@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, model_validator
 
 from p2pcodistill.config.consortium import Address, Digest, PublicIdentityText
-from p2pcodistill.config.departures import Departures
+from p2pcodistill.config.roster import Departures
 from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.config.strict import SiteName, StrictModel, parse_model
 from p2pcodistill.consortium.handover import MAX_HANDOVERS, Handover, check_chain

@@ -9,6 +9,7 @@ from typing import Any
 
 from p2pcodistill.config.privacy import privacy_spec_of
 from p2pcodistill.config.proxy import choose_proxy
+from p2pcodistill.config.roster import Status
 from p2pcodistill.config.site import (
     CodistillationConfig,
     ExchangeSpec,
@@ -92,12 +93,14 @@ class SitePlan:
         self._config, self._base_folder = config, base_folder
         self.identity = Identity.load(identity_file_of(config, base_folder))
         members = config.ordered_members
+        self.roster = roster = config.roster
+        """The members when the node starts. `Trust` has the roster in force."""
         self.training_members = config.training_members
         """The members of the topology: all but those that only relay."""
-        self._graph = build_topology(config.topology, config.placed_members, base_folder=base_folder)
+        self._graph = build_topology(config.topology, roster.placed, base_folder=base_folder)
         flooded = config.global_model and FloodedTopology(self._graph, config.departures.unplaced)
         self.topology = flooded or self._graph
-        listed = {peer.name: peer.identity or PublicIdentity.of_nobody() for peer in config.peers}
+        listed = {peer.name: peer.identity or PublicIdentity.of_nobody() for peer in roster.peers}
         self.check_identities(config)
         if config.job.listen is not None:
             _, port = split_address(check_address(config.job.listen, listen=True))
@@ -111,9 +114,11 @@ class SitePlan:
         trains = not config.only_relays
         self.teachers = self.topology.teachers_of(config.name) if trains else ()
         self.students = self.students_of.get(config.name, ())
-        self.neighbours = self.topology.neighbours_of(config.name) if trains else config.placed_members
+        self.neighbours = self.topology.neighbours_of(config.name) if trains else roster.placed
         if trains and flooded:
-            self.neighbours = flooded.neighbours_past(config.name, (*config.revoked, *config.retired))
+            self.neighbours = flooded.neighbours_past(
+                config.name, roster.having(Status.REVOKED, Status.RETIRED)
+            )
         self.relays = tuple(dict.fromkeys((*config.relays, *config.relay_members))) if trains else ()
         # Any member may connect to this site to use it as a relay, but it only dials its neighbours and its own relays.
         self.dialled = tuple(dict.fromkeys((*self.neighbours, *self.relays)))
@@ -122,7 +127,7 @@ class SitePlan:
         self.proxy = choose_proxy(config.proxy, password_file, config.no_proxy, os.environ)
         self.endpoints = {
             peer.name: PeerEndpoint(keys[peer.name], peer.address if peer.name in self.dialled else None)
-            for peer in config.peers
+            for peer in roster.peers
         }
         self._stage = 1 if config.global_model is None else config.global_model.stage
         self.run_folder = run_folder_of(config, base_folder)
@@ -148,8 +153,8 @@ class SitePlan:
         that a site which has not agreed to a change exchanges nothing with those that have. In a global model, it stands for
         the members that the site has revoked itself, too: whoever still serves them would pass its contribution on."""
         digest = self.topology.digest if self._config.sums is None else with_sums(self.topology.digest)
-        if self._config.global_model is not None and self._config.revoked:
-            digest = hashlib.sha256(digest + " ".join(sorted({*self._config.revoked})).encode()).digest()
+        if self._config.global_model is not None and (revoked := self.roster.having(Status.REVOKED)):
+            digest = hashlib.sha256(digest + " ".join(sorted(revoked)).encode()).digest()
         if self._config.consortium is None:
             return digest
         parts = (digest.hex(), self._config.consortium.agreed, *map(str, self.keys.values()))
@@ -189,10 +194,10 @@ class SitePlan:
     @property
     def revocation_warning(self) -> str | None:
         """What follows if the site has revoked members of a global model on its own, and others are left."""
-        config = self._config
-        if config.global_model is None or not config.revoked or len(config.distrusted) == len(config.peers):
+        config, revoked = self._config, self.roster.having(Status.REVOKED)
+        if config.global_model is None or not revoked or self.roster.having(Status.ACTIVE) == (config.name,):
             return None
-        names = ", ".join(config.revoked)
+        names = ", ".join(revoked)
         lead = "" if config.consortium is None else ", or ask the lead to revoke"
         return (
             f"{config.name} has revoked {names}, so it exchanges nothing with a member that has not: that would pass its "
@@ -285,7 +290,7 @@ class SitePlan:
         config = self._config
         if config.sums is None or config.only_relays:
             return None
-        rules = Rules.of(config.sums, config.global_model, self.training_members, config.withdrawals)
+        rules = Rules.of(config.sums, config.global_model, self.training_members, self.roster.withdrawals)
         return Party(
             config.name, config.run, self.identity, self.keys, rules, FolderShelf(folder.store / "sums")
         )
@@ -302,9 +307,9 @@ class SitePlan:
             frames=config.frames,
             global_model=config.global_model,
             former=FormerMembers(
-                revoked=config.revoked,
-                retired=config.retired,
-                withdrawals=tuple(token.partition("/")[0] for token in config.withdrawals),
+                revoked=self.roster.having(Status.REVOKED),
+                retired=self.roster.having(Status.RETIRED),
+                withdrawals=self.roster.withdrawn,
             ),
             sums=config.sums,
         )

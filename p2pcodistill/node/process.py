@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 from p2pcodistill.checkpoint.store.store import DEFAULT_MAX_STORE_BYTES, FrameStore
+from p2pcodistill.config.roster import Status
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.consortium import last_day
 from p2pcodistill.consortium.standing import Standing
@@ -113,7 +114,7 @@ class Node:
             plan.identity,
             config.listen,
             plan.endpoints,
-            denied=config.distrusted,
+            denied=plan.roster.refused,
             run=config.run,
             proxy=plan.proxy,
             detours=plan.detours,
@@ -126,7 +127,7 @@ class Node:
             site=config.name,
             keys=plan.keys,
             max_bytes=max(DEFAULT_MAX_STORE_BYTES, room_bytes),
-            former_keys=config.vouching_keys,
+            former_keys=plan.roster.former_keys,
         )
         self.state = read_state(self._folder.events)
         """What the events of this site say of it, across restarts of the node; always up to date."""
@@ -166,7 +167,7 @@ class Node:
             neighbours_of=flooded_neighbours(plan.topology) if plan.teachers else None,
         )
         report = self._events.write if members is None else members.report
-        former = config.vouching_keys
+        former = plan.roster.former_keys
         keys = FormerKeys(
             plan.keys, former, [one.signed for name in former for one in self._store.frames(name)]
         )
@@ -212,7 +213,8 @@ class Node:
         loop: signals wait for it. Raises UserError."""
         try:
             config = self._trust.next_config()
-            is_void = config.global_model is not None and config.withdrawals != self._config.withdrawals
+            has_withdrawals = config.roster.withdrawals != self._plan.roster.withdrawals
+            is_void = config.global_model is not None and has_withdrawals
             node = Node(
                 config,
                 base_folder=self._trust.base_folder,
@@ -346,19 +348,16 @@ class Node:
 
     def _is_needed_as_relay(self) -> bool:
         """Until all sites have finished and left, also before a restart of this node."""
-        gone = (*self._trust.config.revoked, *self._trust.config.retired)
+        gone = self._trust.roster.having(Status.REVOKED, Status.RETIRED)
         return not self.state.finished_peers.union(gone).issuperset(self._plan.neighbours)
 
     async def _begin_launch(self) -> None:
-        if self._site.sums is not None:
-            self._site.sums.withdrawals = self._config.withdrawals
         await self._site.begin_launch()
         for leftover in self._folder.outbox.iterdir():
             leftover.unlink()
 
     def _welcome(self) -> Welcome:
-        config = self._trust.config
-        void = tuple(name for name in config.distrusted if name not in config.retired)
+        void = self._trust.roster.having(Status.KEYLESS, Status.REVOKED)
         return Welcome(self._site.offers.newest(), self._site.offers.known(), void)
 
     async def _hear(self, message: RankNews) -> None:

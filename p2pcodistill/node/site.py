@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from typing import assert_never
 
 from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES, SignedManifest, Version
+from p2pcodistill.config.roster import Status
 from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.errors import MalformedError, NoRoomError, RefusedError, UnaskedError
 from p2pcodistill.gossip import events as gossip
@@ -185,6 +186,17 @@ class Site:
                 self.sums.begin_launch()
             # The last ranks may have been asked for a keyframe, and have ended without it.
             await self._feed_locked(gossip.KeyframeUnavailable())
+
+    async def change_status(self, member: str, status: Status, why: str | None = None) -> None:
+        """`member` has this `status` from now on. `why` tells the user more than the status alone would."""
+        async with self._lock:
+            if self.sums is not None:
+                await self.sums.change_status(member, status)
+            if status is Status.ACTIVE:
+                await self._feed_locked(gossip.MemberRestored(member))
+            else:
+                is_retired = status is Status.RETIRED
+                await self._feed_locked(gossip.MemberRevoked(member, why or status.in_words, is_retired))
 
     async def break_chain(self, broken: ChainBroken) -> None:
         """The ranks could not decode a teacher's checkpoint, or the site's own."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 
-from p2pcodistill.config.site import NO_KEY_WHY
+from p2pcodistill.config.roster import Status
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.codec import encode_message, lane_of
@@ -15,7 +15,7 @@ from p2pcodistill.sums.asking import Joiner, SumAnswered, SumAsked, sliced
 from p2pcodistill.sums.party import Action, Blame, Party, Send, Serve
 from p2pcodistill.sums.records import MAX_NUMBER, is_text
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import MemberTrustChanged, PeerConnected, PeerDisconnected, Refused
+from p2pcodistill.telemetry.node_events import PeerConnected, PeerDisconnected, Refused
 
 _PIECE_MARK = "sum:"
 """Among the requests for chunks of frames, those for pieces begin with this."""
@@ -29,14 +29,12 @@ class SumKeeper:
     ) -> None:
         self.party, self._world, self._uploads, self._report = party, world, uploads, report
         self._joiner: Joiner[SumAsked] = Joiner()
-        self.withdrawals: Sequence[str] | None = None
-        """Those of the next launch, if they are no longer the ones with which the node has started."""
         uploads.read_other = self._read
 
     def begin_launch(self) -> None:
         """The last ranks may have ended in the middle of a question."""
         self._joiner = Joiner()
-        self.party.begin_launch(self.withdrawals)
+        self.party.begin_launch()
 
     async def ask(self, message: SumAsked) -> None:
         """Take a message of rank 0."""
@@ -60,15 +58,17 @@ class SumKeeper:
         return await self._run(lambda now_s: self.party.receive(peer, *piece, now_s))
 
     async def note(self, event: Event) -> None:
-        """Take what gossip reports of sessions and trust."""
+        """Take what gossip reports of sessions."""
         match event:
             case PeerConnected(peer=peer) if self.party.may_talk_to(peer):
                 await self._run(lambda _now_s: self.party.open(peer))
             case PeerDisconnected(peer=peer):
                 await self._run(lambda _now_s: self.party.close(peer))
-            # A member whose key is not listed yet is expected all the same.
-            case MemberTrustChanged(member=member, is_trusted=is_trusted) if event.why != NO_KEY_WHY:
-                await self._run(lambda _now_s: self.party.trust(member, is_trusted))
+
+    async def change_status(self, member: str, status: Status) -> None:
+        """A member whose key is not listed yet is expected all the same."""
+        if status is not Status.KEYLESS:
+            await self._run(lambda _now_s: self.party.trust(member, status is Status.ACTIVE))
 
     async def tick(self) -> None:
         """Let time pass."""

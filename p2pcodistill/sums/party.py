@@ -10,7 +10,7 @@ that knows the total answers with that.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, TypeAlias
 
@@ -107,7 +107,6 @@ class Party:
         self._bodies = Bodies()
         self._actions: list[Action] = []
         self._reminded_s = -STALL_S
-        self._withdrawals = rules.withdrawals
         self._contributors = Contributors(shelf)
         self._own = OwnParts(
             name,
@@ -196,16 +195,15 @@ class Party:
                 for member in tally.entries:
                     tally.holders[Entry, member].clear()
 
-    def begin_launch(self, withdrawals: Sequence[str] | None) -> None:
-        """New ranks will ask for what they need, after these `withdrawals`; None: after the same as before."""
-        self._withdrawals = self._withdrawals if withdrawals is None else withdrawals
+    def begin_launch(self) -> None:
+        """New ranks will ask for what they need."""
         for tally in self._open.values():
             tally.asked = None
 
     def ask(self, asked: SumAsked, now_s: float) -> None:
         """The site's ranks ask for a sum, perhaps not for the first time."""
         sum_id = SumId(
-            scope_of(1 if asked.is_lasting else self._rules.stage, self._withdrawals),
+            scope_of(1 if asked.is_lasting else self._rules.stage, self._rules.withdrawals),
             asked.name,
             asked.number,
         )

@@ -16,7 +16,7 @@ from consortium.standings import config_of, edit, gossip, standing_of
 
 from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest, Version, digest_chunks, sign_manifest
 from p2pcodistill.checkpoint.store.store import FrameStore
-from p2pcodistill.config.site import RETIRED_WHY
+from p2pcodistill.config.roster import Status
 from p2pcodistill.consortium.last_day import is_over
 from p2pcodistill.consortium.members import NEWER, MemberList, fingerprint
 from p2pcodistill.consortium.run_file import RunFile
@@ -66,7 +66,10 @@ def test_a_kept_member_is_refused_but_teaches_on_until_it_is_revoked_in_full(des
     assert "nobody trains again" in said and "Update such nodes" in said
     gossip(desks, "lima")
     config, plan = config_of(desks, "lima"), plan_of(desks, "lima")
-    assert (config.distrusted, config.withdrawn) == (dict.fromkeys(("tokyo", "oslo"), RETIRED_WHY), ())
+    assert (config.roster.refused, config.roster.withdrawn) == (
+        dict.fromkeys(("tokyo", "oslo"), Status.RETIRED),
+        (),
+    )
     assert set(plan.exchange_spec().teachers[0]) == {"berlin", "rome", "tokyo", "oslo"}
     assert plan.neighbours == ("berlin", "rome")
     assert plan.topology_digest == plan_of(desks, "berlin").topology_digest
@@ -78,8 +81,8 @@ def test_a_kept_member_is_refused_but_teaches_on_until_it_is_revoked_in_full(des
 
     gossip(desks, "lima")
     config = standing_of(desks, "lima").among_members(config)  # as the successor of a running node does
-    assert (config.retired, config.withdrawn) == (("tokyo",), ("oslo",))
-    assert config.withdrawals == (f"oslo/{fingerprint(key_of(desks, 'oslo').public)}",)
+    assert (config.retired, config.roster.withdrawn) == (("tokyo",), ("oslo",))
+    assert config.roster.withdrawals == (f"oslo/{fingerprint(key_of(desks, 'oslo').public)}",)
     assert "cannot be brought back" in desks.refuse("berlin", "revoke berlin.toml oslo --keep")
 
 
@@ -90,7 +93,7 @@ def test_nothing_is_kept_or_trained_again_for_a_relay_or_without_a_global_model(
     assert "no global model" in desks.do("berlin", "revoke berlin.toml lima --keep").err
     assert "model" not in desks.do("berlin", "revoke berlin.toml hub").err
 
-    assert peers_of(desks, "berlin") == ["tokyo"] and config_of(desks, "berlin").withdrawn == ("lima",)
+    assert peers_of(desks, "berlin") == ["tokyo"] and config_of(desks, "berlin").roster.withdrawn == ("lima",)
     assert NEWER not in desks.run_file.read_text()
 
 
@@ -110,14 +113,14 @@ def test_a_site_comes_back_under_its_name_with_a_new_key(desks: Any, keeps: bool
     assert ("takes over" in desks.admit(desks.accept("lima")).err) == keeps
 
     config, keys = standing_of(desks, "berlin").among_members(before), plan_of(desks, "berlin").keys
-    assert not config.distrusted and config.withdrawn == (() if keeps else ("lima",))
-    store = FrameStore(folder, site="berlin", keys=keys, former_keys=config.departures.former_keys)
+    assert not config.roster.refused and config.roster.withdrawn == (() if keeps else ("lima",))
+    store = FrameStore(folder, site="berlin", keys=keys, former_keys=config.roster.former_keys)
     assert [stored.signed for stored in store.chain("lima") if not stored.is_local] == [frame] * keeps
     store.close()
 
     desks.do("berlin", "revoke berlin.toml lima")
     config = config_of(desks, "berlin")
-    assert len(config.withdrawals) == 2 and not config.departures.former_keys and not config.retired
+    assert len(config.roster.withdrawals) == 2 and not config.roster.former_keys and not config.retired
 
 
 def test_a_former_key_vouches_for_nothing_newer_than_its_successor() -> None:
@@ -168,7 +171,7 @@ def test_a_revocation_counts_at_a_pinned_site_whatever_else_the_list_says(
         assert said.status == (2 if first == "admit" else 0) and "oslo" in said.err
 
     assert not (desks.folder("tokyo") / "runs").exists()
-    assert peers_of(desks, "tokyo") == ["berlin"] and config_of(desks, "tokyo").withdrawn == ("oslo",)
+    assert peers_of(desks, "tokyo") == ["berlin"] and config_of(desks, "tokyo").roster.withdrawn == ("oslo",)
     agrees = plan_of(desks, "tokyo").topology_digest == plan_of(desks, "berlin").topology_digest
     assert agrees == (first == "" or (first, how) == ("invite", "mail"))
     desks.admit(desks.accept("rome"))

@@ -38,7 +38,7 @@ def test_a_newer_list_from_an_old_copy_counts_but_brings_nobody_back(
     desks: Any, way: str, flags: str
 ) -> None:
     old = revoke_oslo_but_not_on_the_stick(desks, flags)
-    before = config_of(desks, "tokyo").withdrawals
+    before = config_of(desks, "tokyo").roster.withdrawals
     desks.do("stick", "hand-over trial.run.toml --key lead.key --new-key second.key")
     desks.do("stick", "revoke trial.run.toml lima --keep --key second.key")
     if way == "accept":
@@ -50,7 +50,7 @@ def test_a_newer_list_from_an_old_copy_counts_but_brings_nobody_back(
         shutil.copy(old, desks.folder("tokyo"))
     standing = standing_of(desks, "tokyo")
     assert names_at(desks, "tokyo") == ["berlin", "tokyo"] and "oslo" in standing.objection
-    assert config_of(desks, "tokyo").withdrawals == before
+    assert config_of(desks, "tokyo").roster.withdrawals == before
 
     desks.do("stick", f"revoke trial.run.toml oslo {flags} --key second.key")
     desks.do("tokyo", f"accept {old} --name tokyo")

@@ -3,7 +3,8 @@
 import pytest
 
 from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.site import NO_KEY_WHY, RETIRED_WHY, REVOKED_WHY, NodeConfig, PeerConfig
+from p2pcodistill.config.roster import Status
+from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.errors import AddressError, ConfigError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.membership.reload import compare
@@ -24,7 +25,7 @@ def moved(peer: PeerConfig, address: str | None) -> PeerConfig:
 def test_nothing_has_changed():
     found = compare(OLD, OLD)
     assert found.config == OLD
-    assert not (found.revoked or found.identities or found.restored or found.addresses)
+    assert not (found.refused or found.identities or found.restored or found.addresses)
     assert not (found.changed or found.needs_restart)
 
 
@@ -33,8 +34,8 @@ def test_members_are_revoked_and_restored_and_peers_move():
         update={"revoked": ("tokyo", "tokyo"), "peers": (moved(TOKYO, None), moved(OSLO, "tcp://[::1]:1"))}
     )
     found = compare(OLD, new)
-    assert (found.revoked, found.restored) == ({"tokyo": REVOKED_WHY}, ("oslo",))
-    assert found.changed == ("revoked", "address of tokyo", "address of oslo")
+    assert (found.refused, found.restored) == ({"tokyo": Status.REVOKED}, ("oslo",))
+    assert found.changed == ("revoked", "address of oslo", "address of tokyo")
     assert found.addresses == {"tokyo": None, "oslo": "tcp://[::1]:1"}
     assert found.config.revoked == ("tokyo",)
     assert found.config.peers == new.peers
@@ -48,7 +49,7 @@ def test_what_needs_a_restart_is_named_and_ignored():
     found = compare(OLD, new)
     assert set(found.needs_restart) == {"linger_s", "topology", "peers"}
     assert found.config == OLD.model_copy(update={"revoked": ()})
-    assert (found.revoked, found.restored) == ({}, ("oslo",))
+    assert (found.refused, found.restored) == ({}, ("oslo",))
 
 
 def test_of_a_table_the_keys_that_have_changed_are_named():
@@ -59,11 +60,11 @@ def test_of_a_table_the_keys_that_have_changed_are_named():
 
 def test_who_is_listed_no_more_is_revoked_even_if_it_was_revoked_before():
     found = compare(OLD, OLD.model_copy(update={"peers": (PARIS,), "revoked": ()}))
-    assert (found.revoked, found.restored) == ({"tokyo": REVOKED_WHY}, ())
+    assert (found.refused, found.restored) == ({"tokyo": Status.REVOKED}, ())
     assert found.config == OLD.model_copy(update={"revoked": ("tokyo", "oslo")})
     assert found.needs_restart == ("peers (list tokyo, oslo under `revoked` instead)",)
     again = compare(found.config, OLD.model_copy(update={"revoked": ()}))
-    assert (again.revoked, again.restored) == ({}, ("tokyo", "oslo"))
+    assert (again.refused, again.restored) == ({}, ("oslo", "tokyo"))
 
 
 def test_caps_of_peers_need_a_restart():
@@ -81,20 +82,20 @@ def test_a_key_that_becomes_known_or_is_replaced_counts_at_once():
     nobody, known, replaced = (
         OLD.model_copy(update={"peers": (peer, OSLO)}) for peer in (keyless, TOKYO, rekeyed)
     )
-    assert nobody.distrusted == {"tokyo": NO_KEY_WHY, "oslo": REVOKED_WHY}
+    assert nobody.roster.refused == {"tokyo": Status.KEYLESS, "oslo": Status.REVOKED}
 
     added = compare(nobody, known)
-    assert (added.revoked, added.identities, added.restored) == ({}, {"tokyo": TOKYO.identity}, ("tokyo",))
+    assert (added.refused, added.identities, added.restored) == ({}, {"tokyo": TOKYO.identity}, ("tokyo",))
     other = compare(known, replaced)
-    assert other.revoked == {"tokyo": "its public identity was replaced"}
+    assert (other.refused, other.replaced) == ({}, ("tokyo",))
     assert (other.identities, other.restored) == ({"tokyo": new}, ("tokyo",))
     assert (other.config, other.changed) == (replaced, ("public identity of tokyo",))
     gone = compare(known, nobody)
-    assert (gone.revoked, gone.identities, gone.restored) == ({"tokyo": NO_KEY_WHY}, {}, ())
+    assert (gone.refused, gone.identities, gone.restored) == ({"tokyo": Status.KEYLESS}, {}, ())
     assert not (added.needs_restart or other.needs_restart or gone.needs_restart)
 
     both = compare(known, replaced.model_copy(update={"revoked": ("tokyo",)}))
-    assert both.revoked == {"tokyo": REVOKED_WHY}
+    assert both.refused == {"tokyo": Status.REVOKED}
     assert both.identities == {"tokyo": new} and both.restored == ("oslo",)
 
 
@@ -114,8 +115,8 @@ def test_a_retired_member_can_be_revoked_which_restarts_a_node_with_a_global_mod
 
     found = compare(old, old.model_copy(update={"retired": ("tokyo",), "revoked": ("oslo",)}))
 
-    assert found.revoked == {"tokyo": RETIRED_WHY, "oslo": REVOKED_WHY} and not found.restored
-    assert (old.withdrawn, found.config.withdrawn) == ((), ("oslo",))
+    assert found.refused == {"tokyo": Status.RETIRED, "oslo": Status.REVOKED} and not found.restored
+    assert (old.roster.withdrawn, found.config.roster.withdrawn) == ((), ("oslo",))
     assert found.restarts == (global_model is not None) and not compare(old, old).restarts
     with pytest.raises(ConfigError, match="both revoked and retired"):
         compare(old, old.model_copy(update={"revoked": ("oslo",)}))
@@ -128,6 +129,6 @@ def test_a_lost_key_whose_contribution_stays_is_only_replaced_at_a_restart():
     found = compare(OLD, new)
 
     assert not found.identities and set(found.needs_restart) == {"former_keys", "peers"}
-    assert new.vouching_keys == {"tokyo": (TOKYO.identity,)}
+    assert new.roster.former_keys == {"tokyo": (TOKYO.identity,)}
     with pytest.raises(ConfigError, match="former_keys lists 'rome'"):
         compare(OLD, OLD.model_copy(update={"former_keys": {"rome": ()}}))

@@ -120,7 +120,7 @@ def _checks(
         yield lambda: Identity.load(identity_file_of(config, base_folder))
     yield lambda: require_not_over(config)
     if "topology" not in doubtful:
-        yield lambda: build_topology(config.topology, config.placed_members, base_folder=base_folder)
+        yield lambda: build_topology(config.topology, config.roster.placed, base_folder=base_folder)
     for peer in config.peers:
         yield functools.partial(_require_address, peer)
     for listen in filter(None, (config.listen, config.job.listen)):

@@ -152,10 +152,10 @@ class PeerCheck:
 
     def __init__(self, config: NodeConfig, plan: SitePlan) -> None:
         self._plan = plan
-        self._unknown, self._has_lead = config.distrusted, config.consortium is not None
+        self._refused, self._has_lead = plan.roster.refused, config.consortium is not None
         self._only_relays, self._relay_members = config.only_relays, config.relay_members
         self._relays_may_read = config.lets_relays_read
-        self._peers = [name for name in dict.fromkeys(plan.dialled) if name not in config.distrusted]
+        self._peers = [name for name in dict.fromkeys(plan.dialled) if name not in self._refused]
         self._membership = Membership(
             run=config.run,
             members=plan.keys,
@@ -169,7 +169,7 @@ class PeerCheck:
             config.listen,
             plan.endpoints,
             timing=Timing(unanswered_s=CONNECT_TIMEOUT_S),
-            denied=config.distrusted,
+            denied=self._refused,
             run=CHECK_RUN,
             proxy=plan.proxy,
             detours=plan.detours,
@@ -194,8 +194,8 @@ class PeerCheck:
             await self._transport.close()
         self._count_on_relays(findings)
         missing = [
-            PeerFindings(name, faults=[Fault(Stage.RECOGNISING, f"{name}: {why}")])
-            for name, why in self._unknown.items()
+            PeerFindings(name, faults=[Fault(Stage.RECOGNISING, f"{name}: {status.in_words}")])
+            for name, status in self._refused.items()
         ]
         return [*findings, *missing]
 

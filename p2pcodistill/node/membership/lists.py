@@ -175,7 +175,7 @@ async def deliver(
     protocol = Gossip(role, Remembered(statements=[statement]), topics=standing.topics)
     endpoints = {peer.name: PeerEndpoint(plan.keys[peer.name], peer.address) for peer in config.peers}
     transport = ZeroMQTransport(
-        plan.identity, config.listen, endpoints, denied=config.distrusted, run=CHECK_RUN, proxy=plan.proxy
+        plan.identity, config.listen, endpoints, denied=plan.roster.refused, run=CHECK_RUN, proxy=plan.proxy
     )
     told: set[str] = set()
     await transport.open()

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from p2pcodistill.config.roster import Status
 from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.config.strict import StrictModel
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.transport.base import check_address
 
-_REPLACED_WHY = "its public identity was replaced"
 _AT_ONCE = ("public_identity", "address")
 
 
@@ -26,12 +26,15 @@ class Reload:
     """What follows from a reloaded file: `config` is now in force, `changed` describes what is new in it, and
     `needs_restart` lists the keys whose changes are ignored.
 
-    Apply it in this order: stop trusting the `revoked` (with the reason for each), adopt the new `identities`, then trust
-    the `restored`. A member may be in several of them.
+    Apply it in this order: stop trusting the `refused` and the `replaced`, adopt the new `identities`, then trust the
+    `restored`. A member may be in several of them.
     """
 
     config: NodeConfig
-    revoked: dict[str, str]
+    refused: dict[str, Status]
+    """The members that have another status now, other than ACTIVE."""
+    replaced: tuple[str, ...]
+    """The members that stay ACTIVE, with another key. What the old key has signed is void."""
     identities: dict[str, PublicIdentity]
     restored: tuple[str, ...]
     addresses: dict[str, str | None]
@@ -50,42 +53,39 @@ def compare(old: NodeConfig, new: NodeConfig) -> Reload:
     _ = new.ordered_members
     listed = {peer.name: peer for peer in new.peers}
     peers = tuple(_take_over(peer, listed.get(peer.name), new) for peer in old.peers)
-    changes = [(before, peer) for before, peer in zip(old.peers, peers, strict=True) if peer != before]
-    addresses = {peer.name: peer.address for before, peer in changes if peer.address != before.address}
-    for address in addresses.values():
-        if address is not None:
-            check_address(address, listen=False)
-    identities = {
-        peer.name: peer.identity
-        for before, peer in changes
-        if peer.identity is not None and peer.identity != before.identity
-    }
     # A peer that is no longer listed is out: its place in the run remains, but nobody may take it.
     revoked = tuple(peer.name for peer in peers if peer.name in new.revoked or peer.name not in listed)
     retired = tuple(peer.name for peer in peers if peer.name in new.retired)
     config = old.model_copy(update={"peers": peers, "revoked": revoked, "retired": retired})
     config = config.with_departures(replace(old.departures, dormant=new.departures.dormant))
-    replaced = [name for name in identities if name not in old.distrusted]
+    before = {member.name: member for member in old.roster.peers}
+    changes = [(before[member.name], member) for member in config.roster.peers]
+    addresses = {now.name: now.address for was, now in changes if now.address != was.address}
+    for address in addresses.values():
+        if address is not None:
+            check_address(address, listen=False)
+    rekeyed = {now.name: now.identity for was, now in changes if now.identity != was.identity}
+    statuses = {now.name: now.status for was, now in changes if now.status is not was.status}
+    replaced = tuple(
+        name for name in rekeyed if before[name].status is Status.ACTIVE and name not in statuses
+    )
     others = [key for key in NodeConfig.model_fields if key not in ("peers", "revoked", "retired")]
     ignored = [key for name in others for key in _changed_keys(name, getattr(old, name), getattr(new, name))]
     if {peer.name: peer for peer in peers} != listed:
         removed = [peer.name for peer in old.peers if peer.name not in listed]
         ignored.append(f"peers (list {', '.join(removed)} under `revoked` instead)" if removed else "peers")
     changed = [key for key in ("revoked", "retired") if set(getattr(config, key)) != set(getattr(old, key))]
-    changed += [
-        f"public identity of {peer.name}"
-        for before, peer in changes
-        if peer.public_identity != before.public_identity
-    ]
+    changed += [f"public identity of {name}" for name in rekeyed]
+    changed += [f"address of {name}" for name in addresses]
     return Reload(
         config,
-        dict.fromkeys(replaced, _REPLACED_WHY)
-        | {name: why for name, why in config.distrusted.items() if why != old.distrusted.get(name)},
-        identities,
-        tuple(name for name in (*old.distrusted, *replaced) if name not in config.distrusted),
-        addresses,
-        (*changed, *(f"address of {name}" for name in addresses)),
-        tuple(ignored),
+        refused={name: status for name, status in statuses.items() if status is not Status.ACTIVE},
+        replaced=replaced,
+        identities={name: identity for name, identity in rekeyed.items() if identity is not None},
+        restored=(*(name for name, status in statuses.items() if status is Status.ACTIVE), *replaced),
+        addresses=addresses,
+        changed=tuple(changed),
+        needs_restart=tuple(ignored),
     )
 
 

@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pcodistill.checkpoint.store.store import FrameStore
-from p2pcodistill.config.site import RETIRED_WHY, NodeConfig
+from p2pcodistill.config.roster import Roster, Status
+from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.consortium import last_day
 from p2pcodistill.errors import UserError
 from p2pcodistill.gossip import events as gossip
@@ -49,11 +50,16 @@ class Trust:
     has_stopped: bool = False
     """Whether `stop` was set from here."""
 
+    @property
+    def roster(self) -> Roster:
+        """The roster in force."""
+        return self.config.roster
+
     async def begin(self) -> None:
         """Tell the site whom it refuses. This has to come before any message of a peer."""
         await declare_revoked(self.site, self.config, self.plan)
-        for name, why in self.config.distrusted.items():
-            await self.site.feed(gossip.MemberRevoked(name, why, why == RETIRED_WHY))
+        for name, status in self.roster.refused.items():
+            await self.site.change_status(name, status)
 
     def next_config(self) -> NodeConfig:
         """That of the node's successor. Raises ConfigError if the run is over, or the lead has revoked this site."""
@@ -96,10 +102,10 @@ class Trust:
             revoked = listed.revocations_since(former)
             self.report(MembersChanged(standing.newest.number, listed.without(former), [*revoked], restarts))
             for name, is_kept in revoked.items():
-                if name in self.plan.endpoints:
-                    await self._distrust(
-                        name, RETIRED_WHY if is_kept else f"{listed.lead_name} has revoked it"
-                    )
+                if name in self.plan.endpoints and is_kept:
+                    await self._distrust(name, Status.RETIRED)
+                elif name in self.plan.endpoints:
+                    await self._distrust(name, Status.REVOKED, f"{listed.lead_name} has revoked it")
             if found is None or restarts:
                 self._stop_node()  # until the workers have stopped, further revocations count too
             else:
@@ -117,9 +123,9 @@ class Trust:
         self.has_stopped = True
         self.stop.set()
 
-    async def _distrust(self, name: str, why: str) -> None:
-        is_retired = why == RETIRED_WHY
-        await self.site.feed(gossip.MemberRevoked(name, why, is_retired))
+    async def _distrust(self, name: str, status: Status, why: str | None = None) -> None:
+        is_retired = status is Status.RETIRED
+        await self.site.change_status(name, status, why)
         self.transport.deny(name)  # after the last messages of gossip to it
         if not is_retired or self.site.offers.has(name):
             await self.ranks.send(TrustChanged(name, is_trusted=is_retired))
@@ -127,8 +133,10 @@ class Trust:
     async def _adopt(self, found: Reload) -> None:
         self.config = found.config
         await declare_revoked(self.site, self.config, self.plan)
-        for name, why in found.revoked.items():
-            await self._distrust(name, why)
+        for name in found.replaced:
+            await self._distrust(name, Status.REVOKED, "its public identity was replaced")
+        for name, status in found.refused.items():
+            await self._distrust(name, status)
         for name, public in found.identities.items():
             await self.site.feed(gossip.MemberRekeyed(name, public))
             self.transport.rekey(name, public)
@@ -136,7 +144,7 @@ class Trust:
             self.plan.keys.update(found.identities)
             await asyncio.to_thread(self.store.save_keys, self.plan.keys)
         for name in found.restored:
-            await self.site.feed(gossip.MemberRestored(name))
+            await self.site.change_status(name, Status.ACTIVE)
             self.transport.admit(name)
             # Otherwise it has a new key, and what the old one signed no longer teaches.
             if self.site.offers.has(name):

@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Generator
 from dataclasses import replace
 from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
 
+from p2pcodistill.config.roster import Status
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.messages import Payload
 from p2pcodistill.gossip.role import Role
@@ -116,7 +117,8 @@ class VirtualNode:
         neighbours = list(dict.fromkeys((*self.teachers, *self.students)))
         self.report(NodeStarted(self.name, self._role.run, "virtual", self.store.incarnation, neighbours, 0))
         for member, is_retired in self.shut_out.items():
-            self._run(Site.feed, gossip.MemberRevoked(member, "it has left the run", is_retired))
+            status = Status.RETIRED if is_retired else Status.REVOKED
+            self._run(Site.change_status, member, status, "it has left the run")
         self.launch()
         for link in self.links.values():
             link.attach(self.name, self)
