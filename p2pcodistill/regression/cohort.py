@@ -366,9 +366,8 @@ def _sum_columns(screening: _Screening, *, has_classes: bool) -> Summing[Cohort]
     def told_G(in_all: bool, by_class: bool) -> Array:
         return np.array([in_all, *[by_class] * own.num_classes])
 
-    figures: dict[
-        tuple[str, str], tuple[Array, Array | bool]
-    ] = {}  # this site's, and which of them are summed
+    # This site's figures, each with whether it is summed.
+    figures: dict[tuple[str, str], tuple[Array, Array | bool]] = {}
     figures["", "rows"] = (
         own.by_group(np.ones(len(own))),
         told_G(True, has_classes or thresholds.num_sites == 1),
@@ -376,9 +375,8 @@ def _sum_columns(screening: _Screening, *, has_classes: bool) -> Summing[Cohort]
     figures["", "people"] = np.array(own.num_people), True
     for name, values_N in own.numbers.items():
         is_told_G = told_G(screening.is_told(name), name in screening.told_by_class)
-        is_known = (
-            screening.numbers[name].is_empty_C[[_GAPS, _VALUES]].any()
-        )  # all rows have a value, or none
+        # The count of values is known anyway if all rows have a value, or none has.
+        is_known = bool(screening.numbers[name].is_empty_C[[_GAPS, _VALUES]].any())
         is_counted_G = is_told_G | told_G(is_known, is_known and has_classes)
         figures[name, "moments"] = _moments_of(own, values_N), np.array([is_counted_G, is_told_G, is_told_G])
         codes = np.array([(values_N == 0).sum(), (values_N == 1).sum()])

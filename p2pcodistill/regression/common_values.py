@@ -135,7 +135,8 @@ def _sieve(
         is_full = yield from thresholds.has_enough(f"buckets-{number}", np.concatenate(counts))
         crowded = []
         for place, bucket, is_full_C in zip(places, buckets, is_full.reshape(len(places), -1), strict=True):
-            left[place], has_full[place] = {key for key in bucket if is_full_C[bucket[key]]}, is_full_C.any()
+            left[place] = {key for key in bucket if is_full_C[bucket[key]]}
+            has_full[place] = bool(is_full_C.any())
             if is_full_C.mean() > _CROWDED_SHARE:
                 crowded.append(place)
         places = crowded

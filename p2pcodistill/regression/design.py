@@ -196,7 +196,8 @@ def design_of(
     By default, the `terms` are all that the cohort tells.
     """
     terms = terms or Terms.of(cohort, numbers, by_class=False)
-    notes, scales = [], dict.fromkeys(numbers, Scale())
+    notes: list[str] = []
+    scales = dict.fromkeys(numbers, Scale())
     for name in numbers:
         if name in terms.numbers:
             column, has_gap_term = cohort.numbers[name], terms.numbers[name]
@@ -212,7 +213,8 @@ def design_of(
     categories, merged = {}, {}
     for name, groups in terms.categories.items():
         levels, host = cohort.categories[name], cohort.hosts.get(name)
-        counts, joint = {}, {}
+        counts: dict[str, int] = {}
+        joint: dict[str, str] = {}
         for group in groups:
             members = sorted(group, key=lambda level: (level in (GAP, OTHER), -levels[level][0], level))
             counts[title := _joined(members)] = sum(int(levels[level][0]) for level in group)

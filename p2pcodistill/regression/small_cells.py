@@ -148,7 +148,7 @@ def _give_way(terms: Terms, sets: Sequence[_Set], is_few_SS: Array, size_S: Arra
     while num_few_S.any():
         index = int((num_few_S / cost_S).argmax())
         each, gone = sets[index], [index]
-        partners = [sets[other].column for other in np.flatnonzero(is_few_SS[index])]
+        partners = [sets[other].column for other in np.flatnonzero(is_few_SS[index]).tolist()]
         if each.kind is _Kind.VALUES:
             terms.leave_out(each.column, partners)
             gone = [*of_column[each.column, _Kind.VALUES], *of_column[each.column, _Kind.GAPS]]

@@ -276,7 +276,8 @@ def _time(value: float | None, unit_s: int) -> datetime.datetime | None:
 def _calendar_times(fields: dict[str, list[Any]]) -> list[datetime.datetime | None]:
     def time(year: Any, month: Any, *rest: Any) -> datetime.datetime | None:
         try:
-            return datetime.datetime(1900 + year, 1 + month, *map(int, rest))
+            day, hour, minute, second = map(int, rest)
+            return datetime.datetime(1900 + year, 1 + month, day, hour, minute, second)
         except (OverflowError, ValueError, TypeError):
             return None
 

@@ -58,7 +58,7 @@ class _Expansions(dict[bytes, Any]):
         raise ForeignVectorError(name.decode(errors="replace"))
 
 
-class _Parser(ParserXDR):
+class _Parser(ParserXDR):  # type: ignore[misc]
     def parse_R_object(
         self, reference_list: Any = None, bytecode_rep_list: Any = None, info_int: int | None = None
     ) -> Any:

@@ -34,7 +34,7 @@ from p2pcodistill.sums.asking import SumAsked
 from p2pcodistill.sums.party import Party
 from p2pcodistill.sums.records import SumId
 from p2pcodistill.sums.rules import Rules
-from p2pcodistill.sums.shelf import Kept, Own
+from p2pcodistill.sums.shelf import Shelved
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     FrameFetched,
@@ -67,7 +67,7 @@ class VirtualNode:
         """To be set before the run."""
         self.sum_rules: Rules | None = None
         """To be set before the run, for a site with `[sums]`."""
-        self._shelf: dict[SumId, Own | Kept] = {}
+        self._shelf: dict[SumId, Shelved] = {}
         self.num_starts = 0
         self.shut_out: dict[str, bool] = {}
         """The members that it refuses from its next start on, each with whether it has retired."""

@@ -66,7 +66,8 @@ class LabelledRows:
 
     def take(self, is_kept_B: NDArray[np.bool_]) -> LabelledRows:
         """A copy of the rows that are kept."""
-        groups_B, times_B = (each[is_kept_B] if len(each) else each for each in (self.groups_B, self.times_B))
+        groups_B = self.groups_B[is_kept_B] if len(self.groups_B) else self.groups_B
+        times_B = self.times_B[is_kept_B] if len(self.times_B) else self.times_B
         return LabelledRows(
             self.numbers_BD[is_kept_B], self.codes_BC[is_kept_B], self.labels_B[is_kept_B], groups_B, times_B
         )
@@ -87,7 +88,7 @@ class Encoder:
         *,
         is_exact: bool = False,
     ) -> None:
-        self.dtype = np.float64 if is_exact else np.float32
+        self.dtype: np.dtype[np.floating[Any]] = np.dtype(np.float64 if is_exact else np.float32)
         self.left_out = LeftOut()
         """The rows that the last call of `labelled` has left out."""
         self._features, self._config = features, config

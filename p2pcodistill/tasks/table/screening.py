@@ -61,7 +61,8 @@ class Screening:
         is_blank_B: NDArray[np.bool_],
     ) -> NDArray[np.bool_]:
         """Which of these `rows` of `table` count. A row that `is_blank_B` and has no label is that of another form."""
-        config, is_kept_B = self._config, ~np.isnan(labels_B)
+        config = self._config
+        is_kept_B: NDArray[np.bool_] = ~np.isnan(labels_B)
         for place in np.flatnonzero(~is_kept_B).tolist():
             self._unlabelled.add(table, rows[place], config.label_column, is_example=not is_blank_B[place])
         self.left_out.num_unlabelled += int((~is_kept_B & ~is_blank_B).sum())
@@ -97,7 +98,7 @@ class Screening:
                 zip(self._columns, is_gap_BM.sum(axis=0).tolist(), strict=True)
             )
             self.left_out.num_incomplete += int(is_gap_BM.any(axis=1).sum())
-            return is_kept_B & ~is_gap_BM.any(axis=1)
+            is_kept_B = is_kept_B & ~is_gap_BM.any(axis=1)
         return is_kept_B
 
     def finish(self, source: str) -> None:
