@@ -11,10 +11,11 @@ in, by every rank of the group at the same step.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from types import MappingProxyType
@@ -27,6 +28,7 @@ from torch import Tensor, nn
 from p2pcodistill.checkpoint.ages import AgeClock
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.shards import whole
+from p2pcodistill.codistill.calling import needs_targets
 from p2pcodistill.codistill.checks import (
     check_for_shards,
     check_resumed_steps,
@@ -37,12 +39,14 @@ from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.codistill.exchanger import NO_STATE, Exchanger
 from p2pcodistill.codistill.progress import Progress
+from p2pcodistill.codistill.schedule import Schedule, follower_of
 from p2pcodistill.codistill.selection import Predictions, select_strategies
 from p2pcodistill.codistill.training_log import Number, TrainingLog, to_float
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.privacy.wrapped import refuse_opacus
 from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, Strategy, Teaching, unmeasured
+from p2pcodistill.strategies.global_model.training.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.sums.summing import Sums, SumSetup
 from p2pcodistill.teachers.bank import Forward, TeacherBank, forward_stateless
 from p2pcodistill.teachers.criterion import Criterion
@@ -93,6 +97,7 @@ class Codistiller:
         own_model_share: That key of `[global_model]`.
         sums: What masked sums need; None without the table `[sums]`.
         progress: Knows the length of the site's own training; by default, none is known.
+        optimizer: As for `join`.
     """
 
     def __init__(
@@ -120,11 +125,15 @@ class Codistiller:
         own_model_share: float = 0.0,
         sums: SumSetup | None = None,
         progress: Progress | None = None,
+        optimizer: GivenOptimizers | None = None,
     ) -> None:
+        self._progress, self._optimizers = progress or Progress(), Optimizers.of(optimizer)
         has_ranks = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
-        if process_group is None and exchange is not None and has_ranks:
+        if process_group is None and has_ranks and (exchange is not None or self._progress.budget_tokens):
             process_group = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT)
-        self._strategies = strategies = select_strategies(config, shared, strategies)
+        added, strategies = strategies, select_strategies(config, shared, strategies)
+        self._strategies = strategies
+        self._has_own_strategies = any(not isinstance(each, Exchanging) for each in added)
         self._teaching = next((each for each in strategies if isinstance(each, Teaching)), Teaching())
         stand_in = next((each.stand_in for each in strategies if each.stand_in is not None), None)
         self._exchanges_weights = stand_in is None
@@ -183,7 +192,8 @@ class Codistiller:
                 tells_start=stand_in is None and (published == "trained" or mixes_weights),
             )
         self._num_steps, self._has_stepped = 0, False
-        self._progress = progress or Progress()
+        self._passes_targets = None if forward is None and stand_in is None else False
+        self._has_global_weights = False
         self._log = TrainingLog(self._model, self.report, clock=clock)
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
@@ -269,6 +279,12 @@ class Codistiller:
         return self._progress.done_share(self._num_steps)
 
     @property
+    def has_budget(self) -> bool:
+        """Whether a number of tokens ends the training, instead of a number of steps."""
+        is_shared = self._exchanging is not None and self._exchanging.progress is not None
+        return is_shared or bool(self._progress.budget_tokens)
+
+    @property
     def has_teachers(self) -> bool:
         """Whether this student is meant to have teachers at any time."""
         return bool(self._bank.teachers)
@@ -351,14 +367,19 @@ class Codistiller:
         """The psi of the last batch, unweighted and detached; None during burn-in and without teachers."""
         return self._teaching.last_loss
 
-    def loss(self, logits: Tensor, inputs: Any, targets: Any = None, *, mask: Tensor | None = None) -> Tensor:
+    def loss(
+        self, logits: Tensor | None, inputs: Any, targets: Any = None, *, mask: Tensor | None = None
+    ) -> Tensor:
         """The term to add to the loss of this batch: weight * psi (Anil et al. 2018, Algorithm 1), a float32 scalar.
 
         The teachers run here, under the current autocast. The first call also tries one out on the batch. With shared
         examples, the student runs on some of these here, and is compared with its teachers there instead.
 
+        A global model can do without this call. The site then does not distil from members that have left.
+
         Args:
-            logits: The student's outputs, as `join` was told of them.
+            logits: The student's outputs, as `join` was told of them. In a global model, they may be None: the call then
+                only counts the `targets` as tokens.
             inputs: What `forward` takes.
             targets: What the criterion takes. With them, the gate compares each teacher's loss on this batch with the
                 student's. Without them, a teacher is only kept out if its predictions are not finite.
@@ -373,21 +394,32 @@ class Codistiller:
             ConfigError: `logits` is no tensor, or a teacher cannot be run on the batch or compared with the student.
             ValueError: The mask has the wrong shape.
         """
-        if not isinstance(logits, Tensor):
+        needs_logits = self.has_teachers or self._has_own_strategies
+        if logits is None and needs_logits:
+            raise ConfigError(
+                "loss got None instead of logits, but this site learns from the predictions of others: let the model "
+                "return its logits, or add the table [global_model] to the files of all sites"
+            )
+        if not isinstance(logits, Tensor | None):
             raise ConfigError(
                 f"loss got a {type(logits).__name__} instead of logits: pass the tensor alone, such as output.logits"
             )
-        if not torch.is_grad_enabled():
-            return logits.new_zeros((), dtype=torch.float32)
-        batch = Batch(whole(logits), inputs, targets, mask)
-        num_classes = logits.shape[self._gate.outputs.class_axis] if logits.ndim > 1 else 1
-        self._progress.note_predictions(logits.numel() // max(1, num_classes) * self._agreement.place[1])
-        terms = [
-            term
-            for strategy in self._strategies
-            if (term := strategy.loss(batch, self._num_steps)) is not None
-        ]
-        return sum(terms[1:], terms[0]) if terms else logits.new_zeros((), dtype=torch.float32)
+        terms: list[Tensor | None] = []
+        if torch.is_grad_enabled():
+            self._progress.note_batch(logits, targets, self._gate.outputs.class_axis)
+            is_compared = needs_logits or self.distils
+            if logits is not None and (is_compared or self._exchanging is None):
+                if self._passes_targets is None:
+                    self._passes_targets = is_compared and needs_targets(self._model, logits, inputs, targets)
+                if self._passes_targets:
+                    inputs = (inputs, targets)
+                batch = Batch(whole(logits), inputs, targets, mask)
+                terms = [strategy.loss(batch, self._num_steps) for strategy in self._strategies]
+        if found := [term for term in terms if term is not None]:
+            return sum(found[1:], found[0])
+        return torch.zeros(
+            (), dtype=torch.float32, device=self._bank.device if logits is None else logits.device
+        )
 
     def correct(self, logits: Tensor) -> Tensor:
         """The logits for the loss on labels, corrected for label shift if `join` was given `class_counts`.
@@ -428,11 +460,12 @@ class Codistiller:
         Raises:
             ConfigError: The model has been wrapped with Opacus, or the run has a budget of tokens that cannot be counted.
         """
+        self._require_own_weights("step")
         if not self._has_stepped:  # a script may wrap its model after it has joined
             refuse_opacus(self._model)
         self._num_steps, self._has_stepped = self._num_steps + 1, True
         start_s = time.perf_counter()
-        num_tokens = self._progress.end_update(num_tokens)
+        num_tokens = self._progress.end_update(num_tokens, self._agreement)
         if self._exchanging is not None:
             self._exchanging.count_tokens(num_tokens)
         for strategy in self._strategies:
@@ -442,6 +475,77 @@ class Codistiller:
         elif self._exchanging is not None:
             self.wait()
             self.exchange_s += time.perf_counter() - start_s
+
+    def updates(
+        self, schedule: Schedule | None = None, *, schedule_steps: int | None = None
+    ) -> Iterator[int]:
+        """The loop over updates, on every rank: it runs until `progress` is 1 or `stop_requested`, and sets the learning
+        rates for the progress before each update. Its body makes one update, and calls `step`.
+
+        After a restart, it goes on at the present of the run (see `skip_published_steps`).
+
+        Args:
+            schedule: A function that takes the progress, from 0 to 1, and returns the factor for the initial learning rates
+                of the optimizers that `join` was given. Or a scheduler of PyTorch, or a list of schedulers, which the
+                script then must not step itself.
+            schedule_steps: The steps that the schedulers were made for; by default, the `num_steps` of `join`. They are
+                spread over the run, however many updates this site makes.
+
+        Returns:
+            The numbers of this site's updates, from `num_steps` on.
+
+        Raises:
+            ConfigError: The length of the run is not known, or the schedule cannot follow the progress.
+
+        Examples:
+            ```python
+            for step in codistiller.updates(lambda progress: min(20 * progress, 1 - progress)):
+                model(inputs, targets).loss.backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                codistiller.step(num_tokens=targets.numel())
+            ```
+        """
+        length_steps = self._progress.planned_steps if schedule_steps is None else schedule_steps
+        follow = follower_of(schedule, self._optimizers, length_steps)
+        while True:
+            step = self.skip_published_steps()
+            if self.stop_requested or (progress := self.progress) >= 1:
+                return
+            follow(progress)
+            yield step
+
+    @contextlib.contextmanager
+    def global_weights(self) -> Iterator[None]:
+        """Between two updates, on every rank: within this context, the model is the global model as far as its
+        contributions have arrived. Evaluate or save it there. Afterwards, it has exactly its own weights again.
+
+        Outside, the weights also hold what this site has learnt since its last exchange. Nothing waits for other sites, so
+        their copies may differ by the frames that are under way. Without a global model, the weights stay as they are.
+
+        Memory: on the host, each rank keeps its own weights, and rank 0 also the global model in float32.
+
+        Examples:
+            ```python
+            with codistiller.global_weights():
+                torch.save(model.state_dict(), f"global-{step}.pt")
+            ```
+        """
+        if self._exchanging is None or self._has_global_weights:
+            yield
+            return
+        with self._exchanging.global_weights():
+            self._has_global_weights = True
+            try:
+                yield
+            finally:
+                self._has_global_weights = False
+
+    def _require_own_weights(self, method: str) -> None:
+        if self._has_global_weights:
+            raise ConfigError(
+                f"codistiller.{method} needs the site's own weights: call it outside of `with codistiller.global_weights()`"
+            )
 
     def sum(self, name: str, tensor: Tensor, *, num_rows: float | None = None, **options: Any) -> Tensor:
         """On every rank of every member: the sum of the members' tensors, each of which leaves its site masked.
@@ -506,6 +610,7 @@ class Codistiller:
             evaluate: Returns the validation loss of the model as it is then. With it, members that make the global model
                 much worse at this site are named.
         """
+        self._require_own_weights("finish")
         self.publish()
         if self._exchanging is not None or evaluate is not unmeasured:
             self._finishing = evaluate
@@ -659,6 +764,7 @@ class Codistiller:
             Plain data and tensors, some of which are still in use. The teachers' weights are not included: the node's store
             has them.
         """
+        self._require_own_weights("state_dict")
         return {
             "run": self._run,
             "num_steps": self._num_steps,

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import torch
+from torch import Tensor
+
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.strategies.base import Ranks
 from p2pcodistill.strategies.global_model.training.local_training import UNCOUNTED_TOKENS, steps_of, tokens_of
 
 
@@ -11,32 +17,55 @@ class Progress:
 
     def __init__(self, num_steps: int | None = None, num_tokens: int | None = None) -> None:
         """Raises ConfigError for a `num_tokens` that is no count."""
-        self._planned_steps, self._budget_tokens = num_steps, tokens_of(num_tokens)
+        self._num_steps = num_steps
+        self.budget_tokens = tokens_of(num_tokens)
+        """The tokens after which training ends; 0 if steps end it."""
         self.num_tokens = 0
         """The tokens of all completed updates."""
         self._num_predicted: int | None = None
 
-    def note_predictions(self, num_predictions: int) -> None:
-        """The present update has a batch with so many more predictions, at all ranks together."""
+    @property
+    def planned_steps(self) -> int:
+        """The `num_steps` of `join`; 0 without them."""
+        return steps_of(self._num_steps)
+
+    def note_batch(self, logits: Tensor | None, targets: Any, class_axis: int) -> None:
+        """The present update has one more batch on this rank. Without `logits`, its `targets` tell how large it is."""
+        if logits is not None:
+            has_classes = logits.ndim > 1 and -logits.ndim <= class_axis < logits.ndim
+            num_predictions = logits.numel() // max(1, logits.shape[class_axis] if has_classes else 1)
+        elif isinstance(targets, Tensor):
+            num_predictions = targets.numel()
+        else:
+            return
         self._num_predicted = (self._num_predicted or 0) + num_predictions
 
-    def end_update(self, told_tokens: int | None) -> int | None:
-        """The tokens of the update that has just been made: those that the loop has told, or else its predictions. None if
-        neither is known. Raises ConfigError if `told_tokens` is no count."""
-        num_tokens = self._num_predicted if told_tokens is None else tokens_of(told_tokens)
-        self._num_predicted = None
-        if num_tokens is None and self._budget_tokens:
-            raise ConfigError(UNCOUNTED_TOKENS)
-        self.num_tokens += num_tokens or 0
+    def end_update(self, told_tokens: int | None, ranks: Ranks) -> int | None:
+        """On every rank: the tokens of the update that has just been made, as the loop has told them, or else its
+        predictions. None if neither is known. Raises ConfigError if `told_tokens` is no count."""
+        (rank, num_ranks), num_predicted, self._num_predicted = ranks.place, self._num_predicted, None
+        if told_tokens is None and num_predicted is None:
+            if self.budget_tokens:
+                raise ConfigError(UNCOUNTED_TOKENS)
+            return None
+        num_tokens = (num_predicted or 0) * num_ranks if told_tokens is None else tokens_of(told_tokens)
+        if (
+            self.budget_tokens and num_ranks > 1
+        ):  # ranks that counted differently would not end at the same step
+            own_tokens = num_predicted if told_tokens is None else num_tokens if rank == 0 else 0
+            total = torch.tensor([own_tokens], device="cpu")
+            ranks.add_up(total)
+            num_tokens = int(total)
+        self.num_tokens += num_tokens
         return num_tokens
 
     def done_share(self, num_steps: int) -> float:
         """The share of the training that is done after `num_steps`. Raises ConfigError if its length is not known."""
-        if self._budget_tokens:
-            return min(1.0, self.num_tokens / self._budget_tokens)
-        if not (planned_steps := steps_of(self._planned_steps)):
+        if self.budget_tokens:
+            return min(1.0, self.num_tokens / self.budget_tokens)
+        if not self.planned_steps:
             raise ConfigError(
                 "progress needs the length of the run: pass num_tokens= or num_steps= to p2pcodistill.join, or set "
                 "global_model.num_tokens in the site's file"
             )
-        return min(1.0, num_steps / planned_steps)
+        return min(1.0, num_steps / self.planned_steps)

@@ -35,6 +35,7 @@ from p2pcodistill.privacy.training import PrivateTraining
 from p2pcodistill.privacy.wrapped import refuse_opacus
 from p2pcodistill.strategies.base import Strategy
 from p2pcodistill.strategies.global_model.strategy import LocalTraining
+from p2pcodistill.strategies.global_model.training.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.sums.summing import SumSetup
 from p2pcodistill.teachers.bank import Forward
@@ -52,6 +53,7 @@ Join: TypeAlias = Callable[..., Codistiller]
 
 def join(
     model: nn.Module,
+    optimizer: GivenOptimizers | None = None,
     *,
     outputs: OutputKind | None = None,
     class_axis: int = -1,
@@ -64,7 +66,6 @@ def join(
     classes: Sequence[str] | None = None,
     vocabulary: Mapping[str, int] | None = None,
     strategies: Sequence[Strategy] = (),
-    optimizer: torch.optim.Optimizer | None = None,
     weight: float | None = None,
     class_counts: Sequence[float] | torch.Tensor | None = None,
     num_steps: int | None = None,
@@ -83,12 +84,14 @@ def join(
     Args:
         model: The student, on its device. It may be wrapped, as by DDP, before or after. A sharded model has to be sharded
             before it joins.
+        optimizer: The optimizer, or a list of several. Second moments say which weights matter to this site; without them,
+            shares go by `weight` alone. `Codistiller.updates` sets the learning rates. `private` requires exactly one.
         outputs: What the model predicts: `"classes"` (logits of a softmax over `class_axis`), `"multi-label"` (a sigmoid
             for each logit, even a single one), `"numbers"`, or `"none"` if sites only learn from weights. Without it,
             outputs are taken for classes on the last axis, and refused if the first batches speak against that.
         class_axis: The axis of the logits that has the classes.
         forward: `forward(model, inputs, state) -> (logits, state)` runs a model as a teacher. The default is
-            `model(inputs)`, or `model(*inputs)` for a tuple.
+            `model(inputs)`, or `model(*inputs)` for a tuple. The model may return a loss beside its logits.
         criterion: `criterion(logits, targets)`, a scalar, is the loss by which the gate compares teachers with the student,
             if you pass targets to `Codistiller.loss`. The default is the usual one for the `outputs`.
         published: What travels; the same at all sites. With `"trained"`, that is only the parameters that need a gradient,
@@ -104,8 +107,6 @@ def join(
         classes: The names of the classes. Weights are only taken from sites that were given the same.
         vocabulary: A tokenizer's `get_vocab()`. Weights are only taken from sites that were given the same.
         strategies: Ways of learning of your own (see `Strategy`), besides those that the site's file selects.
-        optimizer: Its second moments say which weights matter to this site. Without them, shares go by `weight` alone. It
-            is required with `private`.
         weight: The site's number of training examples, unless `[global_model]` gives one.
         class_counts: The training examples of each class, for `Codistiller.correct`.
         num_steps: The updates that the site will make. Give it if sites make different numbers of them.
@@ -137,6 +138,7 @@ def join(
         ```
     """
     refuse_opacus(model)
+    Optimizers.of(optimizer)  # raises before the node is involved
     options: dict[str, Any] = {
         "outputs": outputs,
         "class_axis": class_axis,
@@ -145,6 +147,7 @@ def join(
         "published": published,
         "make_teacher": make_teacher,
         "strategies": strategies,
+        "optimizer": optimizer,
     }
     local = LocalTraining(optimizer, weight, class_counts, num_steps, num_tokens)
     launch = read_group_spec()
@@ -223,7 +226,7 @@ def make_codistiller(
     added, run = options.get("strategies", ()), (global_model, roster_of(site, options["teachers"], former))
     guarded = private_strategies(private, privacy, model, local.optimizer, added, *run)
     options["strategies"] = guarded or add_global_model(added, *run, local)
-    options["progress"] = Progress(local.num_steps, local.num_tokens)
+    options |= {"progress": Progress(local.num_steps, local.num_tokens), "optimizer": local.optimizer}
     if shared is not None:
         return Codistiller(
             model, config, shared=predictions_of(model, shared, options.get("forward")), **options

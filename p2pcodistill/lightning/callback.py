@@ -190,7 +190,7 @@ def _site_of(trainer: Trainer) -> dict[str, Any]:
             weight = sum(len(part) for part in examples if isinstance(part, Sized))
     has_one = len(trainer.optimizers) == 1  # Lightning counts the steps of all
     return {
-        "optimizer": trainer.optimizers[0] if has_one else None,
+        "optimizer": trainer.optimizers,
         "weight": weight,
         "num_steps": int(num_steps) if has_one and 0 < num_steps < math.inf else None,
     }

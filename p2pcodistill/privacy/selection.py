@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import torch
 from torch import nn
 
 from p2pcodistill.config.global_model import GlobalModelConfig
@@ -13,13 +12,14 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.privacy.training import PrivateTraining
 from p2pcodistill.strategies.base import Strategy
 from p2pcodistill.strategies.global_model.member import Roster
+from p2pcodistill.strategies.global_model.training.optimizers import GivenOptimizers, Optimizers
 
 
 def private_strategies(
     private: PrivateTraining | None,
     spec: PrivacySpec | None,
     model: nn.Module,
-    optimizer: torch.optim.Optimizer | None,
+    optimizer: GivenOptimizers | None,
     added: Sequence[Strategy],
     config: GlobalModelConfig | None,
     roster: Roster,
@@ -42,4 +42,9 @@ def private_strategies(
         raise ConfigError(
             "with [privacy], strategies= is not covered, since they see private batches: remove it"
         )
-    return [private.prepare(model, optimizer, spec, config, roster)]
+    first, *others = [None] if (optimizers := Optimizers.of(optimizer)) is None else optimizers.each
+    if others:
+        raise ConfigError(
+            "with [privacy], one optimizer has to make each step: give it a group for each kind of weight"
+        )
+    return [private.prepare(model, first, spec, config, roster)]

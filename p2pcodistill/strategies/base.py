@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
@@ -374,6 +374,10 @@ class Exchanging(Teaching):
         up to the exchange at `step`. None while some of that is still to come, unless it `is_urgent`; and None if the site
         only knows one in which members are far ahead."""
         return None
+
+    def global_weights(self) -> AbstractContextManager[None]:
+        """On every rank, between two updates: see `Codistiller.global_weights`."""
+        return nullcontext()
 
     def describe_site(self, **known: Any) -> None:
         """Before the first `poll`: replace the `optimizer`, `weight`, `class_counts`, `num_steps` or `num_tokens` of `join`.

@@ -37,9 +37,17 @@ Forward: TypeAlias = Callable[[nn.Module, Any, State], tuple[Tensor, State]]
 
 def forward_stateless(model: nn.Module, inputs: Any, state: State) -> tuple[Tensor, State]:
     """The default `Forward`: returns the logits of `model(*inputs)` for a tuple, otherwise of `model(inputs)`, and no
-    state."""
-    logits: Tensor = model(*inputs) if isinstance(inputs, tuple) else model(inputs)
-    return logits, None
+    state. The model may also return them beside a loss, or under the key `logits`."""
+    output: Any = model(*inputs) if isinstance(inputs, tuple) else model(inputs)
+    if isinstance(output, Mapping):
+        return output.get("logits", output), None
+    if isinstance(output, tuple | list):
+        others = [
+            part for part in output if not (part is None or (isinstance(part, Tensor) and not part.ndim))
+        ]
+        if len(others) == 1:  # anything more may be a state, which only the script's own `forward` can carry
+            return others[0], None
+    return output, None
 
 
 def map_tensors(function: Callable[[Tensor], Tensor], state: State) -> State:

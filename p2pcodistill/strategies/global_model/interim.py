@@ -10,14 +10,11 @@ import contextlib
 import functools
 from collections.abc import Iterator
 
-from torch import Tensor
-
 from p2pcodistill.strategies.base import Interim
-from p2pcodistill.strategies.global_model import vectors
 from p2pcodistill.strategies.global_model.contribution import Note
-from p2pcodistill.strategies.global_model.contribution_sum import ContributionSum
 from p2pcodistill.strategies.global_model.member import FAR_AHEAD_INTERVALS, Member
 from p2pcodistill.strategies.global_model.pace import leads
+from p2pcodistill.strategies.global_model.training.standing_in import added_up
 from p2pcodistill.strategies.global_model.training.weights import Weights
 from p2pcodistill.teachers.part import ModelPart
 
@@ -48,19 +45,8 @@ def _owes_exchange(note: Note, lead: float) -> bool:
 
 @contextlib.contextmanager
 def _in_place(member: Member, part: ModelPart) -> Iterator[None]:
-    """The site's own weights wait on the host, where there is more room than on a GPU."""
     layout, known = member.origin.layout, member.known
     weights = Weights(part, layout)
-    own = {name: tensor.detach().to("cpu", copy=True) for name, tensor in part.read().tensors.items()}
-    try:
-        weights.write((layout.split(_added_up(known, layout.num_weights)) | known.buffers()).items())
+    with weights.kept():
+        weights.write((layout.split(added_up(known, layout.num_weights)) | known.buffers()).items())
         yield
-    finally:
-        weights.write(own.items())
-
-
-def _added_up(known: ContributionSum, num_weights: int) -> Tensor:
-    vector_N, terms = vectors.empty(num_weights), known.terms
-    for piece in vectors.pieces(num_weights):
-        vector_N[piece] = known.add_up(piece, terms)
-    return vector_N

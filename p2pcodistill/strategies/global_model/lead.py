@@ -64,6 +64,8 @@ class Lead:
         self._context, self._class_counts, self._gone = context, class_counts, gone
         self.shift_K: Tensor | None = None
         """What follows the order `shifts_labels`."""
+        self.has_batches = True
+        """Whether the training loop shows its batches, on which a teacher could run."""
         self._changed: set[str] = set()
         self._stands_in = False  # whether the weights still hold all the progress of the last interval
         self._far_ahead: list[str] = []
@@ -196,7 +198,7 @@ class Lead:
     def _teachers(self) -> dict[str, float]:
         """The members that do not train along, each with its share of all weight. Of one that has left early, only the part
         of its training that it has done counts: a model that has hardly begun to learn would hold the others back."""
-        if not self.member.config.distils or self._context.gate.outputs.kind == "none":
+        if not (self.member.config.distils and self.has_batches) or self._context.gate.outputs.kind == "none":
             return {}
         notes, weights = self.member.others, self.member.known.weights
         done = {

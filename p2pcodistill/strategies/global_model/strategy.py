@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -38,6 +39,8 @@ from p2pcodistill.strategies.global_model.training.local_training import (
     weight_of,
 )
 from p2pcodistill.strategies.global_model.training.local_training import LocalTraining as LocalTraining
+from p2pcodistill.strategies.global_model.training.optimizers import Optimizers
+from p2pcodistill.strategies.global_model.training.standing_in import global_model_in
 from p2pcodistill.strategies.global_model.training.weights import Weights, forget_moments
 from p2pcodistill.strategies.global_model.work import Interval, Work
 from p2pcodistill.teachers.part import ModelPart
@@ -68,7 +71,7 @@ class GlobalModel(Exchanging):
         self._gone: list[str] = []
         """Members that had finished far ahead when the training checkpoint was written."""
         self._has_polled = self._has_begun = self._has_published_last = self._is_due = False
-        self._has_saved_start = False
+        self._has_saved_start = self._has_batches = False
         self._data_digest = self._trained_digest = ""
         self._interval = Interval()
         self._num_update_tokens = 0
@@ -79,6 +82,7 @@ class GlobalModel(Exchanging):
 
     def describe_site(self, **known: Any) -> None:
         self._local = local = replace(self._local, **known)
+        self._optimizers = Optimizers.of(local.optimizer)
         self._weight = weight_of(self._config, local.weight)
         self._budget_tokens = budget_of(self._config, local.num_tokens)
         self._num_steps = 0 if self._budget_tokens else steps_of(local.num_steps)
@@ -162,7 +166,7 @@ class GlobalModel(Exchanging):
         return (self.name,) if self._orders.teaching_share else ()
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
-        self.last_loss = None
+        self.last_loss, self._has_batches = None, True
         if self.distils:
             batch = self._inference.check(batch)
         if self._teacher is None or not self._orders.teaching_share:
@@ -173,6 +177,10 @@ class GlobalModel(Exchanging):
 
     def after_update(self, step: int) -> None:
         self._inference.after_update(step)
+        if self._lead is not None:
+            self._lead.has_batches = self._has_batches
+        if not self._has_batches:  # the script does not call `loss`
+            self._teacher = None
         context, self._has_published_last = self._context, False
         self._interval = self._interval.after_update(self._num_update_tokens)
         if (
@@ -217,6 +225,14 @@ class GlobalModel(Exchanging):
         self._lead.collect()
         return interim_of(self._lead.member, self._part, step, is_urgent=is_urgent)
 
+    def global_weights(self) -> contextlib.AbstractContextManager[None]:
+        if not self._has_begun:
+            return contextlib.nullcontext()
+        if self._lead is not None:
+            self._lead.collect()
+        known = None if self._lead is None else self._lead.member.known
+        return global_model_in(self._weights, known, self._buffers, self._context.ranks)
+
     def before_last_publish(self, step: int) -> None:
         if self._has_begun and not self._has_published_last and not self.stop_requested:
             self._exchange(is_final=True)
@@ -252,7 +268,7 @@ class GlobalModel(Exchanging):
         """Contribute what has been learnt since the last time. Only a sharded model needs all ranks for this."""
         interval, self._interval, self._is_due = self._interval, Interval(), False
         self._orders.is_busy |= is_beside
-        lead, weights, optimizer = self._lead, self._weights, self._local.optimizer
+        lead, weights, optimizer = self._lead, self._weights, self._optimizers
         if lead is None and not self._part.is_sharded:
             return
         self._part.check_frozen()
@@ -298,8 +314,8 @@ class GlobalModel(Exchanging):
         self._is_due |= orders.is_exchange_due
         if orders.drops_interval:
             self._interval, self._is_due = Interval(), False
-        if orders.resets_optimizer and self._local.optimizer is not None:
-            forget_moments(self._local.optimizer)
+        if orders.resets_optimizer and self._optimizers is not None:
+            forget_moments(self._optimizers)
         if orders.replaces:
             self._weights.write(self._global_model())
             if not self._has_begun:

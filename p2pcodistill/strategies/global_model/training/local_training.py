@@ -7,13 +7,13 @@ import numbers
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-import torch
 from torch import Tensor
 
 from p2pcodistill.config.global_model import MAX_BUDGET_TOKENS, MAX_WEIGHT, GlobalModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.global_model.contribution import MAX_CLASSES
 from p2pcodistill.strategies.global_model.history import MAX_COUNT
+from p2pcodistill.strategies.global_model.training.optimizers import GivenOptimizers
 
 UNCOUNTED_TOKENS = (
     "a budget of tokens needs those of each update: call codistiller.step(num_tokens=...) with the tokens of all ranks of "
@@ -25,7 +25,7 @@ UNCOUNTED_TOKENS = (
 class LocalTraining:
     """What a training loop knows of its site; see `join`, which takes each of these."""
 
-    optimizer: torch.optim.Optimizer | None = None
+    optimizer: GivenOptimizers | None = None
     weight: float | None = None
     class_counts: Sequence[float] | Tensor | None = None
     num_steps: int | None = None

@@ -19,6 +19,7 @@ from p2pcodistill.strategies.base import Ranks
 from p2pcodistill.strategies.global_model import vectors
 from p2pcodistill.strategies.global_model.contribution import Layout
 from p2pcodistill.strategies.global_model.shares import root_exponents
+from p2pcodistill.strategies.global_model.training.optimizers import Optimizers
 from p2pcodistill.teachers.part import ModelPart
 
 _SECOND_MOMENT = "exp_avg_sq"
@@ -35,6 +36,7 @@ class Weights:
 
     def __init__(self, part: ModelPart, layout: Layout) -> None:
         self._part, self._layout = part, layout
+        self.num_weights = layout.num_weights
         self._own: dict[str, Tensor] = {}
         self._split: tuple[Tensor, dict[str, Tensor]] | None = None
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
@@ -82,7 +84,9 @@ class Weights:
                 torch.sub(values.to("cpu", torch.float32), into[name], out=into[name])
 
     @torch.no_grad()
-    def read_exponents(self, optimizer: torch.optim.Optimizer, exponents_N: Tensor | None) -> None:
+    def read_exponents(
+        self, optimizer: torch.optim.Optimizer | Optimizers, exponents_N: Tensor | None
+    ) -> None:
         """Fill `exponents_N` with the `root_exponents` of the optimizer's mean squared gradients, or 0 where it keeps none.
         They are taken on the device, so one byte of each crosses the bus."""
         moments, into = self._second_moments(optimizer), {}
@@ -100,14 +104,16 @@ class Weights:
                 for values_P, into_P in zip(*pieces, strict=True):
                     into_P.copy_(root_exponents(values_P, correction), non_blocking=values.is_cuda)
 
-    def _second_moments(self, optimizer: torch.optim.Optimizer) -> dict[str, tuple[Tensor, float | Tensor]]:
+    def _second_moments(
+        self, optimizer: torch.optim.Optimizer | Optimizers
+    ) -> dict[str, tuple[Tensor, float | Tensor]]:
         """In the order of the layout, each with what it has to be divided by."""
         own_name = own_names(self._part.module)
         names = {parameter: own_name(name) for name, parameter in self._part.module.named_parameters()}
-        moments = {}
+        moments, states = {}, optimizer.state
         for group in optimizer.param_groups:
             for parameter in group["params"]:
-                state = optimizer.state.get(parameter, {})
+                state = states.get(parameter, {})
                 found = state.get(_SECOND_MOMENT)
                 if parameter in names and isinstance(found, Tensor) and found.shape == parameter.shape:
                     # The average begins at 0, and sites may have made different numbers of steps.
@@ -146,6 +152,17 @@ class Weights:
         self._own = {}
         for target, values in self._paired(tensors):
             target.copy_(values, non_blocking=target.is_cuda and values.is_pinned())
+
+    @contextlib.contextmanager
+    def kept(self) -> Iterator[None]:
+        """After this context, the rank has the weights and buffers that it had before. This waits for their devices."""
+        own = {name: tensor.detach().to("cpu", copy=True) for name, tensor in self._part.state().items()}
+        try:
+            yield
+        finally:
+            self._split = None
+            for name, tensor in self._part.state().items():
+                tensor.detach().copy_(own[name])
 
     @torch.no_grad()
     def subtract(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
@@ -210,7 +227,7 @@ class Weights:
 
 
 @torch.no_grad()
-def forget_moments(optimizer: torch.optim.Optimizer) -> None:
+def forget_moments(optimizer: torch.optim.Optimizer | Optimizers) -> None:
     """After training has diverged: the moving averages of Adam or SGD would carry on in that direction, and make the site's
     importance huge."""
     for state in optimizer.state.values():

@@ -1,0 +1,44 @@
+"""The optimizers of a training loop, seen as one: Muon may have the matrices, and AdamW the other weights."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeAlias
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from p2pcodistill.errors import ConfigError
+
+GivenOptimizers: TypeAlias = Optimizer | Sequence[Optimizer] | Mapping[str, Optimizer]
+"""What `join` takes."""
+
+
+class Optimizers:
+    """The groups and the states of all of them, as they are whenever they are read."""
+
+    def __init__(self, given: GivenOptimizers) -> None:
+        """Raises ConfigError for anything but optimizers. Wrappers of libraries count as such."""
+        several = given.values() if isinstance(given, Mapping) else given
+        self.each: list[Any] = [*several] if isinstance(given, Sequence | Mapping) else [given]  # type: ignore[misc]
+        for optimizer in self.each:
+            if not hasattr(optimizer, "param_groups"):
+                raise ConfigError(
+                    f"optimizer= takes an optimizer or a list of optimizers, and got a {type(optimizer).__name__}"
+                )
+
+    @classmethod
+    def of(cls, given: GivenOptimizers | None) -> Optimizers | None:
+        """None if no optimizer is `given`."""
+        optimizers = None if given is None else cls(given)
+        return optimizers if optimizers is not None and optimizers.each else None
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """As for one optimizer."""
+        return [group for optimizer in self.each for group in optimizer.param_groups]
+
+    @property
+    def state(self) -> dict[Tensor, dict[str, Any]]:
+        """As for one optimizer."""
+        return {weight: state for optimizer in self.each for weight, state in optimizer.state.items()}
