@@ -1,0 +1,197 @@
+"""What every arm of `versus_torchft` trains: the texts, the model, the batches and the schedule.
+
+Each site is a process of its own, which reads its `Job` from the folder of the run and leaves its outcome there.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import lzma
+import sys
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.nn import functional
+
+import p2pcodistill
+from p2pcodistill.errors import UserError
+
+SITES = tuple(f"site{index}" for index in range(4))
+INTERVAL_STEPS = 30
+BATCH_SIZE, WINDOW_BYTES, WIDTH = 8, 64, 64
+PIECE_BYTES, NUM_HELD_OUT_PIECES = 4096, 480
+_MIN_PIECES = 4 * NUM_HELD_OUT_PIECES
+_NUM_SCORED_WINDOWS = 4096
+_WEIGHT_DECAY = 0.05
+
+
+@dataclass(frozen=True)
+class Job:
+    """The settings of one run. `pieces` is the file that `write_pieces` has written; only torchft reads `outer`."""
+
+    pieces: str
+    learning_rate: float
+    seed: int
+    num_steps: int = 1500
+    outer: Sequence[float] = ()
+
+    def write(self, folder: Path) -> None:
+        """Leave the job in the folder of a run."""
+        (folder / "job.json").write_text(json.dumps(asdict(self)))
+
+    @staticmethod
+    def read(folder: Path) -> Job:
+        """The job of the run in this folder."""
+        return Job(**json.loads((folder / "job.json").read_text()))
+
+
+def write_pieces(texts: Path, file: Path) -> str:
+    """Cut the texts in a folder into pieces, shuffle the pieces, and save them. Returns a short digest of the text.
+
+    Raises:
+        UserError: The folder has too little text, or a file cannot be read.
+    """
+    data = bytearray()
+    for path in sorted([*texts.glob("*.txt"), *texts.glob("*.txt.xz")]):
+        try:
+            data += lzma.decompress(path.read_bytes()) if path.suffix == ".xz" else path.read_bytes()
+        except (OSError, lzma.LZMAError) as error:
+            raise UserError(f"cannot read {path}: {error}; replace or remove it") from error
+    if len(data) < _MIN_PIECES * PIECE_BYTES:
+        raise UserError(
+            f"{texts} has {len(data):,} bytes in .txt and .txt.xz files: "
+            f"name a folder with at least {_MIN_PIECES * PIECE_BYTES:,}"
+        )
+    pieces = np.frombuffer(data, np.uint8, len(data) // PIECE_BYTES * PIECE_BYTES).reshape(-1, PIECE_BYTES)
+    np.save(file, pieces[np.random.default_rng(0).permutation(len(pieces))])
+    return hashlib.sha256(data).hexdigest()[:8]
+
+
+def split(pieces: np.ndarray) -> dict[str, np.ndarray]:
+    """The pieces of each site, of `validation` and of `test`. No piece is in two of them."""
+    training, test, validation = np.split(pieces, [-2 * NUM_HELD_OUT_PIECES, -NUM_HELD_OUT_PIECES])
+    shares = {site: training[index :: len(SITES)] for index, site in enumerate(SITES)}
+    return shares | {"validation": validation, "test": test}
+
+
+class Block(nn.Module):
+    """Causal attention with four heads, and a feed-forward layer. The block begins as the identity."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.attend = nn.Linear(WIDTH, 3 * WIDTH, bias=False)
+        self.mix = nn.Linear(WIDTH, WIDTH, bias=False)
+        self.up = nn.Linear(WIDTH, 4 * WIDTH, bias=False)
+        self.down = nn.Linear(4 * WIDTH, WIDTH, bias=False)
+        nn.init.zeros_(self.mix.weight)
+        nn.init.zeros_(self.down.weight)
+
+    def forward(self, states: torch.Tensor) -> torch.Tensor:
+        """From and to (batch, place, width)."""
+        heads = self.attend(_normalised(states)).unflatten(-1, (3, 4, -1)).permute(2, 0, 3, 1, 4)
+        attended = functional.scaled_dot_product_attention(*heads, is_causal=True)
+        states = states + self.mix(attended.transpose(1, 2).flatten(2))
+        return states + self.down(functional.relu(self.up(_normalised(states))))
+
+
+class Transformer(nn.Module):
+    """Two blocks that predict the next byte."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.tokens = nn.Parameter(0.1 * torch.randn(256, WIDTH))
+        self.places = nn.Parameter(0.1 * torch.randn(WINDOW_BYTES, WIDTH))
+        self.blocks = nn.Sequential(Block(), Block())
+        self.head = nn.Parameter(0.02 * torch.randn(256, WIDTH))
+
+    def forward(self, text: torch.Tensor) -> torch.Tensor:
+        """From bytes (batch, place) to logits (batch, place, 256)."""
+        return _normalised(self.blocks(functional.embedding(text, self.tokens) + self.places)) @ self.head.T
+
+
+def _normalised(states: torch.Tensor) -> torch.Tensor:
+    return functional.layer_norm(states, states.shape[-1:])
+
+
+def _windows(pieces: np.ndarray, rng: np.random.Generator, num_windows: int) -> torch.Tensor:
+    rows = rng.integers(0, len(pieces), (num_windows, 1))
+    starts = rng.integers(0, PIECE_BYTES - WINDOW_BYTES, (num_windows, 1))
+    return torch.from_numpy(pieces[rows, starts + np.arange(WINDOW_BYTES + 1)].astype(np.int64))
+
+
+class Trainee:
+    """A model that trains on the batches of `sites`. A site draws the same batches in every arm."""
+
+    def __init__(self, job: Job, sites: Sequence[str], *, uses_muon: bool = False) -> None:
+        torch.set_num_threads(1)
+        torch.manual_seed(job.seed)
+        self.model, self._job = Transformer(), job
+        self._parts = split(np.load(job.pieces, mmap_mode="r"))
+        self._rngs = {site: np.random.default_rng([job.seed, SITES.index(site)]) for site in sites}
+        model = self.model
+        weights = [model.tokens, model.places, model.head] if uses_muon else model.parameters()
+        self.optimizers: list[torch.optim.Optimizer] = [
+            torch.optim.AdamW(weights, betas=(0.9, 0.99), weight_decay=_WEIGHT_DECAY, fused=True)
+        ]
+        if uses_muon:
+            hidden = model.blocks.parameters()
+            self.optimizers.append(
+                torch.optim.Muon(
+                    hidden, weight_decay=_WEIGHT_DECAY, momentum=0.9, adjust_lr_fn="match_rms_adamw"
+                )
+            )
+
+    def train(self, codistiller: p2pcodistill.Codistiller | None = None) -> None:
+        """Make all steps. The rate rises for a twentieth of them, and falls to zero over the second half."""
+        num_steps = self._job.num_steps
+        for step in range(1, num_steps + 1):
+            batches = [_windows(self._parts[site], rng, BATCH_SIZE) for site, rng in self._rngs.items()]
+            text = torch.cat(batches)
+            logits = self.model(text[:, :-1])
+            loss = functional.cross_entropy(logits.flatten(0, 1), text[:, 1:].flatten())
+            if codistiller is not None:
+                loss = loss + codistiller.loss(logits, text[:, :-1], text[:, 1:])
+            loss.backward()
+            nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
+            factor = min(1, 20 * step / num_steps, 2 * (num_steps + 1 - step) / num_steps)
+            for optimizer in self.optimizers:
+                optimizer.param_groups[0]["lr"] = factor * self._job.learning_rate
+                optimizer.step()
+                optimizer.zero_grad()
+            if codistiller is not None:
+                codistiller.step()
+
+    def outcome(self) -> dict[str, Any]:
+        """The digest of the weights. The first site adds the losses, in nats a byte, on windows that are always the same."""
+        weights = nn.utils.parameters_to_vector(self.model.parameters()).detach().numpy()
+        scored = ("validation", "test") if SITES[0] in self._rngs else ()
+        return {"digest": hashlib.sha256(weights).hexdigest()} | {part: self._loss(part) for part in scored}
+
+    @torch.no_grad()
+    def _loss(self, part: str) -> float:
+        windows = _windows(self._parts[part], np.random.default_rng(0), _NUM_SCORED_WINDOWS)
+        losses = [
+            functional.cross_entropy(self.model(text[:, :-1]).flatten(0, 1), text[:, 1:].flatten())
+            for text in windows.split(32)
+        ]
+        return round(torch.stack(losses).mean().item(), 4)
+
+
+def worker() -> None:
+    """The script of a node. Its argument is the file for the site's outcome, in the folder of the run."""
+    file = Path(sys.argv[1])
+    job = Job.read(file.parent)
+    trainee = Trainee(job, [file.stem])
+    codistiller = p2pcodistill.join(
+        trainee.model, outputs="classes", optimizer=trainee.optimizers[0], weight=1, num_steps=job.num_steps
+    )
+    trainee.train(codistiller)
+    codistiller.finish()
+    file.write_text(json.dumps(trainee.outcome()))
+    codistiller.close()
