@@ -136,3 +136,26 @@ def test_a_slurm_job_of_several_machines_restarts_node_and_ranks_and_stops_the_r
         assert job.stdout.read() == "scontrol requeue 77\n"
     told = sorted((tmp_path / "log").read_text().splitlines())
     assert told == ["node"] * 2 + ["srun tcp://gpu2:5610 gpu1 train.py --fast"] * 2
+
+
+def test_a_slurm_job_of_several_machines_is_requeued_if_its_ranks_do_not_stop_in_time(tmp_path):
+    commands = {
+        "p2pcodistill": '#!/bin/bash\n[[ $3 == --job-key ]] && exit\ntrap "" TERM\nexec /bin/sleep 1000\n',
+        "srun": "#!/bin/sh\necho training\nexec /bin/sleep 1000\n",
+        "scontrol": '#!/bin/sh\n[ "$1" = show ] && echo gpu1 || echo scontrol "$@"\n',
+        "sleep": "#!/bin/sh\nexec /bin/sleep 0.05\n",
+    }
+    for name, text in commands.items():
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o700)
+    variables = {"SLURM_JOB_ID": "77", "P2PCODISTILL_STOP_S": "1", "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    script = ["bash", str(NODES / "services" / "job.sbatch"), "berlin.toml", "train.py"]
+    with subprocess.Popen(
+        script, env=os.environ | variables, cwd=tmp_path, stdout=subprocess.PIPE, text=True, process_group=0
+    ) as job:
+        try:
+            assert job.stdout.readline() == "training\n"
+            job.send_signal(signal.SIGUSR1)
+            assert job.stdout.readline() == "scontrol requeue 77\n"
+        finally:
+            os.killpg(job.pid, signal.SIGKILL)  # as Slurm would

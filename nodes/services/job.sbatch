@@ -8,13 +8,16 @@
 # one when `codistiller.stop_requested`, and end with `codistiller.close()`. It finds a folder in P2PCODISTILL_RUN_FOLDER.
 # After training, the job keeps its machines while students need the last checkpoint: lower `linger_s` if that costs too much.
 #
-# The job is requeued when its time is up. To stop it with a checkpoint, use  scancel --batch --signal=TERM JOB.
+# The job is requeued when its time is up, even if its checkpoint takes too long. After preemption or `scancel`, the ranks have
+# the cluster's KillWait (30 s by default) for a checkpoint. To give them longer, use  scancel --batch --signal=TERM JOB.
 # Leave out this site's `address` at its peers, as its machine changes from job to job: it dials them.
 #SBATCH --job-name=p2pcodistill
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
 #SBATCH --gpus-per-node=8
 #SBATCH --cpus-per-task=32
+# All memory of the machines: rank 0 needs far more than the others, and than most clusters grant by default.
+#SBATCH --mem=0
 #SBATCH --time=24:00:00
 #SBATCH --signal=B:USR1@300
 #SBATCH --requeue
@@ -42,17 +45,32 @@ stop() {
     [[ ${is_stopping:-} ]] || kill -TERM "$node" # it asks the ranks for a checkpoint; a second signal would not wait for that
     is_stopping=yes
 }
+requeue() {
+    trap '' TERM USR1
+    for _ in {1..30}; do # the controller may be restarting
+        scontrol requeue "$SLURM_JOB_ID" && exit
+        sleep 2
+    done
+    exit 1
+}
+pause() { # also when a signal cuts it short
+    sleep "$1"
+    [[ ! ${requeue_at_s:-} ]] || ((SECONDS < requeue_at_s)) || requeue
+}
 train() {
-    srun --kill-on-bad-exit sh -c 'exec torchrun --node-rank "$SLURM_NODEID" "$@"' sh "$@" &
+    # SIGTERM is left to the ranks. torchrun would end at once on the first machine that is done, and srun then kill rank 0
+    # while that still saves.
+    srun --kill-on-bad-exit bash -c 'trap "exit 143" TERM
+        (trap "" TERM && exec torchrun --signals-to-handle SIGINT --node-rank "$SLURM_NODEID" "$@")' bash "$@" &
     ranks=$!
-    while sleep 2 && is_alive "$ranks"; do # the ranks go on while a node that has crashed starts again
+    while pause 2 && is_alive "$ranks"; do # the ranks go on while a node that has crashed starts again
         is_alive "$node" || wait "$node" || [[ $? == 2 || ${is_stopping:-} ]] || start_node
     done
     wait "$ranks"
 }
 
 start_node
-trap 'is_over=yes; stop' USR1 # five minutes before the time is up
+trap 'requeue_at_s=$((SECONDS + ${P2PCODISTILL_STOP_S:-280})); stop' USR1 # five minutes before the time is up
 trap stop TERM
 
 num_crashes=0
@@ -63,12 +81,9 @@ until train "$@" || [[ ${is_stopping:-} ]] || ! is_alive "$node"; do # the node 
     fi
 done
 
-while is_alive "$node"; do sleep 1; done
+while is_alive "$node"; do pause 1; done
 wait "$node"
 status=$?
 ((num_crashes <= 3)) || exit 3
-if [[ ${is_over:-} && $status == 143 ]]; then
-    trap - TERM USR1
-    scontrol requeue "$SLURM_JOB_ID"
-fi
+[[ ! ${requeue_at_s:-} || $status == [02] ]] || requeue # unless it has finished, or something needs correcting
 exit "$status"

@@ -6,13 +6,14 @@
 # If peers cannot connect to the compute nodes, or if the nodes' names change from job to job, leave out this site's
 # `address` at its peers: it dials them.
 #
-# To stop the site, use  scancel --batch --signal=TERM JOB: plain `scancel` and preemption end all processes of a job at once,
-# and what was trained since the last checkpoint may be lost.
+# After preemption or `scancel`, the workers have the cluster's KillWait (30 s by default) for a checkpoint. To give them
+# longer, use  scancel --batch --signal=TERM JOB.
 #SBATCH --job-name=p2pcodistill
 #SBATCH --nodes=1
 #SBATCH --ntasks=1
 #SBATCH --gpus-per-node=8
 #SBATCH --cpus-per-task=32
+#SBATCH --mem=0
 #SBATCH --time=24:00:00
 #SBATCH --signal=B:USR1@300
 #SBATCH --requeue

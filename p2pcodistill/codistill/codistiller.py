@@ -28,6 +28,7 @@ from torch import Tensor, nn
 from p2pcodistill.checkpoint.ages import AgeClock
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.shards import whole
+from p2pcodistill.codistill import preemption
 from p2pcodistill.codistill.calling import needs_targets
 from p2pcodistill.codistill.checks import (
     check_for_shards,
@@ -194,6 +195,9 @@ class Codistiller:
         self._num_steps, self._has_stepped = 0, False
         self._passes_targets = None if forward is None and stand_in is None else False
         self._has_global_weights = False
+        self._stop_vote = preemption.StopVote(
+            process_group, config.agreement_interval_steps, clock, self.hears_stop
+        )
         self._log = TrainingLog(self._model, self.report, clock=clock)
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
@@ -285,13 +289,18 @@ class Codistiller:
         return is_shared or bool(self._progress.budget_tokens)
 
     @property
+    def is_connected(self) -> bool:
+        """Whether the student belongs to a site, and does not train on its own."""
+        return self._exchange is not None
+
+    @property
     def has_teachers(self) -> bool:
         """Whether this student is meant to have teachers at any time."""
         return bool(self._bank.teachers)
 
     @property
     def stop_requested(self) -> bool:
-        """Whether the ranks have agreed to stop after this step, because the node asked them to."""
+        """Whether the ranks have agreed to stop after this step, because of SIGTERM or because the node asked them to."""
         if self.sums.stop_requested:
             return True
         if self._exchanging is not None:
@@ -475,6 +484,8 @@ class Codistiller:
         elif self._exchanging is not None:
             self.wait()
             self.exchange_s += time.perf_counter() - start_s
+        if (stoppable := self._exchanger or self._exchanging) and self._stop_vote.is_carried(self._num_steps):
+            stoppable.stop()
 
     def updates(
         self, schedule: Schedule | None = None, *, schedule_steps: int | None = None
@@ -711,9 +722,11 @@ class Codistiller:
         """Once training is over: look for the node's request to stop. This also counts as a sign of life.
 
         Returns:
-            Whether the node has asked this rank to stop.
+            Whether the node or SIGTERM has asked this rank to stop.
         """
-        return self._exchange is not None and self._exchange.inbox().stop_requested
+        if self._exchange is None:
+            return False
+        return self._exchange.inbox().stop_requested or preemption.is_signalled()
 
     def report(self, event: Event) -> None:
         """Add an event to the site's log. Does nothing on ranks other than 0 and without a node.
@@ -828,3 +841,4 @@ class Codistiller:
             is_finished = not self.stop_requested and sys.exception() is None
             self._log.end(self._num_steps, is_finished=is_finished, exchange_s=self.exchange_s)
             self._exchange.close()
+            preemption.stop_listening()

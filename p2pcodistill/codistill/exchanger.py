@@ -97,6 +97,10 @@ class Exchanger:
         """See `Link`."""
         return self.rounds.stop_requested
 
+    def stop(self) -> None:
+        """On every rank: the ranks have agreed to stop after this step."""
+        self.rounds.stop_requested = True
+
     def sync(self, step: int) -> None:
         """See `Link`."""
         self.rounds.conclude(step)

@@ -448,6 +448,11 @@ class GroupSpec(ExchangeSpec):
     """How often training has begun again at this site. Training checkpoints of an earlier attempt are of no use."""
 
     @property
+    def terminated_path(self) -> Path:
+        """The mark that rank 0 leaves when SIGTERM has stopped the ranks in order, before training had finished."""
+        return self.error_path.with_name("group-terminated")
+
+    @property
     def begin_again_path(self) -> Path:
         """Where a rank writes why it has to be launched anew, without its training checkpoints."""
         return self.error_path.with_name("group-begins-again.txt")

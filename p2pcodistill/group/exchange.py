@@ -9,6 +9,7 @@ the same `RankExchange` on another `machine`.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import math
 import os
 import shutil
@@ -26,6 +27,7 @@ from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.snapshot import Schema, Snapshot
+from p2pcodistill.codistill import preemption
 from p2pcodistill.codistill.exchange import NO_VERSION, Inbox
 from p2pcodistill.config.site import ExchangeSpec, GroupSpec
 from p2pcodistill.group.job.attach import Attachment
@@ -227,6 +229,7 @@ class GroupExchange(RankExchange):
         is_global = self.spec.global_model is not None
         self._pid = os.getpid()
         self._told_s = -math.inf
+        self._terminated_path = node.terminated_path if isinstance(node, GroupSpec) and is_lead else None
         self._link: RankLink | JobLink | None = None
         self._frame_broadcast: FrameBroadcast | None = None
         if isinstance(node, GroupSpec):
@@ -270,6 +273,8 @@ class GroupExchange(RankExchange):
         if self._link is not None and now_s - self._told_s >= SIGN_INTERVAL_S:
             self._link.send(Stepping())
             self._told_s = now_s
+        if self._link is not None and preemption.is_signalled():
+            self._stop_requested = True
         return super().inbox()
 
     def prepare(self, offer: Offer) -> Future[Reference]:
@@ -281,6 +286,11 @@ class GroupExchange(RankExchange):
     def close(self) -> None:
         """To the node of a job, this says that training has finished, unless it was stopped or an exception is being
         handled."""
+        if preemption.is_signalled():
+            self._stop_requested = True
+            if self._terminated_path is not None and sys.exception() is None:
+                with contextlib.suppress(OSError):
+                    self._terminated_path.touch()
         self._close(
             _failure(sys.exception()) or ("has stopped, as it was asked to" if self._stop_requested else "")
         )

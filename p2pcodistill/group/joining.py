@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from p2pcodistill.codistill import preemption
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.progress import Progress
 from p2pcodistill.codistill.selection import add_global_model, roster_of
@@ -77,6 +78,8 @@ def join(
     If there is more than one rank, call it after `torch.distributed.init_process_group`. A script that you launch
     yourself attaches to the node that P2PCODISTILL_NODE names, with the key in the file P2PCODISTILL_JOB_KEY. Without
     these, and if no node has started it, it runs alone: the same loop, without teachers.
+
+    Under a node, SIGTERM sets `Codistiller.stop_requested` from now on, unless the script handles that signal itself.
 
     `optimizer`, `weight`, `class_counts` and `num_steps` are for a site whose file has the table `[global_model]`. With
     `[privacy]`, the last three are not used.
@@ -204,6 +207,7 @@ def join(
         **options,
         own_model_share=spec.global_model.own_model_share if spec.global_model else 0.0,
     )
+    preemption.listen()
     return codistiller if private is None else private.begin(codistiller)
 
 

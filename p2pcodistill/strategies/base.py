@@ -338,6 +338,9 @@ class Exchanging(Teaching):
     def poll(self) -> None:
         """Called on every rank, again and again, while the site `is_held`."""
 
+    def stop(self) -> None:
+        """Called on every rank after an update, when the ranks have agreed to stop there."""
+
     def close(self) -> None:
         """Called before the exchange is closed: hand it what is still being worked on."""
 

@@ -7,7 +7,6 @@ import gc
 import json
 import logging
 import os
-import signal
 import sys
 import traceback
 from collections.abc import Callable, Iterator
@@ -17,6 +16,7 @@ from typing import NoReturn
 import torch
 import torch.distributed as dist
 
+from p2pcodistill.codistill import preemption
 from p2pcodistill.codistill.codistiller import COLLECTIVE_TIMEOUT
 from p2pcodistill.config.site import MAY_DIVERGE_VARIABLE, GroupSpec
 from p2pcodistill.config.sums import EVALUATE_VARIABLE
@@ -38,8 +38,8 @@ That takes a second, and frees next to nothing. Young objects are collected as o
 def main() -> int:
     """Train as specified by the node. Returns exit status 0 (finished or stopped), or 2 after printing a one-line error."""
     die_with_parent()
-    if "TORCHELASTIC_RUN_ID" not in os.environ:  # torchrun really wants the rank to end
-        _outlast_sigterm()
+    if "TORCHELASTIC_RUN_ID" not in os.environ:  # before `join`, torchrun only signals when a rank has failed
+        preemption.listen()
     logging.basicConfig(format="%(asctime)s %(levelname)s: %(message)s")
     spec = None
     try:
@@ -65,16 +65,6 @@ def main() -> int:
             tell_node(spec, error)
         raise
     return 0
-
-
-def _outlast_sigterm() -> None:
-    """Ignore SIGTERM, which Slurm sends to all processes of a job to end it. The node then asks the rank to write a
-    checkpoint and stop.
-
-    This uses a handler, because children would inherit an ignored signal, and could not be ended.
-    """
-    signal.signal(signal.SIGTERM, lambda *_: None)
-    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
 
 
 def train(spec: GroupSpec) -> None:

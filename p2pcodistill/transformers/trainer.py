@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
 
 from p2pcodistill.checkpoint.snapshot import unwrap
+from p2pcodistill.codistill import preemption
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.own_model import OwnModel
 from p2pcodistill.codistill.updates import Updates, describe_site
@@ -36,6 +37,7 @@ from p2pcodistill.transformers.ending import end_training
 from p2pcodistill.transformers.head import TrainerHead
 from p2pcodistill.transformers.label_shift import correction, count_classes, has_plain_loss, is_classifier
 from p2pcodistill.transformers.logits import depends_on, fit_to_copy, inner_model, observed
+from p2pcodistill.transformers.sigterm import protect_workers, replace_jit_checkpoint
 
 _logger = logging.getLogger("p2pcodistill")
 
@@ -180,6 +182,13 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
                 self._codistiller.close()
         return output
 
+    def get_train_dataloader(self) -> Any:
+        """The trainer's loader, whose workers outlast a scheduler's SIGTERM."""
+        loader = super().get_train_dataloader()
+        if self.codistillation_site:
+            protect_workers(loader)
+        return loader
+
     def _load_best_model(self) -> None:
         if self.codistiller.has_global_model:
             _logger.warning("load_best_model_at_end is disregarded: all sites end with the global model")
@@ -277,6 +286,9 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             self._codistiller = _join(self, self._join_options)
         if self.codistiller.has_global_model and not hasattr(self, "codistilled_updates"):
             self._describe_site()
+        if self.codistiller.is_connected:
+            replace_jit_checkpoint(self)
+            preemption.listen()
         self._restore_codistiller()
         with fit_to_copy(self.model):
             self.codistilled_updates = Updates(self.codistiller, self.state.global_step, self.state.max_steps)

@@ -221,6 +221,17 @@ async def test_a_signal_stops_at_a_step_boundary_and_the_same_command_goes_on(si
     assert "frames.delta was 'adaptive' and is now 'off'" in site.log()
 
 
+async def test_workers_that_alone_get_sigterm_save_and_are_launched_again(sites):
+    training = {"checkpoint_interval_steps": 10_000_000, "num_steps": ENDLESS}
+    (site,) = sites.make("berlin", peers=[], training=training)
+    await site.start()
+    await site.until("step-measured")
+    site.tree()[-1].terminate()
+    again = await site.until("training-started", count=2)
+    assert again["start_step"] == site.all("training-ended")[0]["step"] > 0
+    assert [record["signal"] for record in site.all("group-exited")] == ["SIGTERM"]
+
+
 STUBBORN = """
 import signal, torch, p2pcodistill
 from p2pcodistill.telemetry.node_events import PeerConnected

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import math
 import os
 import random
 import re
@@ -48,8 +49,6 @@ _ALONE = {
 }
 """What torchrun would tell a single rank, without its port, and without its run's id: libraries that find one do not let a
 script start ranks of its own. This overrides whatever the node itself was told, for example by Slurm."""
-_PATIENCE = {"TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "10800"}
-"""Environment for ranks with GPUs. They wait while rank 0 evaluates, which NCCL would take for a hang after 8 minutes."""
 _GROUP_PORTS = range(24_000, 32_768)
 """Below those that the kernel picks from: it might give one of these to another connection while a script still imports."""
 MAX_LOG_BYTES = 32 << 20
@@ -77,11 +76,12 @@ class Group:
         """
         require_script(spec.group.script, spec_path)
         spec_path.write_text(spec.model_dump_json(indent=2), encoding="utf-8")
-        for path in (spec.error_path, spec.machine_error_path, spec.begin_again_path):
+        for path in (spec.error_path, spec.machine_error_path, spec.begin_again_path, spec.terminated_path):
             path.unlink(missing_ok=True)
         environment = {
             **BRIEF_SPINNING,
-            **_PATIENCE,
+            # How long torchrun lets the ranks save after SIGTERM.
+            "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(math.ceil(spec.group.stop_grace_s)),
             **os.environ,
             GROUP_SPEC_VARIABLE: str(spec_path),
             RUN_FOLDER_VARIABLE: str(spec.model_path.parent.absolute()),

@@ -221,6 +221,9 @@ class Supervisor:
                 await first_of(ended, self._stop.at_once, timeout_s=self._config.stop_grace_s)
             ended_by_itself = ended.done()
             status = await group.kill()
+            if ended_by_itself and spec.terminated_path.exists():
+                # The status tells nothing then: a script that has stopped in order ends with 0, and torchrun with 1.
+                status = 0 if self._stop.requested.is_set() else 128 + signal.SIGTERM
             fatal_signal = group.fatal_signal(status) if ended_by_itself else None
             return GroupEnd(status, group.last_words(), fatal_signal, were_starting)
         finally:

@@ -214,6 +214,12 @@ class GlobalModel(Exchanging):
         self._sync()
         self._exchange_if_stopped()
 
+    def stop(self) -> None:
+        if self._lead is not None:
+            self._lead.collect()
+            self._lead.member.stop_requested = True
+        self.poll()
+
     def _exchange_if_stopped(self) -> None:
         """So that a restart loses nothing. The request may also come while the site waits for others."""
         if self.stop_requested and self._interval.num_steps and self._has_begun:

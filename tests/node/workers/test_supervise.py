@@ -29,7 +29,7 @@ from p2pcodistill.telemetry.node_events import MembersChanged
 
 
 class Spec:
-    error_path = machine_error_path = begin_again_path = Path("there-is-none")
+    error_path = machine_error_path = begin_again_path = terminated_path = Path("there-is-none")
 
 
 @pytest.fixture
