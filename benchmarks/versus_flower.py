@@ -4,14 +4,14 @@ Four sites with label skew fine-tune MiniLM on banking77. They have the task of
 `simulations/comparisons/banking77_minilm.toml`, and the rows that `compare` deals to them.
 `make bench-peers BANKING77=FOLDER` installs Flower, and runs this:
 
-    python -m benchmarks versus_flower FOLDER [SEED ...]
+    python -m benchmarks versus_flower FOLDER [RUN ...] [SEED ...]
 
-Flower runs once from a random head, as usual, and once from the head that the nodes get from sums. That head is computed
-beforehand, and neither its bytes nor its time count. The nodes run once with the defaults, and once without a step.
-They make no own models, which Flower does not make either.
+The runs are those in `SETTINGS`; without a name, all are made. The seed chooses the rows, deals them, and seeds training.
+Flower runs from a random head, as usual, and from the head that the nodes get from sums. That head is computed beforehand,
+and neither its bytes nor its time count. The nodes make no own models, which Flower does not make either.
 Processor time is that of all processes from their start. Flower's bytes are those of its weights alone, without headers.
-A seed takes about three quarters of an hour of one core.
-With `--store`, seeds that are run one by one add up in the summary.
+A run with steps takes about a quarter of an hour of one core.
+With `--store`, runs that are made one by one add up in the summary.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ import json
 import os
 import resource
 import socket
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -60,41 +59,27 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "no_step": _OURS | {"training": {"num_steps": 0}},
     "defaults": _OURS,
 }
+_ON = "banking77 at four sites, Dirichlet 0.1; Flower 1.42 with long-lived clients"
 _TIMEOUT_S = 3 * 3600
 
 
 def main(arguments: list[str]) -> None:
-    """Run all with each seed, and print the ratios of their means."""
+    """Make the named runs with each seed."""
     if not arguments or not FLOWER.exists():
         why = "it needs Flower and banking77: run make bench-peers BANKING77=FOLDER"
         print_figure("versus_flower", None, "", why=why, on="nothing")
         return
     torch.set_num_threads(1)
-    data, seeds = Path(arguments[0]).absolute(), [*map(int, arguments[1:])] or [0]
-    runs: dict[str, list[dict[str, float]]] = {name: [] for name in SETTINGS}
-    for seed in seeds:
-        measured = {name: measure(name, seed, data) for name in SETTINGS}
-        for name, run in measured.items():
-            runs[name].append(run)
-        accuracy, case = measured["defaults"]["accuracy"], f"seed {seed}"
-        print_figure("flower_runs", accuracy, "with the defaults", on="banking77", case=case, runs=measured)
-    means = {
-        name: {key: statistics.fmean(run[key] for run in each) for key in each[0]}
-        for name, each in runs.items()
-    }
-    flower = means["flower"]
-    enough = [run for run in (means["no_step"], means["defaults"]) if run["accuracy"] >= flower["accuracy"]]
-    on = f"banking77 at four sites, Dirichlet 0.1, seeds {seeds}; Flower 1.42 with long-lived clients"
-    unit = "of our cheapest run that reaches Flower's final accuracy / Flower's"
-
-    def ratio(key: str) -> float | None:
-        return round(min(run[key] for run in enough) / flower[key], 3) if enough else None
-
-    print_figure("bytes_versus_flower", ratio("bytes"), f"bytes {unit}", on=on)
-    print_figure("time_versus_flower", ratio("processor_s"), f"processor time {unit}", on=on)
+    data, words = Path(arguments[0]).absolute(), arguments[1:]
+    if unknown := [word for word in words if word not in SETTINGS and not word.isdecimal()]:
+        raise SystemExit(f"{unknown[0]!r} is no seed, and none of the runs {', '.join(SETTINGS)}")
+    for seed in [int(word) for word in words if word.isdecimal()] or [0]:
+        for name in [word for word in words if word in SETTINGS] or SETTINGS:
+            run, case = measure(name, seed, data), f"{name} seed {seed}"
+            print_figure("flower_run", run.pop("accuracy"), "test accuracy", on=_ON, case=case, **run)
 
 
-def measure(name: str, seed: int, data: Path) -> dict[str, float]:
+def measure(name: str, seed: int, data: Path) -> dict[str, Any]:
     """The accuracy, bytes and processor time of one run with these of the `SETTINGS`."""
     with tempfile.TemporaryDirectory() as temporary:
         _prepare(Path(temporary), data, SETTINGS[name], seed)
@@ -117,7 +102,7 @@ def write_head(folder: Path) -> None:
 def _prepare(folder: Path, data: Path, settings: Mapping[str, Any], seed: int) -> None:
     """Write the data and the file of each site. Each validates on rows of its own."""
     units = read_units([data / "train.csv"], TableFormat(), Columns(label="category"))
-    sites = deal(units, Dealing(len(SITES), alpha=0.1, max_units=4000), keeps_test=False)
+    sites = deal(units, Dealing(len(SITES), alpha=0.1, seed=seed, max_units=4000), keeps_test=False)
     task = load_scenario_table(ROOT / "simulations" / "comparisons" / "banking77_minilm.toml")["task"]
     training = settings.get("training", {}) | {"seed": seed}
     write_node_files(
