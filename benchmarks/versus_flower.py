@@ -58,6 +58,8 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "flower_head": {"global_model": {}, "training": {"num_steps": 300}},
     "no_step": _OURS | {"training": {"num_steps": 0}},
     "defaults": _OURS,
+    # A frame then takes over ten seconds to reach all members, so it comes some steps late.
+    "slow_links": _OURS | {"max_upload_mbit": 0.3},
 }
 _ON = "banking77 at four sites, Dirichlet 0.1; Flower 1.42 with long-lived clients"
 _TIMEOUT_S = 3 * 3600

@@ -40,7 +40,10 @@ class TextClassifier(NetworkModel):
 
 
 class PooledClassifier(NetworkModel):
-    """The same around an `encoder`, whose tokens are pooled and scaled to the length 1, as sentence-transformers does."""
+    """The same around an `encoder`, whose tokens are pooled and scaled to the length 1, as sentence-transformers does.
+
+    The pooled vector is centred first. That costs one of its dimensions, and lets a LayerNorm do the scaling in `export.py`.
+    """
 
     def __init__(self, encoder: Any, pooling: Pooling, num_classes: int) -> None:
         super().__init__(encoder)
@@ -62,7 +65,8 @@ class PooledClassifier(NetworkModel):
             pooled_BD = states_BTD.take_along_dim(mask_BT.sum(1)[:, None, None] - 1, 1)[:, 0]
         else:
             pooled_BD = states_BTD[:, 0]
-        logits_BK: Tensor = self.head(functional.normalize(pooled_BD.float()))
+        pooled_BD = pooled_BD.float()
+        logits_BK: Tensor = self.head(functional.normalize(pooled_BD - pooled_BD.mean(1, keepdim=True)))
         return logits_BK
 
     def save_head(self, folder: Path) -> None:

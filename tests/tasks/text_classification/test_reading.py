@@ -52,7 +52,9 @@ def test_the_saved_folder_pools_as_declared_and_loads_as_its_card_says(tmp_path,
         means_ND = torch.cat([encoder(**tokenizer(text, return_tensors="pt"))[0].mean(1) for text in texts])
         tokens = tokenizer(texts, padding=True, return_tensors="pt")
         trained_NK = training.model.eval()(tokens["input_ids"], tokens["attention_mask"]).softmax(1)
-    expected_NK = functional.linear(functional.normalize(means_ND), **head).softmax(1)
+    expected_NK = functional.linear(
+        functional.normalize(means_ND - means_ND.mean(1, keepdim=True)), **head
+    ).softmax(1)
     torch.testing.assert_close(torch.from_numpy(predicted_NK).float(), expected_NK, atol=1e-4, rtol=0)
     torch.testing.assert_close(trained_NK, expected_NK, atol=1e-4, rtol=0)
 
