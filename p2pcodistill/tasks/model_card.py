@@ -64,17 +64,10 @@ def model_card(
     return _card(library, usage.pipeline, base, commit, code, has_adapters, is_new=is_new)
 
 
-def pooled_model_card(
-    base: str | None,
-    commit: str | None,
-    folder: Path,
-    *,
-    column: str,
-    pooling: str,
-    head_file: str,
-    has_adapters: bool,
+def own_loader_card(
+    base: str | None, commit: str | None, folder: Path, *, column: str, has_adapters: bool
 ) -> str:
-    """The same for a classifier of texts whose head is in a file of its own, and reads what `pooling` says in words."""
+    """The same for a classifier of texts that transformers cannot load."""
     code = [
         "import pandas",
         "import p2pcodistill",
@@ -82,11 +75,16 @@ def pooled_model_card(
         f'model = p2pcodistill.load_model("{name_in_card(folder)}")  # the path of this folder',
         f"print(model.predict(pandas.DataFrame({ {column: ['A text.']} })))",
     ]
+    return _card("p2pcodistill", "text-classification", base, commit, code, has_adapters)
+
+
+def pooling_note(pooling: str, encoder_folder: str, head_file: str, *, has_adapters: bool) -> str:
+    """The end of the card of a classifier whose head reads what `pooling` says in words."""
     loader = "`peft.AutoPeftModelForFeatureExtraction`" if has_adapters else "`transformers.AutoModel`"
-    return _card("p2pcodistill", "text-classification", base, commit, code, has_adapters) + (
-        f"\nThe classifiers of transformers pool in another way. Without p2pcodistill, load the encoder with {loader}, "
-        f"take {pooling} of its `last_hidden_state` without padding, scale that vector to the length 1, and apply `weight` "
-        f"and `bias` of `{head_file}`. The classes are `id2label` of `config.json`.\n"
+    return (
+        f"\nThe bare encoder is in the subfolder `{encoder_folder}`, which {loader} loads. To classify with it, take "
+        f"{pooling} of its `last_hidden_state` without padding, subtract from that vector the mean of its entries, scale it "
+        f"to the length 1, and apply `weight` and `bias` of `{head_file}`. The classes are `id2label` of `config.json`.\n"
     )
 
 

@@ -32,7 +32,7 @@ def describe_model(folder: Path, config: TaskConfig) -> None:
     """Write the task's keys into the `folder` of a model, without the site's paths, except for the base of adapters."""
     paths = {key for key, value in config if _has_path(value)}
     task = config.model_dump(mode="json", exclude={*DataSource.model_fields, *paths})
-    if Path(task.get("pretrained") or "").is_absolute() and not (folder / "adapter_config.json").exists():
+    if Path(task.get("pretrained") or "").is_absolute() and not any(folder.rglob("adapter_config.json")):
         task["pretrained"] = Path(task["pretrained"]).name
     text = json.dumps({"version": _VERSION, "task": task}, indent=2)
     (folder / TASK_FILE).write_text(text + "\n", encoding="utf-8")

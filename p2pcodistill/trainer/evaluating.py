@@ -90,7 +90,7 @@ def _digest_of(path: Path) -> str:
         except (ValueError, LookupError, TypeError):
             raise ConfigError(f"{described} is damaged: copy the model's folder again") from None
     for file in (
-        [path] if path.is_file() else sorted(path.glob("*.safetensors")) or sorted(path.glob("*.json"))
+        [path] if path.is_file() else sorted(path.rglob("*.safetensors")) or sorted(path.glob("*.json"))
     ):
         with file.open("rb") as opened:
             digest.update(hashlib.file_digest(opened, "sha256").digest())

@@ -11,6 +11,9 @@ from torch import nn
 class NetworkModel(nn.Module):
     """A task's model around a `network` of transformers, which may have adapters. A subclass adds `forward`."""
 
+    network_folder = "."
+    """Where the network is saved, within the folder of the model."""
+
     def __init__(self, network: Any) -> None:
         super().__init__()
         self.network: Any = network

@@ -19,6 +19,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.tasks.fine_tuning.network_model import NetworkModel
 
 HEAD_FILE = "head.safetensors"
+ENCODER_FOLDER = "encoder"
 POOLING_IN_WORDS: dict[Pooling, str] = {
     "model": "what the model's own classifier reads",
     "mean": "the mean over the tokens",
@@ -45,6 +46,8 @@ class PooledClassifier(NetworkModel):
     The pooled vector is centred first. That costs one of its dimensions, and lets a LayerNorm do the scaling in `export.py`.
     """
 
+    network_folder = ENCODER_FOLDER
+
     def __init__(self, encoder: Any, pooling: Pooling, num_classes: int) -> None:
         super().__init__(encoder)
         self.pooling = pooling
@@ -70,7 +73,7 @@ class PooledClassifier(NetworkModel):
         return logits_BK
 
     def save_head(self, folder: Path) -> None:
-        """Write the head beside the network."""
+        """Write the head into the model's `folder`."""
         tensors = {name: tensor.detach().cpu() for name, tensor in self.head.named_parameters()}
         save_file(tensors, folder / HEAD_FILE)
 

@@ -23,11 +23,17 @@ from p2pcodistill.data.tables import open_table, table_files
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.classification import score_classes, score_labels
 from p2pcodistill.metrics.scores import Scores
+from p2pcodistill.tasks.confinement import refuse_links
 from p2pcodistill.tasks.model_folder import read_json
 from p2pcodistill.tasks.pretrained import load_saved_network, load_tokenizer, max_tokens_of
 from p2pcodistill.tasks.saved import Predicted, class_columns, label_columns, with_gaps
 from p2pcodistill.tasks.text_classification.data import targets_of
-from p2pcodistill.tasks.text_classification.network import HEAD_FILE, PooledClassifier, TextClassifier
+from p2pcodistill.tasks.text_classification.network import (
+    ENCODER_FOLDER,
+    HEAD_FILE,
+    PooledClassifier,
+    TextClassifier,
+)
 from p2pcodistill.tasks.text_classification.task import classify
 from p2pcodistill.tasks.tokenized import TokenizedTexts
 
@@ -41,9 +47,6 @@ class SavedTextClassifier:
     def __init__(self, config: TextClassificationConfig, folder: Path, device: torch.device) -> None:
         """Raises ConfigError, or MachineError if the pretrained model of adapters cannot be fetched."""
         self._config, self._device, self.classes = config, device, config.classes
-        self._tokenizer = load_tokenizer(str(folder), "main")
-        limit = max_tokens_of(str(folder), "main", self._tokenizer)
-        self._max_tokens = min(config.max_tokens or USUAL_MAX_TOKENS, limit)
         # Earlier releases wrote no pooling, and had no other.
         pooling = "model" if config.pooling == "auto" else config.pooling
         if (pooling == "model") == (folder / HEAD_FILE).exists():
@@ -51,8 +54,15 @@ class SavedTextClassifier:
                 f"{folder} does not fit task.pooling = {pooling!r}, by its {HEAD_FILE}: copy the whole folder again, "
                 "and do not set that key"
             )
+        inner = folder if pooling == "model" else folder / ENCODER_FOLDER
+        refuse_links(folder, [ENCODER_FOLDER])
+        if not inner.is_dir():
+            raise ConfigError(f"{inner} is missing: copy the whole folder again, with its subfolders")
+        self._tokenizer = load_tokenizer(str(inner), "main")
+        limit = max_tokens_of(str(inner), "main", self._tokenizer)
+        self._max_tokens = min(config.max_tokens or USUAL_MAX_TOKENS, limit)
         kind = "AutoModelForSequenceClassification" if pooling == "model" else "AutoModel"
-        network = load_saved_network(folder, kind, config.pretrained, config.revision)
+        network = load_saved_network(inner, kind, config.pretrained, config.revision)
         model = (
             TextClassifier(network)
             if pooling == "model"

@@ -23,7 +23,7 @@ from p2pcodistill.group.device import to_device
 from p2pcodistill.metrics.calibration import calibration_error
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
-from p2pcodistill.tasks.model_card import pooled_model_card
+from p2pcodistill.tasks.model_card import model_card, own_loader_card, pooling_note
 from p2pcodistill.tasks.model_folder import describe_model
 from p2pcodistill.tasks.pretrained import (
     add_adapters,
@@ -36,7 +36,9 @@ from p2pcodistill.tasks.pretrained import (
     tokenizer_digest,
 )
 from p2pcodistill.tasks.text_classification.data import ClassificationData
+from p2pcodistill.tasks.text_classification.export import fits_transformers, write_classifier, write_refusal
 from p2pcodistill.tasks.text_classification.network import (
+    ENCODER_FOLDER,
     HEAD_FILE,
     POOLING_IN_WORDS,
     PooledClassifier,
@@ -219,26 +221,36 @@ class TextClassificationTask:
 
     def save_folder(self, model: nn.Module, folder: Path) -> None:
         """See `tasks.offers.Offers`."""
-        save_network(model.network, self._tokenizer, folder, _MARKS)
         if isinstance(model, PooledClassifier):
-            model.save_head(folder)
-            commit = model.network.base_commit
-            base = self._config.pretrained if commit else None
-            card = pooled_model_card(
-                base,
-                commit,
-                folder,
-                column=self._config.text_column,
-                pooling=POOLING_IN_WORDS[self.pooling],
-                head_file=HEAD_FILE,
-                has_adapters=model.has_adapters,
-            )
-            (folder / "README.md").write_text(card, encoding="utf-8")
+            self._save_pooled(model, folder)
+        else:
+            save_network(model.network, self._tokenizer, folder, _MARKS)
         settled = {
             "pooling": self.pooling,
             "max_tokens": self._config.max_tokens or max(8, self._data.max_tokens),
         }
         describe_model(folder, self._config.model_copy(update=settled))
+
+    def _save_pooled(self, model: PooledClassifier, folder: Path) -> None:
+        """The encoder and the head as they were trained, and beside them what the loaders of transformers look for."""
+        save_network(model.network, self._tokenizer, folder / ENCODER_FOLDER, _MARKS)
+        (folder / ENCODER_FOLDER / "README.md").unlink()
+        model.save_head(folder)
+        commit, has_adapters = model.network.base_commit, model.has_adapters
+        base = self._config.pretrained if commit else None
+        if fits_transformers(model):
+            write_classifier(model, folder)
+            self._tokenizer.save_pretrained(folder)
+            card = model_card("text-classification", base, commit, folder, has_adapters=has_adapters)
+        else:
+            write_refusal(model, folder)
+            card = own_loader_card(
+                base, commit, folder, column=self._config.text_column, has_adapters=has_adapters
+            )
+        card += pooling_note(
+            POOLING_IN_WORDS[self.pooling], ENCODER_FOLDER, HEAD_FILE, has_adapters=has_adapters
+        )
+        (folder / "README.md").write_text(card, encoding="utf-8")
 
     def _classify(self, model: nn.Module, indices_N: Tensor) -> Tensor:
         return classify(model, self._data.held_out, indices_N, self._device)

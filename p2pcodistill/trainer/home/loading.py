@@ -26,11 +26,11 @@ def load_weights(learner: Learner, path: Path) -> None:
         elif learner.offers.load_folder is not None:
             learner.offers.load_folder(model, path)
         elif isinstance(model, NetworkModel) and model.has_adapters:
-            _load_adapters(model.network, load_file(path / _ADAPTERS))
+            _load_adapters(model.network, load_file(path / model.network_folder / _ADAPTERS))
             model.load_head(path)
         elif isinstance(model, NetworkModel):
             network = model.network
-            saved, missing = load_network(str(path), "main", type(network).__name__)
+            saved, missing = load_network(str(path / model.network_folder), "main", type(network).__name__)
             if missing:
                 raise KeyError(missing[0])
             _load(network, saved.state_dict(), [name for name, _ in network.named_parameters()])

@@ -1,5 +1,6 @@
 """How texts are pooled and cut: as the encoder and the data suggest, and in a stored run as before."""
 
+import functools
 import json
 
 import pandas as pd
@@ -21,6 +22,7 @@ from p2pcodistill.trainer.learner import Learner
 from p2pcodistill.trainer.loop import Training
 
 ROWS = [{"text": f"{'ab'[row % 2] * (2 + row % 7)} {row}", "label": "xy"[row % 2]} for row in range(64)]
+TEXTS = [row["text"] for row in ROWS[:7]]
 
 
 def spec_for(folder, encoder, **keys):
@@ -30,43 +32,86 @@ def spec_for(folder, encoder, **keys):
     return spec.model_copy(update={"training": spec.training.model_copy(update={"num_steps": 3})})
 
 
-@pytest.mark.parametrize("adapter_rank", [0, 2])
-def test_the_saved_folder_pools_as_declared_and_loads_as_its_card_says(tmp_path, adapter_rank):
-    spec = spec_for(tmp_path, save_sentence_encoder(tmp_path / "base"), adapter_rank=adapter_rank)
-    training, folder = Training(spec, CPU, None), tmp_path / "run" / "model"
+def trained(tmp_path, encoder, **keys):
+    """The training, its model's folder, and the logits of its model for `TEXTS`."""
+    spec = spec_for(tmp_path, encoder, **keys)
+    fast = spec.training.model_copy(update={"learning_rate": 0.02, "warmup_steps": 0})
+    training = Training(spec.model_copy(update={"training": fast}), CPU, None)
     training.run()
-    assert all(own.grad is not None for own in training.model.parameters() if own.requires_grad)
-    texts = [row["text"] for row in ROWS[:7]]
-    predicted_NK = tiny_models.run_card(folder)["model"].predict_proba(pd.DataFrame({"text": texts}))
-
-    encoder = (
-        (AutoPeftModelForFeatureExtraction if adapter_rank else transformers.AutoModel)
-        .from_pretrained(folder)
-        .eval()
-    )
-    tokenizer, head = (
-        transformers.AutoTokenizer.from_pretrained(folder),
-        load_file(folder / "head.safetensors"),
-    )
+    tokens = transformers.AutoTokenizer.from_pretrained(encoder)(TEXTS, padding=True, return_tensors="pt")
     with torch.no_grad():
-        means_ND = torch.cat([encoder(**tokenizer(text, return_tensors="pt"))[0].mean(1) for text in texts])
-        tokens = tokenizer(texts, padding=True, return_tensors="pt")
-        trained_NK = training.model.eval()(tokens["input_ids"], tokens["attention_mask"]).softmax(1)
-    expected_NK = functional.linear(
-        functional.normalize(means_ND - means_ND.mean(1, keepdim=True)), **head
-    ).softmax(1)
-    torch.testing.assert_close(torch.from_numpy(predicted_NK).float(), expected_NK, atol=1e-4, rtol=0)
-    torch.testing.assert_close(trained_NK, expected_NK, atol=1e-4, rtol=0)
+        logits_NK = training.model.eval()(tokens["input_ids"], tokens["attention_mask"])
+    return training, tmp_path / "run" / "model", logits_NK
 
-    again = Learner(spec, CPU)
+
+@pytest.mark.parametrize("adapter_rank", [0, 2])
+def test_the_saved_folder_holds_the_encoder_and_the_head_as_they_were_trained(tmp_path, adapter_rank):
+    base = save_sentence_encoder(tmp_path / "base")
+    training, folder, logits_NK = trained(tmp_path, base, adapter_rank=adapter_rank)
+    assert all(own.grad is not None for own in training.model.parameters() if own.requires_grad)
+    predicted_NK = p2pcodistill.load_model(folder).predict_proba(pd.DataFrame({"text": TEXTS}))
+    torch.testing.assert_close(torch.tensor(predicted_NK).float(), logits_NK.softmax(1), atol=1e-4, rtol=0)
+
+    auto = AutoPeftModelForFeatureExtraction if adapter_rank else transformers.AutoModel
+    encoder = auto.from_pretrained(folder / "encoder").eval()
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder / "encoder")
+    with torch.no_grad():
+        means_ND = torch.cat([encoder(**tokenizer(text, return_tensors="pt"))[0].mean(1) for text in TEXTS])
+    features_ND = functional.normalize(means_ND - means_ND.mean(1, keepdim=True))
+    expected_NK = functional.linear(features_ND, **load_file(folder / "head.safetensors"))
+    torch.testing.assert_close(logits_NK, expected_NK, atol=1e-4, rtol=0)
+
+    again = Learner(training.learner.spec, CPU)
     load_weights(again, folder)
     assert again.evaluate(again.model) == training.evaluate(training.model)
-    if adapter_rank:  # which would predict something else
-        with pytest.raises(ValueError, match="FeatureExtraction"):
-            AutoPeftModelForSequenceClassification.from_pretrained(folder)
     (folder / "head.safetensors").write_bytes(b"half")
     with pytest.raises(ConfigError, match=r"head\.safetensors"):
         p2pcodistill.load_model(folder)
+    (folder / "encoder").rename(tmp_path / "elsewhere")
+    with pytest.raises(ConfigError, match="encoder is missing"):
+        p2pcodistill.load_model(folder)
+    (folder / "encoder").symlink_to(tmp_path / "elsewhere")
+    with pytest.raises(ConfigError, match="encoder is a link"):
+        p2pcodistill.load_model(folder)
+
+
+@pytest.mark.parametrize("adapter_rank", [0, 2])
+@pytest.mark.parametrize("mode", ["mean", "cls"])
+def test_a_pooled_bert_loads_with_the_calls_of_earlier_releases(tmp_path, mode, adapter_rank):
+    base = save_sentence_encoder(tmp_path / "base", pooling_mode=mode)
+    _, folder, logits_NK = trained(tmp_path, base, adapter_rank=adapter_rank, classes=["x", "y", "z"])
+    tokens = transformers.AutoTokenizer.from_pretrained(folder)(TEXTS, padding=True, return_tensors="pt")
+    auto = (
+        AutoPeftModelForSequenceClassification
+        if adapter_rank
+        else transformers.AutoModelForSequenceClassification
+    )
+    model = auto.from_pretrained(folder, id2label=dict(enumerate("xyz"))).eval()
+    with torch.no_grad():
+        torch.testing.assert_close(model(**tokens).logits, logits_NK, atol=2e-3, rtol=0)
+    answers = tiny_models.run_card(folder)["classify"](TEXTS)
+    assert [answer["label"] for answer in answers] == ["xyz"[index] for index in logits_NK.argmax(1)]
+    assert [answer["score"] for answer in answers] == pytest.approx(logits_NK.softmax(1).amax(1), abs=1e-3)
+
+
+@pytest.mark.parametrize(("kind", "mode", "adapter_rank"), [("bert", "max", 0), ("mpnet", "mean", 2)])
+def test_transformers_refuses_other_pooled_models_and_names_our_loader(tmp_path, kind, mode, adapter_rank):
+    base = save_sentence_encoder(tmp_path / "base", pooling_mode=mode)
+    sizes = {"hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 32}
+    config = transformers.AutoConfig.for_model(kind, vocab_size=80, **sizes)
+    transformers.AutoModel.from_config(config).save_pretrained(base)
+    _, folder, logits_NK = trained(tmp_path, base, adapter_rank=adapter_rank)
+    for load in (
+        transformers.AutoConfig.from_pretrained,
+        transformers.AutoModelForSequenceClassification.from_pretrained,
+        functools.partial(transformers.pipeline, "text-classification"),
+    ):
+        with pytest.raises(ValueError, match=r"p2pcodistill\.load_model"):
+            load(str(folder))
+    with pytest.raises(ValueError, match="adapter_config"):
+        AutoPeftModelForSequenceClassification.from_pretrained(folder)
+    predicted_NK = tiny_models.run_card(folder)["model"].predict_proba(pd.DataFrame({"text": TEXTS}))
+    torch.testing.assert_close(torch.tensor(predicted_NK).float(), logits_NK.softmax(1), atol=1e-4, rtol=0)
 
 
 @pytest.mark.parametrize(
