@@ -38,11 +38,12 @@ from p2pcodistill.strategies.base import Strategy
 from p2pcodistill.strategies.global_model.strategy import LocalTraining
 from p2pcodistill.strategies.global_model.training.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.strategies.shared_examples import Shared, predictions_of
-from p2pcodistill.sums.summing import SumSetup
+from p2pcodistill.sums.summing import SumSetup, counted_rows
 from p2pcodistill.teachers.bank import Forward
 from p2pcodistill.teachers.criterion import Criterion
 from p2pcodistill.teachers.outputs import OutputKind, Outputs
 from p2pcodistill.teachers.part import ModelPart, Published
+from p2pcodistill.telemetry.training_events import RowsCounted
 
 _FRAME_SLACK_BYTES = 16 << 20
 
@@ -208,6 +209,8 @@ def join(
         own_model_share=spec.global_model.own_model_share if spec.global_model else 0.0,
     )
     preemption.listen()
+    if (num_rows := counted_rows(weight)) is not None:
+        codistiller.report(RowsCounted(num_rows))
     return codistiller if private is None else private.begin(codistiller)
 
 

@@ -14,6 +14,7 @@ from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.federation import overview_lines, read_overview
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.notes import step_in_words
+from p2pcodistill.report.outgoing import OUTGOING_FILE, Outgoing
 from p2pcodistill.report.recorded import (
     HeldOut,
     RecordedRun,
@@ -30,6 +31,10 @@ from p2pcodistill.runfolder import CONFIG_FILE, EVENTS_FILE, PREDICTIONS_FILE
 from p2pcodistill.telemetry.state.ending import tell_endings
 
 
+class NoResultError(RunFolderError):
+    """A site's run has nothing yet that a report could show."""
+
+
 def is_site_run(folder: Path) -> bool:
     """Whether a node has run in `folder`."""
     return (folder / CONFIG_FILE).exists()
@@ -38,7 +43,7 @@ def is_site_run(folder: Path) -> bool:
 def read_site_run(folder: Path, name: str) -> RecordedRun:
     """What a node and its group have left in `folder`, as a run with one arm that is named after the site.
 
-    Raises RunFolderError if another version has written the folder, or if there is nothing to report yet.
+    Raises RunFolderError if another version has written the folder, and NoResultError.
     """
     path = folder / CONFIG_FILE
     text = path.read_text(encoding="utf-8")
@@ -50,15 +55,15 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
         ) from None
     history = SiteHistory.read(folder / EVENTS_FILE)
     if described.group.script and not history.state.step and not history.evaluations:
-        raise RunFolderError(
+        raise NoResultError(
             f"the training script has told of no step in {folder} yet: have it call codistiller.log(loss=...)"
         )
     if history.state.is_exact and not history.evaluations and not history.state.has_finished:
-        raise RunFolderError(
+        raise NoResultError(
             f"the regression in {folder} has no result yet: `p2pcodistill status` says what it waits for"
         )
     if not history.evaluations and not described.group.script and not history.state.is_exact:
-        raise RunFolderError(
+        raise NoResultError(
             f"nothing in {folder} has been evaluated yet: wait for step "
             f"{described.training.evaluation_interval_steps}, the first evaluation (training.evaluation_interval_steps)"
         )
@@ -101,6 +106,14 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
     )
 
 
+def report_outgoing(outgoing: Outgoing, out: Path, stream: TextIO) -> None:
+    """Write the record of what has left a site into `out`, and print its summary."""
+    if outgoing.items:
+        out.mkdir(parents=True, exist_ok=True)
+        outgoing.write(out / OUTGOING_FILE)
+        print(*outgoing.lines(out / OUTGOING_FILE), sep="\n", end="\n\n", file=stream)
+
+
 def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     """Write the summary and report of a site's run into `out`, and print its table."""
     from p2pcodistill.report.html.document import write_report  # late: drawing takes a second to import
@@ -109,6 +122,7 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     (history,) = run.results[0].sites.values()
     overview = read_overview(run.folder, history.state)
     regression = RegressionResults.read(run.folder, history.state) if history.state.is_exact else None
+    outgoing = Outgoing.read(run.folder / EVENTS_FILE)
     write_summary(summary | {"federation": overview.as_json()}, out)
     write_report(
         out / REPORT_FILE,
@@ -120,6 +134,7 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
         versions={},
         overview=overview,
         regression=regression,
+        outgoing=outgoing,
     )
     endings = [
         told for site, history in run.results[0].sites.items() for told in tell_endings(site, history.state)
@@ -131,6 +146,7 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
         print(line, file=stream)
     if len(overview.members) > 1 or overview.outcome:
         print(*overview_lines(overview), sep="\n", end="\n\n", file=stream)
+    report_outgoing(outgoing, out, stream)
     tell(
         [table(summary)] if regression is None else [],
         [*run.unfinished, *endings, *convergence_of_arms(run.results, is_simulated=False), *warnings],

@@ -8,9 +8,17 @@ from pathlib import Path
 from typing import TextIO
 
 from p2pcodistill.errors import ConfigError, RunFolderError
+from p2pcodistill.report.outgoing import Outgoing
 from p2pcodistill.report.recorded import RecordedRun
 from p2pcodistill.report.results import tell
-from p2pcodistill.report.site_run import is_site_run, read_site_run, report_site
+from p2pcodistill.report.site_run import (
+    NoResultError,
+    is_site_run,
+    read_site_run,
+    report_outgoing,
+    report_site,
+)
+from p2pcodistill.runfolder import EVENTS_FILE
 from p2pcodistill.simulation.files import SCENARIO_FILE, create_run_folder
 from p2pcodistill.simulation.outcome import report
 from p2pcodistill.simulation.recorded import load_recorded_scenario, read_scenario_run
@@ -93,7 +101,11 @@ def _report_one(
             raise ConfigError(
                 f"{folder} is the run of a single site, which has no baseline: leave out --baseline"
             )
-        run = read_site_run(folder, name or folder.resolve().name)
+        try:
+            run = read_site_run(folder, name or folder.resolve().name)
+        except NoResultError:  # what has left the site is on record all the same
+            report_outgoing(Outgoing.read(folder / EVENTS_FILE), out, stream)
+            raise
         out.mkdir(parents=True, exist_ok=True)
         report_site(run, out, stream)
         return

@@ -27,7 +27,7 @@ class SumAsked:
 
     `form` is the tensor's type and shape in words. `among` has the names of those who may add, with spaces between them;
     empty: all. A sum that `is_lasting` stays the same in later stages. A site that `is_private` says so. See
-    `PATIENCES` for `patience`.
+    `PATIENCES` for `patience`. `num_rows` is for the site's record of what has left it.
     """
 
     name: str
@@ -39,6 +39,7 @@ class SumAsked:
     data: bytes
     num_more_bytes: int = 0
     patience: str = UNTIL_ENOUGH
+    num_rows: int | None = None
 
     @property
     def awaits_contributors(self) -> bool:

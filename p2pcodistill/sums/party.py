@@ -43,7 +43,7 @@ from p2pcodistill.sums.spreading import STALL_S, Bodies
 from p2pcodistill.sums.tally import Tally
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import Refused
-from p2pcodistill.telemetry.sum_events import SumAwaited, SumTaken
+from p2pcodistill.telemetry.sum_events import PartPublished, SumAwaited, SumTaken
 
 _MAX_CLOSED = 256
 _MAX_HELD_BYTES = 3 * MAX_PART_BYTES
@@ -342,8 +342,9 @@ class Party:
     def _take_part(self, sum_id: SumId, tally: Tally, asked: SumAsked, now_s: float) -> None:
         last_part = tally.parts.get(self._name)
         outcome = self._own.advance(sum_id, tally, asked, now_s)
-        if tally.parts.get(self._name) != last_part:
+        if (part := tally.parts.get(self._name)) is not None and part != last_part:
             tally.asked_s = now_s
+            self._record(sum_id, tally, asked, part)
         match outcome:
             case Total() as total:
                 self._finish(sum_id, tally, total)
@@ -354,6 +355,20 @@ class Party:
                 self._wait(sum_id, tally, asked, wait, now_s)
         if last_part not in (None, tally.parts.get(self._name)):
             self._prune()
+
+    def _record(self, sum_id: SumId, tally: Tally, asked: SumAsked, part: Part) -> None:
+        """Put the site's `part` on record. Actions keep their order, so this is written before a peer hears of the part."""
+        has_these_rows = tally.own is not None and tally.own.numbers == asked.data
+        self._actions.append(
+            PartPublished(
+                sum_id.name,
+                sum_id.number,
+                asked.num_rows if has_these_rows else None,
+                part.body.num_bytes,
+                list(part.proposal.members),
+                sorted(self._members - {self._name}),
+            )
+        )
 
     def _wait(self, sum_id: SumId, tally: Tally, asked: SumAsked, wait: SumAwaited, now_s: float) -> None:
         """Tell the user of a wait, or end it for the ranks if their patience is at its end."""

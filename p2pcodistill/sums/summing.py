@@ -228,7 +228,7 @@ class Sums:
             data = fixed_point.encode(asked.name, part) if adds else b""
         except ConfigError as error:
             return SumAnswered(asked.name, asked.number, error=str(error))
-        setup.link.ask(replace(asked, data=data))
+        setup.link.ask(replace(asked, data=data, num_rows=counted_rows(num_rows)))
         return None
 
     def _receive(
@@ -300,6 +300,11 @@ class Sums:
     def load_state_dict(self, counts: Mapping[str, int]) -> None:
         """Count on from there."""
         self._counts.update(counts)
+
+
+def counted_rows(num_rows: float | None) -> int | None:
+    """The rows that a script has told, as a number that events and messages can hold; None if they are no count."""
+    return round(float(num_rows)) if num_rows is not None and 0 <= num_rows < 1 << 62 else None
 
 
 def _is_number(number: object) -> bool:

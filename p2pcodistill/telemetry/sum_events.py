@@ -26,6 +26,20 @@ class SumAwaited(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class PartPublished(Event):
+    """The site's masked part of the `number`th sum `title` is about to leave. It comes from `num_rows` rows or people; None:
+    the ranks have not told. Its masks cancel with those of the `members`, and the `recipients` may get the total."""
+
+    name: ClassVar[str] = "part-published"
+    title: str
+    number: int
+    num_rows: int | None
+    num_bytes: int
+    members: list[str]
+    recipients: list[str]
+
+
+@dataclass(frozen=True, slots=True)
 class SumTaken(Event):
     """The site has the total of the `number`th sum `title`, with the parts of `members`, each of `num_bytes`. The `absent`
     members did not come in time."""

@@ -25,6 +25,14 @@ class TaskDescribed(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class RowsCounted(Event):
+    """The site's frames come from `num_rows` training rows, which is the `weight` given to `join`."""
+
+    name: ClassVar[str] = "rows-counted"
+    num_rows: int
+
+
+@dataclass(frozen=True, slots=True)
 class TrainingStarted(Event):
     """Rank 0 is about to take its first step. `num_parameters` counts elements. `start_step` is above 0 after a resume, or
     if training starts from a teacher's checkpoint. `num_steps` is 0 for a user's own script, which does not tell."""

@@ -86,7 +86,7 @@ def test_a_site_that_trains(tmp_path):
     assert "tokyo: step 50, 1:00 old, 25 steps behind its newest" in text
     assert "lima: nothing has arrived yet" in text
     assert "tokyo: connected, 12.0 Mbit/s up, 8.0 Mbit/s down, 25 ms round trip" in text
-    assert "nobody answers at" in text
+    assert "nobody answers at" in text and "refused" not in text, "lima is only late"
     assert "\x1b" not in text
     assert (told["state"], told["is_running"], told["step"], told["loss"]) == ("training", True, 80, 1.5)
     tokyo = told["teachers"]["tokyo"]

@@ -374,7 +374,8 @@ def test_a_peer_that_did_not_answer_is_not_noted_once_it_has_connected() -> None
     arms = simple_arms()
     refusals = arms[0].sites["berlin"].state.refusals
     refusals.note("tokyo", "unanswered", "unanswered: is tokyo running?")
-    assert "is tokyo running?" in summarise("pair", arms, 100)["notes"][0]
+    [note] = summarise("pair", arms, 100)["notes"]
+    assert "is tokyo running?" in note and "refused" not in note
     refusals.note_connected("tokyo", is_last=True)
     assert summarise("pair", arms, 100)["notes"] == []
     refusals.note("tokyo", "malformed", "malformed: tokyo sent x")

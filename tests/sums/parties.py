@@ -10,6 +10,7 @@ from p2pcodistill.sums import numbers
 from p2pcodistill.sums.asking import SumAnswered, SumAsked
 from p2pcodistill.sums.party import Blame, Party, Send, Serve
 from p2pcodistill.sums.rules import Rules
+from p2pcodistill.telemetry.sum_events import PartPublished
 
 WAIT_S = 60.0
 
@@ -25,6 +26,7 @@ class Parties:
         self.shelves = {name: shelf(name) for name in names}
         self.up, self.wires, self.cut = {}, {}, set()
         self.answers, self.events, self.blamed = defaultdict(dict), defaultdict(list), []
+        self.published = defaultdict(list)
         self.sent = []
         """Every message and piece, as (sender, receiver, content)."""
         self.now_s, self.random = 0.0, random.Random(seed)
@@ -88,6 +90,8 @@ class Parties:
                 self.answers[name][action.name, action.number] = action
             elif isinstance(action, Blame):
                 self.blamed.append(action)
+            elif isinstance(action, PartPublished):
+                self.published[name].append(action)
             else:
                 self.events[name].append(action)
 

@@ -29,7 +29,7 @@ from p2pcodistill.group.link_messages import (
 )
 from p2pcodistill.telemetry.records import is_training_record
 
-JOB_LINK_VERSION = 3
+JOB_LINK_VERSION = 4
 """A node turns away a job of another version. Raise it for anything that the other end of an earlier release could not read:
 a message or field here or in `link_messages`, an event of training, a key of `ExchangeSpec`."""
 PART_BYTES = 1 << 20

@@ -28,6 +28,7 @@ from p2pcodistill.report.html.steps_behind_figures import steps_behind_picture
 from p2pcodistill.report.html.traffic import traffic
 from p2pcodistill.report.link_words import link_rows
 from p2pcodistill.report.main_metric import loss_in_words
+from p2pcodistill.report.outgoing import Outgoing
 from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.table import has_pooled_read_less, headline
@@ -49,12 +50,14 @@ def write_report(
     comparison: Mapping[str, Any] | None = None,
     overview: Overview | None = None,
     regression: RegressionResults | None = None,
+    outgoing: Outgoing | None = None,
 ) -> None:
     """Write the report of `arms`, with their `summary` (from `summarise`), to `path`.
 
     `configuration_text` is shown verbatim under `configuration_name`; `versions` maps software to its version. `edges` and
     `topology` are those of the first codistilled arm under the first seed. `comparison` comes from `comparison_section`.
     The report of a site's own run begins with its `overview` of all members, and before that with any `regression`.
+    The record of what has left the site, `outgoing`, follows.
     """
     codistilled = next((arm for arm in arms if arm.kind == "codistilled"), None)
     has_timeline = codistilled is not None and _timeline_adds_something(codistilled)
@@ -68,6 +71,7 @@ def write_report(
         headline=_headline(summary, overview, regression),
         lacking=overview and overview.lacking,
         regression=regression,
+        outgoing=outgoing,
         tiles=_tiles(summary) if overview is None else [],
         transport_tiles=_transport_tiles(summary) if overview is None else [],
         quality=quality_table(summary) if summary["is_compared"] else None,

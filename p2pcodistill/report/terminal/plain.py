@@ -48,6 +48,7 @@ from p2pcodistill.telemetry.node_events import (
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.telemetry.state.global_model import GLOBAL_MODEL_EVENTS, event_in_words
+from p2pcodistill.telemetry.state.refusals import are_absences
 from p2pcodistill.telemetry.state.site import SiteState, printable
 from p2pcodistill.telemetry.sum_events import (
     LengthChosen,
@@ -184,6 +185,9 @@ class PlainView:
         if count == shown.num_told_refusals:
             return False
         shown.num_told_refusals = count
+        if are_absences(refusals.by_reason):
+            self._print(f"{group} {site}: has not reached a peer; {refusals.last}")
+            return True
         told = refusals_in_words(refusals.by_reason)
         self._print(f"{group} {site}: {told} refused so far; the last: {refusals.last}")
         return True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import textwrap
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
@@ -27,6 +28,7 @@ from p2pcodistill.report.terminal.progress import (
 )
 from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.telemetry.state.global_model import state_in_words
+from p2pcodistill.telemetry.state.refusals import are_absences
 from p2pcodistill.telemetry.state.scores import LOSS, ScoreState
 from p2pcodistill.telemetry.state.site import ENDED, SiteState, State, printable
 
@@ -484,9 +486,17 @@ def _link_lines(groups: Groups) -> list[Text]:
     return [Text(printable(f"~ {line}"), style=style) for line, style in styled[:MAX_LINK_LINES]]
 
 
+def _refused_in_words(counts: Counter[str]) -> str:
+    return (
+        "has not reached a peer;"
+        if are_absences(counts)
+        else f"refused {refusals_in_words(counts)}, the last:"
+    )
+
+
 def _refusal_lines(groups: Groups) -> list[Text]:
     lines = [
-        f"! {site} ({group}) refused {refusals_in_words(progress.refusals.open_by_reason)}, the last: {last}"
+        f"! {site} ({group}) {_refused_in_words(progress.refusals.open_by_reason)} {last}"
         for group, sites in groups.items()
         for site, progress in sites.items()
         if (last := progress.refusals.last_open) is not None

@@ -33,6 +33,7 @@ from p2pcodistill.report.terminal.progress import (
 from p2pcodistill.runfolder import EVENTS_FILE, is_locked
 from p2pcodistill.telemetry.state.ending import ending_of
 from p2pcodistill.telemetry.state.global_model import state_in_words
+from p2pcodistill.telemetry.state.refusals import are_absences
 from p2pcodistill.telemetry.state.saving import read_state
 from p2pcodistill.telemetry.state.site import ENDED, SiteState, printable
 from p2pcodistill.telemetry.state.teachers import TeacherState
@@ -221,7 +222,9 @@ class SiteStatus:
         for reading in state.reading_relays.values():
             yield "warning", printable(reading.in_words(state.site))
         refused = state.refusals
-        if refused.last is not None:
+        if are_absences(refused.by_reason):
+            yield from (("waiting", absence.sentence) for absence in refused.open)
+        else:
             yield "refused", f"{refusals_in_words(refused.by_reason)}, the last: {refused.last}"
         if state.sum_wait_in_words is not None:
             yield "sum", state.sum_wait_in_words

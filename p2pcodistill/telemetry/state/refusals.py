@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from p2pcodistill.errors import (
@@ -29,6 +30,11 @@ _OVER_ONCE_CONNECTED = frozenset(
 )
 """These keep a peer from connecting until somebody corrects a file or stops a process; once it has connected, somebody
 has."""
+
+
+def are_absences(reasons: Iterable[str]) -> bool:
+    """Whether these `reasons` only say that peers were out of reach, as when they start late."""
+    return {*reasons} <= {UnansweredError.reason, UnresolvedError.reason}
 
 
 @dataclass(slots=True)
@@ -84,11 +90,6 @@ class Refusals:
     def last_from(self, peer: str | None) -> OpenRefusal | None:
         """The latest refusal of something from `peer` that still matters."""
         return next((refusal for refusal in reversed(self.open) if refusal.peer == peer), None)
-
-    @property
-    def were_late_peers(self) -> bool:
-        """Whether there is nothing but peers that did not answer at first, and have connected since."""
-        return self.by_reason.keys() == {UnansweredError.reason} and not self.open
 
     @property
     def open_by_reason(self) -> Counter[str]:

@@ -6,7 +6,7 @@ from typing import get_args
 from p2pcodistill.group.job.messages import JOB_LINK_VERSION, JobMessage
 from p2pcodistill.group.link_messages import NodeMessage, RankMessage
 
-OF_VERSION_3 = [
+OF_VERSION_4 = [
     "Attach version token host pid num_ranks",
     "TurnedAway why",
     "Attached spec",
@@ -23,7 +23,7 @@ OF_VERSION_3 = [
     "EventHappened record",
     "Stepping",
     "Left",
-    "SumAsked name number form among is_lasting is_private data num_more_bytes patience",
+    "SumAsked name number form among is_lasting is_private data num_more_bytes patience num_rows",
     "Welcome offers known revoked",
     "FrameOffered offer",
     "VersionKnown origin incarnation step age_s",
@@ -44,4 +44,4 @@ def test_other_messages_need_another_version():
         " ".join([kind.__name__, *(field.name for field in dataclasses.fields(kind))])
         for kind in (*get_args(JobMessage), *get_args(RankMessage), *get_args(NodeMessage))
     ]
-    assert (JOB_LINK_VERSION, messages) == (3, OF_VERSION_3)
+    assert (JOB_LINK_VERSION, messages) == (4, OF_VERSION_4)

@@ -1,0 +1,169 @@
+"""The record of each part of a sum and each frame that has left a site, for its data protection officer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from enum import StrEnum
+from pathlib import Path
+
+from p2pcodistill.data.writing import write_table
+from p2pcodistill.telemetry.log import EventTail
+from p2pcodistill.telemetry.node_events import FramePublished, MemberTrustChanged, NodeStarted
+from p2pcodistill.telemetry.records import Record, from_record
+from p2pcodistill.telemetry.state.site import printable
+from p2pcodistill.telemetry.sum_events import PartPublished, SumTaken
+from p2pcodistill.telemetry.training_events import GlobalModelJoined, RowsCounted
+
+OUTGOING_FILE = "outgoing.csv"
+MAX_SHOWN = 200
+"""A page lists this many of the newest items; the file has all."""
+_EVENTS = frozenset(
+    event.name
+    for event in (
+        NodeStarted,
+        MemberTrustChanged,
+        GlobalModelJoined,
+        RowsCounted,
+        FramePublished,
+        PartPublished,
+        SumTaken,
+    )
+)
+
+
+class Kind(StrEnum):
+    """What an item is, in the words of the record."""
+
+    PART = "masked part of a sum"
+    CONTRIBUTION = "contribution to the global model"
+    FRAME = "frame of weights or predictions"
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """One thing that the site has published for the `recipients`. `num_rows` is None if the site's code has not told them.
+    A part is masked together with those of the members `summed_with`."""
+
+    time_unix_s: float
+    kind: Kind
+    title: str
+    num_rows: int | None
+    num_bytes: int
+    recipients: tuple[str, ...]
+    summed_with: tuple[str, ...] = ()
+
+    @property
+    def cells(self) -> dict[str, str | int | None]:
+        """By the headings of the record's columns."""
+        return {
+            "time": _time_in_words(self.time_unix_s),
+            "kind": self.kind.value,
+            "name": printable(self.title),
+            "rows": self.num_rows,
+            "bytes": self.num_bytes,
+            "for": _listed(self.recipients),
+            "summed with": _listed(self.summed_with),
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class Outgoing:
+    """The `items` that have left a site, the oldest first."""
+
+    items: list[Item]
+
+    @classmethod
+    def read(cls, path: Path) -> Outgoing:
+        """From the log of events at `path`."""
+        return cls([*items_of(EventTail(path).read())])
+
+    @property
+    def newest(self) -> list[Item]:
+        """The items that a page lists."""
+        return self.items[-MAX_SHOWN:]
+
+    def sentences(self) -> list[str]:
+        """A sentence for all items of one kind that were for the same members."""
+        groups: dict[tuple[Kind, tuple[str, ...]], list[Item]] = {}
+        for item in self.items:
+            groups.setdefault((item.kind, item.recipients), []).append(item)
+        return [_group_in_words(items) for items in groups.values()]
+
+    def lines(self, path: Path) -> list[str]:
+        """For a terminal, if the record is written to `path`."""
+        return [f"What has left this site ({path} lists each):", *(f"  {each}" for each in self.sentences())]
+
+    def write(self, path: Path) -> None:
+        """Write all items as a table. There has to be one."""
+        rows = [item.cells for item in self.items]
+        write_table(path, [{heading: [row[heading] for row in rows] for heading in rows[0]}])
+
+
+def items_of(records: Iterable[Record]) -> Iterator[Item]:
+    """What has left the site with these `records`. Logs of 0.2.0 tell of a sum only when its total is taken."""
+    site, students, distrusted = "", set[str](), set[str]()
+    frame_kind, num_rows = Kind.FRAME, None
+    published: set[tuple[str, int]] = set()
+    for record in records:
+        if record.get("event") not in _EVENTS:
+            continue
+        try:
+            event = from_record(record)
+        except ValueError:
+            continue
+        time_s = float(record.get("time_unix_s") or 0.0)
+        match event:
+            case NodeStarted():
+                site, distrusted, num_rows = event.site, set(), None
+                students = set(event.students if event.students or event.teachers else event.neighbours)
+                frame_kind = Kind.CONTRIBUTION if event.has_global_model else Kind.FRAME
+            case MemberTrustChanged(is_trusted=True):
+                distrusted.discard(event.member)
+            case MemberTrustChanged():
+                distrusted.add(event.member)
+            case GlobalModelJoined():
+                students.update(event.members)
+                frame_kind = Kind.CONTRIBUTION
+            case RowsCounted():
+                num_rows = event.num_rows
+            case FramePublished() if students - distrusted:
+                title = f"{event.kind} of step {event.step}"
+                recipients = _others(students - distrusted, site)
+                yield Item(time_s, frame_kind, title, num_rows, event.num_bytes, recipients)
+            case PartPublished():
+                published.add((event.title, event.number))
+                recipients, partners = _others(event.recipients, site), _others(event.members, site)
+                title = f"{event.title} #{event.number}"
+                yield Item(time_s, Kind.PART, title, event.num_rows, event.num_bytes, recipients, partners)
+            case SumTaken() if site in event.members and (event.title, event.number) not in published:
+                if partners := _others(event.members, site):
+                    recipients = _others({*partners, *event.absent, *students} - distrusted, site)
+                    title = f"{event.title} #{event.number}"
+                    yield Item(time_s, Kind.PART, title, None, event.num_bytes, recipients, partners)
+
+
+def _group_in_words(items: list[Item]) -> str:
+    first, counts = items[0], sorted({item.num_rows for item in items if item.num_rows is not None})
+    if not counts:
+        rows = "rows that were not counted"
+    elif len(counts) == 1:
+        rows = f"{counts[0]:,} rows"
+    else:
+        rows = f"{counts[0]:,} to {counts[-1]:,} rows"
+    start, end = _time_in_words(first.time_unix_s), _time_in_words(items[-1].time_unix_s)
+    when = f"at {start}" if start == end else f"from {start} to {end}"
+    return f"{len(items):,} × {first.kind.value}, over {rows}, for {_listed(first.recipients)}, {when}"
+
+
+def _others(names: Iterable[str], site: str) -> tuple[str, ...]:
+    return tuple(sorted({*names} - {site}))
+
+
+def _listed(names: Iterable[str]) -> str:
+    return ", ".join(map(printable, names))
+
+
+def _time_in_words(time_unix_s: float) -> str:
+    return f"{datetime.fromtimestamp(time_unix_s, UTC):%Y-%m-%d %H:%M:%S} UTC"

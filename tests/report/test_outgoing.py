@@ -1,0 +1,111 @@
+"""The record of what has left a site."""
+
+import csv
+import io
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from sums.parties import Parties
+
+from p2pcodistill.errors import RunFolderError
+from p2pcodistill.report.outgoing import OUTGOING_FILE, Kind, items_of
+from p2pcodistill.simulation.reporting import report_runs
+from p2pcodistill.sums.records import Part, decode
+from p2pcodistill.telemetry.log import EventTail
+from p2pcodistill.telemetry.node_events import FramePublished, MemberTrustChanged, NodeStarted
+from p2pcodistill.telemetry.records import to_record
+from p2pcodistill.telemetry.sum_events import PartPublished, SumTaken
+from p2pcodistill.telemetry.training_events import RowsCounted
+
+STORED_RUN = Path(__file__).parent / "stored-run"
+OTHERS = ["lima", "tokyo"]
+STARTED = NodeStarted("berlin", "trial", "", 1, OTHERS, 1, OTHERS, OTHERS)
+ALL = ["berlin", *OTHERS]
+
+
+def items(*events):
+    return [*items_of(to_record(event, time_unix_s=60.0 * at) for at, event in enumerate(events))]
+
+
+def test_every_part_that_leaves_a_site_is_on_record_even_without_a_total():
+    net = Parties("abcd")
+    net.start()
+    for name, num_rows in zip("abc", (10, 20, 30), strict=True):
+        net.ask(name, torch.ones(2), num_rows=num_rows)
+    net.ask("d", torch.ones(2), adds=False, num_rows=3)
+    while not net.published["a"]:
+        net.deliver(1)
+    assert not net.answers["a"]
+    net.run()
+    records = [decode(content) for _, _, content in net.sent if isinstance(content, bytes)]
+    signers = {
+        each.signer
+        for some in records
+        if isinstance(some, list)
+        for each in some
+        if isinstance(each.says, Part)
+    }
+    assert signers == {name for name, events in net.published.items() if events} == set("abc")
+    [event] = net.published["b"]
+    assert (event.title, event.num_rows, event.members, event.recipients) == ("x", 20, [*"abc"], [*"acd"])
+
+
+def test_frames_are_recorded_with_their_time_their_rows_and_the_students_of_that_time():
+    frames = [FramePublished(1, step, "keyframe", 100, 200) for step in (5, 10)]
+    first, second = items(
+        STARTED, RowsCounted(70), frames[0], MemberTrustChanged("lima", False, ""), frames[1]
+    )
+    assert (first.time_unix_s, first.kind, first.num_rows, first.recipients) == (
+        120,
+        Kind.FRAME,
+        70,
+        (*OTHERS,),
+    )
+    assert second.recipients == ("tokyo",) and "10" in second.title
+
+
+def test_a_sum_is_recorded_once_and_only_if_the_site_has_added_to_it():
+    [item] = items(
+        STARTED,
+        PartPublished("mean", 0, 70, 16, ALL, OTHERS),
+        SumTaken("mean", 0, ALL, [], 16),
+        SumTaken("mean", 1, OTHERS, [], 16),
+    )
+    assert (item.kind, item.num_rows, item.summed_with) == (Kind.PART, 70, (*OTHERS,))
+
+
+def test_a_log_of_an_earlier_release_shows_its_sums_without_their_rows():
+    [item] = items(STARTED, SumTaken("mean", 0, ["berlin", "lima"], [], 16))
+    assert (item.num_rows, item.summed_with, item.recipients) == (None, ("lima",), (*OTHERS,))
+
+
+def run_folder(path, records):
+    path.mkdir()
+    shutil.copy(STORED_RUN / "config.json", path)
+    (path / "events.jsonl").write_text("".join(f"{json.dumps(record)}\n" for record in records))
+    return path
+
+
+def test_the_report_shows_the_record_and_keeps_names_as_text(tmp_path):
+    stored = [*EventTail(STORED_RUN / "events.jsonl").read()]
+    part = PartPublished("=<b>x", 0, 1234, 16, ALL, OTHERS)
+    folder, stream = run_folder(tmp_path / "run", [*stored, to_record(part)]), io.StringIO()
+    assert report_runs([str(folder)], stream=stream) == 0
+    with (folder / OUTGOING_FILE).open(encoding="utf-8-sig") as file:
+        *frames, last = csv.DictReader(file)
+    assert len(frames) == sum(record["event"] == FramePublished.name for record in stored) > 0
+    assert (last["rows"], last["for"]) == ("1234", "lima, tokyo") and not last["name"].startswith("=")
+    page = (folder / "report.html").read_text()
+    assert "1,234 rows" in page and "1,234 rows" in stream.getvalue()
+    assert "&lt;b&gt;x" in page and "<b>x" not in page
+
+
+def test_a_run_without_a_result_has_its_record_all_the_same(tmp_path):
+    events = STARTED, PartPublished("mean", 0, 70, 16, ALL, OTHERS)
+    folder, stream = run_folder(tmp_path / "run", map(to_record, events)), io.StringIO()
+    with pytest.raises(RunFolderError):
+        report_runs([str(folder)], stream=stream)
+    assert "70 rows" in stream.getvalue() and (folder / OUTGOING_FILE).exists()
