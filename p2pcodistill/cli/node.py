@@ -127,6 +127,7 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.node.process import RESTARTING
         from p2pcodistill.report.convergence import convergence_in_words
         from p2pcodistill.report.terminal.view import make_view
+        from p2pcodistill.services import SERVICES
         from p2pcodistill.tasks.data_summary import overview_of
         from p2pcodistill.tasks.preflight import require_own_data
         from p2pcodistill.telemetry.state.ending import tell_endings
@@ -150,6 +151,7 @@ def _node(options: argparse.Namespace) -> int:
             node = Node(
                 config,
                 base_folder=base_folder,
+                services=SERVICES,
                 subscriber=lambda record: view.update(config.run, config.name, record),
                 reload=(lambda: _node_config(options)[0]) if options.file else None,
             )

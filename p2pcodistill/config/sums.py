@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field
@@ -90,3 +91,9 @@ def check_sums(config: NodeConfig) -> NodeConfig:
             other = "[privacy]" if config.privacy else 'codistillation.start = "teacher"'
             raise ConfigError(f"with {other}, a site adds nothing to sums: raise training.num_steps")
     return config
+
+
+def with_sums(topology_digest: bytes) -> bytes:
+    """What the hellos of a site with `[sums]` state of the topology. So sites with and without the table refuse each other
+    at once, instead of waiting for each other, and no older release is sent a message about sums."""
+    return hashlib.sha256(b"p2pcodistill-sums-1" + topology_digest).digest()

@@ -22,12 +22,12 @@ from p2pcodistill.consortium.revocations import Revocations
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.settings import merge_settings
 from p2pcodistill.consortium.signed_list import LATER_TOPIC, TOPIC, SignedList
-from p2pcodistill.consortium.statement_store import StatementStore, read_statement, write_statement
 from p2pcodistill.errors import ConfigError, RefusedError, UserError
 from p2pcodistill.gossip.messages import Statement
 from p2pcodistill.gossip.statements import Topic, verify_statement
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.runfolder import RunPaths
+from p2pcodistill.statement_store import StatementStore, read_statement, write_statement
 from p2pcodistill.topology.build import build_topology
 
 

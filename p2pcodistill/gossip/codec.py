@@ -23,9 +23,9 @@ packed array.
     15    Ballast   -                                                                        the bytes
     16    Statement topic, signer, serial number, signature                                 its body
     17    Subscribe topic                                                                   [[signer, serial], ...]
-    32    SumNews   -                                                                        see `sums.records`
-    33    SumPiece  id of a part or total, index                                            the piece
     24    Outdated  member, is it?
+    32    ServiceMessage  -                                                                 the service's own bytes
+    33    ServicePiece    id of a body, index                                               the piece
 
 The code and the version of a Hello keep their places in every version of the protocol, so that nodes of
 different versions can tell each other what is wrong. Terms have the form of a Gone for a frame that nobody
@@ -80,10 +80,10 @@ from p2pcodistill.gossip.messages import (
     Ping,
     Pong,
     Refusal,
+    ServiceMessage,
+    ServicePiece,
     Statement,
     Subscribe,
-    SumNews,
-    SumPiece,
     Terms,
     Unfollow,
     Want,
@@ -92,7 +92,7 @@ from p2pcodistill.identity import SIGNATURE_BYTES
 from p2pcodistill.transport.bandwidth import Lane
 
 MAX_HEADER_BYTES = 16 << 10
-_MAX_SUM_BYTES = 1 << 20
+_MAX_SERVICE_BYTES = 1 << 20
 _T = TypeVar("_T")
 _FINISHED_DOMAIN = b"p2pcodistill finished 1\0"
 _STATEMENT_DOMAIN = b"p2pcodistill statement 1\0"
@@ -120,14 +120,14 @@ class _Code(IntEnum):
     BALLAST = 15
     STATEMENT = 16
     SUBSCRIBE = 17
-    SUM_NEWS = 32
-    SUM_PIECE = 33
+    SERVICE_MESSAGE = 32
+    SERVICE_PIECE = 33
     OUTDATED = 24
 
 
 def lane_of(message: Message) -> Lane:
     """The lane that `message` travels on: chunks, pieces and ballast are bulk, everything else is control."""
-    return Lane.BULK if isinstance(message, Chunk | SumPiece | Ballast) else Lane.CONTROL
+    return Lane.BULK if isinstance(message, Chunk | ServicePiece | Ballast) else Lane.CONTROL
 
 
 def send(peer: str, message: Message) -> SendPayload:
@@ -175,10 +175,10 @@ def encode_message(message: Message) -> Payload:
             return *_pack(_Code.STATEMENT, topic, signer, serial, signature), body
         case Subscribe(topic, serials):
             return *_pack(_Code.SUBSCRIBE, topic), _PACKER.pack(serials)
-        case SumNews(data):
-            return *_pack(_Code.SUM_NEWS), data
-        case SumPiece(body_id, index, data):
-            return *_pack(_Code.SUM_PIECE, bytes.fromhex(body_id), index), data
+        case ServiceMessage(data):
+            return *_pack(_Code.SERVICE_MESSAGE), data
+        case ServicePiece(body_id, index, data):
+            return *_pack(_Code.SERVICE_PIECE, bytes.fromhex(body_id), index), data
         case Outdated(member, is_outdated):
             return _pack(_Code.OUTDATED, member, is_outdated)
 
@@ -460,11 +460,11 @@ _FORMS: dict[int, _Form] = {
     _Code.OUTDATED: _Form(2, lambda member, is_it: Outdated(_origin(member), _exactly(is_it, bool, "claim"))),
     _Code.PING: _Form(1, lambda nonce: Ping(_number(nonce, "nonce"))),
     _Code.PONG: _Form(1, lambda nonce: Pong(_number(nonce, "nonce"))),
-    _Code.SUM_NEWS: _Form(0, SumNews, _MAX_SUM_BYTES),
-    _Code.SUM_PIECE: _Form(
+    _Code.SERVICE_MESSAGE: _Form(0, ServiceMessage, _MAX_SERVICE_BYTES),
+    _Code.SERVICE_PIECE: _Form(
         2,
-        lambda body, index, data: SumPiece(_frame_id(body), _number(index, "piece's index"), data),
-        _MAX_SUM_BYTES,
+        lambda body, index, data: ServicePiece(_frame_id(body), _number(index, "piece's index"), data),
+        _MAX_SERVICE_BYTES,
     ),
     _Code.BALLAST: _Form(0, Ballast, MAX_CHUNK_BYTES),
     _Code.STATEMENT: _Form(

@@ -2,24 +2,24 @@
 
 Such a relay splices the connections of other members (`transport.splicing.splicer`), so it has no need to hear of their
 frames. But a release before version 9 cannot use that, and an older relay cannot offer it. Then the relay has to follow
-sites, and pass on their frames and cards as any member would (`relaying`). It can read these, so each site says so, or
+sites, and pass on their frames and statements as any member would (`relaying`). It can read these, so each site says so, or
 refuses.
 
-A relay can pretend that it or a member is older. Only the refusal holds against that, so a site with `[sums]`, which no
-older release can work with, always refuses.
+A relay can pretend that it or a member is older. Only the refusal holds against that (`Role.relays_may_read`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping
 
 from p2pcodistill.checkpoint.manifest import claimed_origin
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.gossip import messages, withholding
+from p2pcodistill.gossip import messages
 from p2pcodistill.gossip.codec import decode_message, send
 from p2pcodistill.gossip.events import Action, Report, SendPayload, ServeChunk
 from p2pcodistill.gossip.messages import Gone, Hello, Outdated
 from p2pcodistill.gossip.role import Role
+from p2pcodistill.gossip.statements import Topic
 from p2pcodistill.telemetry.node_events import RelayReads
 
 _HARMLESS = (
@@ -27,8 +27,6 @@ _HARMLESS = (
     *(messages.Subscribe, messages.Unfollow, messages.NoPath, messages.Gone),
 )
 _FETCHING = (messages.Follow, messages.CatchUp, messages.Want)
-_READ_TOPICS = ("card", withholding.TOPIC_NAME)
-"""What a relay that reads needs of a site: its card for older members, and whom its frames must not reach."""
 
 
 def _is_older(hello: Hello) -> bool:
@@ -38,15 +36,16 @@ def _is_older(hello: Hello) -> bool:
 class Discretion:
     """What a site that trains keeps from the members that only relay.
 
-    They get statements on the `open_topics`, which they need to admit members. `origin_of` tells whose frame has an id.
+    Of the `topics`, relays get those that precede agreement, which they need to admit members. `origin_of` tells whose
+    frame has an id.
     """
 
     def __init__(
-        self, role: Role, open_topics: Collection[str], origin_of: Callable[[str], str | None]
+        self, role: Role, topics: Mapping[str, Topic], origin_of: Callable[[str], str | None]
     ) -> None:
         self._site, self._relays, self._may_read = role.name, role.relay_members, role.relays_may_read
         self._members = role.members
-        self._open_topics, self._origin_of = open_topics, origin_of
+        self._topics, self._origin_of = topics, origin_of
         self._older: dict[str, set[str]] = {}  # by ready relay: the members that need it to read, or itself
         self._reported: dict[str, set[str]] = {}
         self._held_back: dict[str, dict[str, SendPayload]] = {}  # statements, by relay and topic
@@ -114,10 +113,10 @@ class Discretion:
         match message:
             case messages.Finished(member=member):
                 return member == self._site
-            case messages.Statement(topic=topic) if topic in self._open_topics:
+            case messages.Statement(topic=topic) if self._topics[topic].precedes_agreement:
                 return True
             case messages.Statement(topic=topic, signer=signer) if (
-                topic in _READ_TOPICS and signer == self._site
+                self._topics[topic].follows_frames and signer == self._site
             ):
                 if not self._reads(relay):
                     self._held_back.setdefault(relay, {})[topic] = action

@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from p2pcodistill.checkpoint.manifest import SignedManifest, Version
-from p2pcodistill.gossip.messages import Lane, Payload, Statement, SumNews, SumPiece
+from p2pcodistill.gossip.messages import Lane, Payload, ServiceMessage, ServicePiece, Statement
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.telemetry.event import Event as TelemetryEvent
+from p2pcodistill.transport.base import Cause
 
 # --- events ------------------------------------------------------------------------------------------------
 
@@ -307,18 +308,19 @@ class KeepStatement:
 
 
 @dataclass(frozen=True, slots=True)
-class HearOfSums:
-    """Give this message of a ready peer to the site's sums, or refuse it if the site has none."""
+class PassToService:
+    """Give this message of a ready peer to the service that takes it, or refuse it if the site has no such service."""
 
     peer: str
-    message: SumNews | SumPiece
+    message: ServiceMessage | ServicePiece
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """Tell telemetry."""
+    """Tell telemetry. A refusal may have a `cause`, which services can act on."""
 
     event: TelemetryEvent
+    cause: Cause | None = None
 
 
 Action: TypeAlias = (
@@ -336,6 +338,6 @@ Action: TypeAlias = (
     | OfferOwnChain
     | OfferFrame
     | KeepStatement
-    | HearOfSums
+    | PassToService
     | Report
 )

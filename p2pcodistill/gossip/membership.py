@@ -4,16 +4,31 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
+from typing import NamedTuple
 
 import msgpack
 
-from p2pcodistill.errors import (
-    HelloMismatchError,
-)
+from p2pcodistill.errors import HelloMismatchError
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello, Terms
 
 _OLD_TERMS = Terms(HELLO_VERSION, HELLO_VERSION)
-"""Those of a peer that states none."""
+"""The terms of a peer that states none."""
+
+
+class DigestMismatchError(HelloMismatchError):
+    """A peer of the same run, with a version of the protocol in common, has other members or another topology."""
+
+
+class MismatchAdvice(NamedTuple):
+    """What the user is told after the name of a peer whose digest of the `members`, or of the `topology`, differs.
+
+    Whoever puts more than the topology into that digest has to say so here."""
+
+    members: str = "lists different members: both sites must list the same names in the same order"
+    topology: str = "has a different topology: use the same topology, with the same weights, on both sites"
+
+
+PLAIN_ADVICE = MismatchAdvice()
 
 
 def common_version(ours: Terms, theirs: Terms | None) -> int | None:
@@ -41,10 +56,9 @@ class Membership:
         members: Iterable[str],
         topology_digest: bytes,
         model_digest: bytes,
-        has_lead: bool = False,
+        advice: MismatchAdvice = PLAIN_ADVICE,
     ) -> None:
-        """`has_lead`: the members are not listed by hand, so there is other advice."""
-        self._has_lead = has_lead
+        self._advice = advice
         self.run = run
         self.terms = Terms(model_digest=model_digest)
         """What follows each hello of this site."""
@@ -76,24 +90,10 @@ class Membership:
             differences.append(
                 f"{peer} belongs to run {hello.run!r}, this site to run {self.run!r}: give both the same run name"
             )
-        is_alike = (hello.members_digest, hello.topology_digest) == (
-            self._members_digest,
-            self._topology_digest,
-        )
-        if self._has_lead and not is_alike:
-            differences.append(
-                f"{peer} has another list of members, or other settings: if that does not pass by itself, one of "
-                "the two has pinned its members, has revoked one on its own, or has yet to accept the lead's newest file"
-            )
-        elif hello.members_digest != self._members_digest:
-            differences.append(
-                f"{peer} lists different members: both sites must list the same names in the same order"
-            )
+        if hello.members_digest != self._members_digest:
+            differences.append(f"{peer} {self._advice.members}")
         elif hello.topology_digest != self._topology_digest:  # with different members it would differ anyway
-            differences.append(
-                f"{peer} has a different topology: use the same topology, with the same weights, on both sites, "
-                "and the table [global_model] on both or neither, "
-                "as well as [sums]. With that table, both also need the same `revoked`"
-            )
+            differences.append(f"{peer} {self._advice.topology}")
         if differences:
-            raise HelloMismatchError("; ".join(differences))
+            kind = DigestMismatchError if hello.run == self.run else HelloMismatchError
+            raise kind("; ".join(differences))

@@ -233,15 +233,16 @@ class Outdated:
 
 
 @dataclass(frozen=True, slots=True)
-class SumNews:
-    """Records of sums, or a request for their pieces; see `sums.records`. Since version 9."""
+class ServiceMessage:
+    """Bytes for a service of the node (`node.service`), which gossip does not read. Since version 9."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class SumPiece:
-    """One piece of a part or total of a sum, not verified yet; empty if the sender no longer holds it. Since version 9."""
+class ServicePiece:
+    """One piece of a large body that a service has asked for. It is not verified yet, and is empty if the sender no longer
+    holds the body. Pieces travel as bulk, like chunks. Since version 9."""
 
     body_id: str
     index: int
@@ -267,8 +268,8 @@ Message: TypeAlias = (
     | Ballast
     | Statement
     | Subscribe
-    | SumNews
-    | SumPiece
+    | ServiceMessage
+    | ServicePiece
     | Outdated
 )
 Payload: TypeAlias = tuple[bytes, ...]

@@ -91,7 +91,7 @@ class Gossip:
             members=members,
             topology_digest=role.topology_digest,
             model_digest=role.model_digest,
-            has_lead=any(topic.precedes_agreement for topic in (topics or {}).values()),
+            advice=role.mismatch_advice,
         )
         self._announcements = Announcements(
             run=run,
@@ -114,11 +114,10 @@ class Gossip:
         )
         """To be read only: events change it."""
         self._serving = Serving(self._transfers.downloads, remembered.chains, window_bytes=window_bytes)
-        open_topics = [name for name, topic in (topics or {}).items() if topic.precedes_agreement]
         self._discretion = (
             OlderMembers(site)
             if site in role.relay_members
-            else Discretion(role, open_topics, self._serving.origin_of)
+            else Discretion(role, topics or {}, self._serving.origin_of)
         )
         hooks = SessionHooks(
             self._hello_to, self._enter, self._obey, self._leave, self._discretion.notice_for

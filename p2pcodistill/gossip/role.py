@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from p2pcodistill.checkpoint.manifest import MAX_FRAME_BYTES, SignedManifest, Version
+from p2pcodistill.gossip.membership import PLAIN_ADVICE, MismatchAdvice
 from p2pcodistill.gossip.messages import MODEL_DIGEST_BYTES, Statement
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport.shaper import UploadCaps
@@ -37,8 +38,9 @@ class Role:
     model_digest: bytes = bytes(MODEL_DIGEST_BYTES)
     """What peers are told of this site's model (see `Terms`)."""
     neighbours_of: Mapping[str, Collection[str]] | None = None
-    """Given for a global model. Then the frames of all teachers are flooded (see `Sharing`), and the ranks are also offered
-    the site's own frames."""
+    """The neighbours of every member, if the frames of all teachers are flooded along these links (see `Sharing`). The ranks
+    are then also offered the site's own frames."""
+    mismatch_advice: MismatchAdvice = PLAIN_ADVICE
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,12 +37,13 @@ from p2pcodistill.errors import (
 )
 from p2pcodistill.gossip import messages
 from p2pcodistill.gossip.codec import decode_message, is_about_session, is_about_statements, send, terms_in
-from p2pcodistill.gossip.events import Action, HearOfSums, Report
+from p2pcodistill.gossip.events import Action, PassToService, Report
 from p2pcodistill.gossip.fetching.transfers import Transfers
-from p2pcodistill.gossip.membership import Membership, common_version
+from p2pcodistill.gossip.membership import DigestMismatchError, Membership, common_version
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
 from p2pcodistill.gossip.statements import Statements
 from p2pcodistill.telemetry import node_events
+from p2pcodistill.transport.base import Cause
 from p2pcodistill.transport.rate_limit import TokenBucket
 
 TERMS_TIMEOUT_S = 5.0
@@ -65,8 +66,8 @@ FOLLOW_COST = 20.0
 """A `Follow` counts as this many messages: small as it is, it may be answered with a manifest."""
 WANT_COST = 1 / 32
 """Each chunk that a `Want` asks for counts as this many messages."""
-SUM_COST = 1 / 16
-"""Of a message about sums: each sum takes several for each member, and a loop may ask for one after the other."""
+SERVICE_COST = 1 / 16
+"""A service's message counts as this many messages: one step of training may take several for each member."""
 MAX_BROKEN_CHAINS = 3
 """How many chains of an origin in a row may turn out to be unusable: a disk or a process here may be at fault."""
 BROKEN_MEMORY_S = 3600.0
@@ -197,8 +198,8 @@ class Sessions:
                 return []
             case messages.Statement() | messages.Subscribe():
                 return self._statements.receive(peer, message, now_s)
-            case messages.SumNews() | messages.SumPiece():
-                return [HearOfSums(peer, message)]
+            case messages.ServiceMessage() | messages.ServicePiece():
+                return [PassToService(peer, message)]
             case messages.Refusal(reason, why):
                 why = f"{peer} refuses us: {why}"
                 self._states[peer] = _State.REFUSED_BY_PEER
@@ -306,10 +307,11 @@ class Sessions:
     def _shut_out(self, peer: str, error: RefusedError, now_s: float) -> list[Action]:
         """Refuse the session, and say so."""
         self._states[peer] = _State.REFUSED
+        cause = Cause.DIGESTS_DIFFER if isinstance(error, DigestMismatchError) else None
         return [
             *self._leave(peer, str(error), now_s),
             send(peer, messages.Refusal(error.reason, str(error)[: messages.MAX_WHY_CHARS])),
-            Report(node_events.Refused(peer, error.reason, str(error))),
+            Report(node_events.Refused(peer, error.reason, str(error)), cause),
         ]
 
     def _tick_sessions(self, now_s: float) -> list[Action]:
@@ -347,8 +349,8 @@ class Sessions:
         """`peer` has sent `message` unasked. Raises FloodedError if it sends too many."""
         if type(message) is messages.Want:
             cost = max(1.0, WANT_COST * len(message.indices))
-        elif isinstance(message, messages.SumNews | messages.SumPiece):
-            cost = SUM_COST
+        elif isinstance(message, messages.ServiceMessage | messages.ServicePiece):
+            cost = SERVICE_COST
         else:
             cost = FOLLOW_COST if type(message) is messages.Follow else 1.0
         if not self._records[peer].messages.take(now_s, cost=cost):

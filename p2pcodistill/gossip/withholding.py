@@ -23,7 +23,7 @@ from p2pcodistill.gossip.statements import Statements, Topic
 from p2pcodistill.telemetry import node_events
 
 TOPIC_NAME = "withheld"
-TOPIC = Topic("list of revoked members")
+TOPIC = Topic("list of revoked members", follows_frames=True)
 PATIENCE_S = 10.0
 """A peer subscribes right behind its hello. One that has not done so after this time never will."""
 

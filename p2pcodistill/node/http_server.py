@@ -38,7 +38,7 @@ _CONFINED = (
 
 
 def open_metrics(
-    config: NodeConfig, state: SiteState, run_folder: Path, page: Callable[[], str] | None = None
+    config: NodeConfig, state: SiteState, run_folder: Path, page: Callable[[], str | None] = lambda: None
 ) -> MetricsServer | None:
     """The server that `config` asks for, if any. It tells of `state` as it is at each request. Raises AddressError."""
     if config.metrics_port is None:
@@ -75,7 +75,7 @@ class MetricsServer:
         *,
         metrics: Callable[[], str],
         readiness: Callable[[], tuple[bool, str]],
-        page: Callable[[], str] | None = None,
+        page: Callable[[], str | None] = lambda: None,
         names: Collection[str] = (),
     ) -> None:
         """Listen at once, so that a port in use keeps the node from starting. Raises AddressError."""
@@ -138,8 +138,8 @@ class MetricsServer:
         elif path == "/" and self._may_be_rebound(headers):
             status = HTTPStatus.FORBIDDEN
             body = "in a browser, open this as localhost or by its IP address, or set metrics_host to this name\n"
-        elif path == "/" and self._page is not None:
-            status, body, kind = HTTPStatus.OK, self._page(), _HTML
+        elif path == "/" and (page := self._page()) is not None:
+            status, body, kind = HTTPStatus.OK, page, _HTML
         elif path == "/metrics":
             status, body, kind = HTTPStatus.OK, self._metrics(), _METRICS
         elif path == "/ready":

@@ -44,10 +44,12 @@ async def linger(
     await _wait_until(lambda: neighbours.teachers_told, moved, lambda: deadline_s)
 
 
-async def wait_until_told(is_told: Callable[[], bool], moved: asyncio.Event, *, linger_s: float) -> None:
-    """Return when the peers have the total of the site's last sum, or when time is up: they need not be its students."""
+async def wait_until_delivered(
+    is_delivered: Callable[[], bool], moved: asyncio.Event, *, linger_s: float
+) -> None:
+    """Return when the peers have what they need of the site's services, or when time is up. They need not be students."""
     deadline_s = time.monotonic() + min(linger_s, TELL_TIMEOUT_S)
-    await _wait_until(is_told, moved, lambda: deadline_s)
+    await _wait_until(is_delivered, moved, lambda: deadline_s)
 
 
 class _Progress:

@@ -24,19 +24,19 @@ from p2pcodistill.config.site import (
     run_folder_of,
 )
 from p2pcodistill.config.strict import StrictModel, defaults_of, parse_model
-from p2pcodistill.config.sums import has_head
+from p2pcodistill.config.sums import has_head, with_sums
 from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.gossip.membership import PLAIN_ADVICE, MismatchAdvice
+from p2pcodistill.gossip.role import Role
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model
 from p2pcodistill.privacy.ledger import require_ready
 from p2pcodistill.runfolder import RunFolder, RunPaths, require_same_run, stage_of
-from p2pcodistill.sums.party import Party
-from p2pcodistill.sums.rules import Rules, with_sums
-from p2pcodistill.sums.shelf import FolderShelf
 from p2pcodistill.topology.build import build_topology
-from p2pcodistill.topology.flooded import FloodedTopology
+from p2pcodistill.topology.flooded import FloodedTopology, flooded_neighbours
 from p2pcodistill.transport.base import check_address, is_loopback, split_address
+from p2pcodistill.transport.shaper import BYTES_PER_MBIT, UploadCaps
 from p2pcodistill.transport.zeromq import Detours, PeerEndpoint
 
 _INTERVALS = (
@@ -65,15 +65,15 @@ class RunDescription(StrictModel):
     run: str
     name: str
     members: tuple[str, ...]
-    """Those that train, without their keys, which can be replaced."""
+    """The members that train, without their keys, which can be replaced."""
     topology: str
     """Digest of the topology."""
     global_model: bool = False
-    """Whether the site's file has that table. Its keys may change."""
+    """Whether the site's file has `[global_model]`. The keys of that table may change."""
     privacy: bool = False
-    """Likewise. The ledger holds what may not change."""
+    """Whether the site's file has `[privacy]`. The ledger holds the keys that may not change."""
     stage: int = 1
-    """Of the global model. In a later one, so may the members, the data and the training."""
+    """The stage of the global model. With a later stage, the members, the data and the training may change."""
     head_from_sums: bool = False
     """Whether `[sums]` gives the model its start."""
     task: TaskConfig
@@ -81,6 +81,15 @@ class RunDescription(StrictModel):
     codistillation: CodistillationConfig
     frames: FramesConfig
     group: WorkersDescription
+
+
+def upload_caps_of(config: NodeConfig) -> UploadCaps:
+    """The caps on uploads in a site's file."""
+    site_mbit, links = config.max_upload_mbit, {peer.name: peer.max_upload_mbit for peer in config.peers}
+    return UploadCaps(
+        None if site_mbit is None else BYTES_PER_MBIT * site_mbit,
+        {name: BYTES_PER_MBIT * mbit for name, mbit in links.items() if mbit is not None},
+    )
 
 
 class SitePlan:
@@ -114,6 +123,8 @@ class SitePlan:
         trains = not config.only_relays
         self.teachers = self.topology.teachers_of(config.name) if trains else ()
         self.students = self.students_of.get(config.name, ())
+        self.possible_students = self.students if config.consortium is None else self.training_members
+        """With a lead, the next list can make any member that trains a student, and others may hear of that list first."""
         self.neighbours = self.topology.neighbours_of(config.name) if trains else roster.placed
         if trains and flooded:
             self.neighbours = flooded.neighbours_past(
@@ -137,7 +148,7 @@ class SitePlan:
         self.script = config.group.script and (base_folder / config.group.script).absolute()
         """The user's own training script, if there is one."""
         self.model_digest = digest_model(self.task) if config.uses_task else UNKNOWN_MODEL
-        """Of the settings that decide the model, which should be the same at all sites."""
+        """A digest of the settings that decide the model, which should be the same at all sites."""
         self.teacher_tasks = {
             peer.name: self._task_of(peer)
             for peer in config.peers
@@ -159,6 +170,20 @@ class SitePlan:
             return digest
         parts = (digest.hex(), self._config.consortium.agreed, *map(str, self.keys.values()))
         return hashlib.sha256(" ".join(parts).encode()).digest()
+
+    @property
+    def mismatch_advice(self) -> MismatchAdvice:
+        """What to do about a peer whose hello states other members, or another `topology_digest`."""
+        if self._config.consortium is not None:
+            advice = (
+                "has another list of members, or other settings: if that does not pass by itself, one of the two has "
+                "pinned its members, has revoked one on its own, or has yet to accept the lead's newest file"
+            )
+            return MismatchAdvice(members=advice, topology=advice)
+        return MismatchAdvice(
+            topology=f"{PLAIN_ADVICE.topology}, and the table [global_model] on both or neither, as well as [sums]. With "
+            "that table, both also need the same `revoked`"
+        )
 
     @property
     def out_of_reach(self) -> dict[str, str]:
@@ -285,14 +310,26 @@ class SitePlan:
             ),
         )
 
-    def party(self, folder: RunPaths) -> Party | None:
-        """The node's part in sums; None without the table `[sums]`, and at a site that only relays."""
+    def role(self) -> Role:
+        """What the site's protocol is told."""
         config = self._config
-        if config.sums is None or config.only_relays:
-            return None
-        rules = Rules.of(config.sums, config.global_model, self.training_members, self.roster.withdrawals)
-        return Party(
-            config.name, config.run, self.identity, self.keys, rules, FolderShelf(folder.store / "sums")
+        return Role(
+            name=config.name,
+            run=config.run,
+            identity=self.identity,
+            members=self.keys,
+            teachers=self.teachers,
+            students=self.students,
+            students_of=self.students_of,
+            topology_digest=self.topology_digest,
+            caps=upload_caps_of(config),
+            max_frame_bytes=config.max_frame_bytes,
+            is_relay=config.is_relay,
+            relay_members=config.relay_members,
+            relays_may_read=config.lets_relays_read,
+            model_digest=self.model_digest,
+            neighbours_of=flooded_neighbours(self.topology) if self.teachers else None,
+            mismatch_advice=self.mismatch_advice,
         )
 
     def exchange_spec(self) -> ExchangeSpec:

@@ -3,6 +3,8 @@
 It opens them, calls the site whenever something has arrived or is due, runs the workers, and has one TaskGroup and one
 shutdown path: when the workers have finished, it lingers and leaves.
 
+Features join as services (`service.py`), of which the node knows none by name.
+
 If the members change, the node ends in the same orderly way, and its `successor` takes over in the same process.
 So whatever follows from the members is worked out in one place, at the start.
 
@@ -16,7 +18,7 @@ import contextlib
 import functools
 import os
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
@@ -24,15 +26,9 @@ from typing import Any, ParamSpec, TypeVar
 from p2pcodistill.checkpoint.store.store import DEFAULT_MAX_STORE_BYTES, FrameStore
 from p2pcodistill.config.roster import Status
 from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.consortium import last_day
-from p2pcodistill.consortium.standing import Standing
-from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.errors import MachineError, RunFolderError, UnansweredError, UserError
-from p2pcodistill.federation import card
 from p2pcodistill.files import limits as open_files
 from p2pcodistill.gossip import events as gossip
-from p2pcodistill.gossip import withholding
-from p2pcodistill.gossip.role import Role
 from p2pcodistill.group.link_messages import (
     ChainBroken,
     EventHappened,
@@ -41,20 +37,19 @@ from p2pcodistill.group.link_messages import (
     ReferenceReady,
     Welcome,
 )
-from p2pcodistill.node.cards import CardKeeper
 from p2pcodistill.node.http_server import MetricsServer, open_metrics
-from p2pcodistill.node.linger import linger, wait_until_told
+from p2pcodistill.node.linger import linger, wait_until_delivered
 from p2pcodistill.node.membership.former_keys import FormerKeys
-from p2pcodistill.node.membership.lists import MemberWatch
 from p2pcodistill.node.membership.trust import Trust
 from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.node.service import Service, ServiceFactory
 from p2pcodistill.node.site import TICK_S, Site
 from p2pcodistill.node.workers import NodeHooks, RankNews, Workers, workers_of
 from p2pcodistill.node.workers.absent import NoWorkers
 from p2pcodistill.node.workers.supervise import StopSwitch, first_of
 from p2pcodistill.node.world import World
 from p2pcodistill.runfolder import is_full_disk
-from p2pcodistill.sums.asking import SumAsked
+from p2pcodistill.statement_store import StatementStore
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import (
     AdmissionAwaited,
@@ -65,9 +60,7 @@ from p2pcodistill.telemetry.node_events import (
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.state.ending import ending_of
 from p2pcodistill.telemetry.state.saving import read_state, saved
-from p2pcodistill.topology.flooded import flooded_neighbours
 from p2pcodistill.transport.buffers import keep_freed_buffers
-from p2pcodistill.transport.shaper import UploadCaps
 from p2pcodistill.transport.sockets import Timing
 from p2pcodistill.transport.zeromq import ZeroMQTransport
 
@@ -96,19 +89,23 @@ class Node:
         config: NodeConfig,
         *,
         base_folder: Path,
+        services: Sequence[ServiceFactory],
         subscriber: Callable[[Record], None] | None = None,
         reload: Callable[[], NodeConfig] | None = None,
         has_trained: bool = False,
         stop: StopSwitch | None = None,
     ) -> None:
-        """Relative paths in `config` start from `base_folder`. `subscriber` receives every event as a record. `reload` reads
-        the configuration again on SIGHUP; without it, SIGHUP stops the node. A site that `has_trained` launches nothing.
-        A successor gets the `stop` of the node before it."""
-        last_day.require_not_over(config)
-        standing = None if config.consortium is None else Standing(config, base_folder)
-        config = config if standing is None else standing.among_members(config)
+        """Relative paths in `config` start from `base_folder`. `services` make the features of the node, in this order.
+        `subscriber` receives every event as a record. `reload` reads the configuration again on SIGHUP; without it, SIGHUP
+        stops the node. A site that `has_trained` launches nothing. A successor gets the `stop` of the node before it."""
+        self._factories = services
+        self._services: list[Service] = []
+        for make_service in services:
+            if (service := make_service(config, base_folder)) is not None:
+                self._services.append(service)
+                config = service.configure(config)
         self._subscriber, self._has_trained = subscriber, has_trained
-        self._config = config  # as at the start: `_trust` has the one in force
+        self._config = config  # as at the start: `trust` has the one in force
         self._plan = plan = SitePlan(config, base_folder=base_folder)
         self._transport = ZeroMQTransport(
             plan.identity,
@@ -140,8 +137,7 @@ class Node:
         self._stop = stop or StopSwitch(self._events)
         self._stop.serve(self._events)
         hooks = NodeHooks(self._begin_launch, self._welcome, self._hear)
-        members = None if standing is None else MemberWatch(standing, self._events.write)
-        self._awaited = None if standing is None else standing.awaited
+        self._awaited = next(filter(None, (service.awaited for service in self._services)), None)
         self._workers: Workers
         if self._awaited is not None or has_trained:
             self._workers = NoWorkers(self._stop, lambda: self._awaited is not None)
@@ -149,40 +145,25 @@ class Node:
             self._workers = NoWorkers(self._stop, self._is_needed_as_relay)
         else:
             self._workers = workers_of(config, plan, self._folder, self._events, self._stop, hooks)
-        role = Role(
-            name=config.name,
-            run=config.run,
-            identity=plan.identity,
-            members=plan.keys,
-            teachers=plan.teachers,
-            students=plan.students,
-            students_of=plan.students_of,
-            topology_digest=plan.topology_digest,
-            caps=UploadCaps.of(config),
-            max_frame_bytes=config.max_frame_bytes,
-            is_relay=config.is_relay,
-            relay_members=config.relay_members,
-            relays_may_read=config.lets_relays_read,
-            model_digest=plan.model_digest,
-            neighbours_of=flooded_neighbours(plan.topology) if plan.teachers else None,
-        )
-        report = self._events.write if members is None else members.report
+        role = plan.role()
         former = plan.roster.former_keys
         keys = FormerKeys(
             plan.keys, former, [one.signed for name in former for one in self._store.frames(name)]
         )
         world = World(
-            time.monotonic, on_thread, self._store, self._transport, self._workers, report, verify=keys.verify
+            time.monotonic,
+            on_thread,
+            self._store,
+            self._transport,
+            self._workers,
+            self._events.write,
+            verify=keys.verify,
         )
-        topics = {card.TOPIC_NAME: card.TOPIC, withholding.TOPIC_NAME: withholding.TOPIC}
-        topics |= standing.topics if standing is not None else {}
-        kept, party = StatementStore(self._folder.store), plan.party(self._folder)
-        self._site = Site(role, world, topics=topics, kept=kept, party=party)
+        self._site = Site(role, world, self._services, StatementStore(self._folder.store))
         if config.only_relays:
             self._transport.serve_as_relay(role.caps, self._site.uploads.is_asked)
-        self._cards = CardKeeper(config, tuple(plan.keys), self.state, self._site)
         self._metrics: MetricsServer | None = None
-        self._trust = Trust(
+        self.trust = Trust(
             config=config,
             base_folder=base_folder,
             plan=plan,
@@ -191,7 +172,6 @@ class Node:
             store=self._store,
             ranks=self._workers,
             report=self._events.write,
-            members=members,
             reload=reload,
             stop=self._stop.requested,
         )
@@ -212,14 +192,15 @@ class Node:
         """The node that goes on after this one has ended with RESTARTING. Make and run it at once, in the same event
         loop: signals wait for it. Raises UserError."""
         try:
-            config = self._trust.next_config()
+            config = self._next_config()
             has_withdrawals = config.roster.withdrawals != self._plan.roster.withdrawals
             is_void = config.global_model is not None and has_withdrawals
             node = Node(
                 config,
-                base_folder=self._trust.base_folder,
+                base_folder=self.trust.base_folder,
+                services=self._factories,
                 subscriber=self._subscriber,
-                reload=self._trust.reload,
+                reload=self.trust.reload,
                 # The reference loop finds that it has finished, and takes in what new members bring. A script might begin
                 # anew.
                 has_trained=self._has_trained and config.has_own_training and not is_void,
@@ -229,8 +210,18 @@ class Node:
             self._stop.release()
             raise
         # A SIGHUP may have come too late for this node.
-        node._trust.reload_requested = self._trust.reload_requested
+        node.trust.reload_requested = self.trust.reload_requested
         return node
+
+    def _next_config(self) -> NodeConfig:
+        """The configuration of the node's successor. Raises UserError if a service allows no successor."""
+        config = self.trust.config
+        for service in self._services:
+            config = service.configure(config)
+        return config
+
+    def _page(self) -> str | None:
+        return next(filter(None, (service.page(self) for service in self._services)), None)
 
     async def run(self) -> Outcome:
         """Train and exchange checkpoints until the run is finished or stopped.
@@ -241,10 +232,10 @@ class Node:
         open_files.raise_limit()
         keep_freed_buffers()
         outcome = Outcome("failed", 1)
-        with self._stop.on_signals(self._trust.reload_requested.set if self._trust.reload else None):
+        with self._stop.on_signals(self.trust.reload_requested.set if self.trust.reload else None):
             try:
                 await self._transport.open()
-                self._metrics = open_metrics(self._config, self.state, self._folder.path, self._cards.page)
+                self._metrics = open_metrics(self._config, self.state, self._folder.path, self._page)
                 self._events.write(
                     NodeStarted(
                         site=self._config.name,
@@ -262,7 +253,7 @@ class Node:
                 )
                 if self._awaited is not None:
                     self._events.write(AdmissionAwaited(self._awaited))
-                await self._trust.begin()
+                await self.trust.begin()
                 outcome = await self._run_tasks()
             except (OSError, BaseExceptionGroup) as error:
                 raise self._explain(_first_leaf(error)) from error
@@ -292,15 +283,16 @@ class Node:
                 for pump in (
                     self._pump_transport,
                     self._pump_ticks,
-                    self._trust.follow_reloads,
-                    self._trust.follow_lists,
-                    self._trust.await_last_day,
-                    self._cards.run,
+                    self.trust.follow_reloads,
                     self._site.signer.run,
                     self._pump_uploads,
                     self._tell_who_is_out_of_reach,
                     *([self._metrics.run] if self._metrics else []),
                 )
+            ]
+            pumps += [
+                tasks.create_task(service.run(self), name=type(service).__name__)
+                for service in self._services
             ]
             outcome = await self._train()
             for pump in pumps:
@@ -327,7 +319,8 @@ class Node:
         finished = await self._workers.run()
         site = self._site
         await _until(self._stop.at_once, site.signer.drained())
-        await self._cards.publish()  # before the others hear that this site has finished, and leave
+        for service in self._services:  # before the others hear that this site has finished, and leave
+            await service.finish(self)
         if finished:
             self._has_trained = True
             await site.feed(gossip.TrainingFinished())
@@ -335,20 +328,22 @@ class Node:
             delivered = functools.partial(site.uploads.delivered, self._config.name)
             lingering = linger(site.gossip, site.moved, linger_s=self._config.linger_s, delivered=delivered)
             await _until(self._stop.requested, lingering)
-            if site.sums is not None:
-                telling = wait_until_told(site.sums.party.is_told, site.moved, linger_s=self._config.linger_s)
-                await _until(self._stop.requested, telling)
+            for service in self._services:
+                delivery = wait_until_delivered(
+                    service.is_delivered, site.moved, linger_s=self._config.linger_s
+                )
+                await _until(self._stop.requested, delivery)
         self._folder.job_finished.unlink(missing_ok=True)  # the next start is meant for another job
         if self._stop.is_pressed:
             return Outcome("stopped", 128 + self._stop.signal)
-        if self._trust.has_stopped:
-            self._trust.next_config()  # which raises ConfigError if there can be no successor
+        if self.trust.has_stopped:
+            self._next_config()  # which raises ConfigError if there can be no successor
             return RESTARTING
         return Outcome("finished", UserError.exit_status if ending_of(self.state).is_fault else 0)
 
     def _is_needed_as_relay(self) -> bool:
-        """Until all sites have finished and left, also before a restart of this node."""
-        gone = self._trust.roster.having(Status.REVOKED, Status.RETIRED)
+        """A relay is needed until all sites have finished and left, also before a restart of this node."""
+        gone = self.trust.roster.having(Status.REVOKED, Status.RETIRED)
         return not self.state.finished_peers.union(gone).issuperset(self._plan.neighbours)
 
     async def _begin_launch(self) -> None:
@@ -357,7 +352,7 @@ class Node:
             leftover.unlink()
 
     def _welcome(self) -> Welcome:
-        void = self._trust.roster.having(Status.KEYLESS, Status.REVOKED)
+        void = self.trust.roster.having(Status.KEYLESS, Status.REVOKED)
         return Welcome(self._site.offers.newest(), self._site.offers.known(), void)
 
     async def _hear(self, message: RankNews) -> None:
@@ -368,10 +363,10 @@ class Node:
                 self._site.signer.submit(message, self._folder.outbox / Path(message.path).name)
             case ChainBroken():
                 await self._site.break_chain(message)
-            case SumAsked():
-                await self._site.ask_sum(message)
             case Left():
                 await self._site.feed(gossip.KeyframeUnavailable())
+            case _:
+                await self._site.pass_to_services(message)
 
     # --- the site --------------------------------------------------------------------------------------------------
 
@@ -394,7 +389,7 @@ class Node:
                         await self._site.uploads.asked.wait()
 
     async def _tell_who_is_out_of_reach(self) -> None:
-        """Those who connect all the same do so soon: from this machine, or through a tunnel."""
+        """Report the neighbours that no address leads to, unless they connect soon, locally or through a tunnel."""
         await asyncio.sleep(Timing().unanswered_s)
         for name, why in self._plan.out_of_reach.items():
             if name not in self.state.known_peers and self._awaited is None:

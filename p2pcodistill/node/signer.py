@@ -131,7 +131,7 @@ class Signer:
             accepted = False
             self._refuse(source, error)
         if isinstance(ready, FrameReady) and launch == self._launch:
-            await self._world.lead.send(FrameTaken(ready.step, ready.base_step, accepted))
+            await self._world.ranks.send(FrameTaken(ready.step, ready.base_step, accepted))
 
     async def renew(self, incarnation: int) -> list[SignedManifest]:
         """Store the own frames worth keeping again under `incarnation`, and return them, oldest first.

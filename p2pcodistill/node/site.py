@@ -3,6 +3,7 @@
     transport ──events──▶ gossip ──actions──▶ store, transport, ranks, event log
     ranks     ──frames──▶ sign, store ──▶ gossip                                   (signer.py)
     peers     ──wants───▶ chunks, as caps and links allow                          (uploads.py)
+    all three ──hooks───▶ the services, which features add                         (service.py)
 
 A site has no task, timer, socket or file of its own: it acts on its `World`, and is called by a real node (`process`) or
 by one in virtual time (`simulation.virtual.node`). Its coroutines wait only for the world and for each other, so in a
@@ -14,39 +15,38 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import assert_never
 
 from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES, SignedManifest, Version
 from p2pcodistill.config.roster import Status
-from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.errors import MalformedError, NoRoomError, RefusedError, UnaskedError
 from p2pcodistill.gossip import events as gossip
+from p2pcodistill.gossip import withholding
 from p2pcodistill.gossip.protocol import Gossip
 from p2pcodistill.gossip.role import Remembered, Role
-from p2pcodistill.gossip.statements import Topic
 from p2pcodistill.group.link_messages import (
     ChainBroken,
     FrameOffered,
     KeyframeWanted,
     LinksMeasured,
     OwnFramesRecovered,
+    RankMessage,
     TeachersFinished,
     VersionKnown,
 )
 from p2pcodistill.node.link_meter import LinkMeter
 from p2pcodistill.node.measuring import Measurements
 from p2pcodistill.node.offers import Offers
+from p2pcodistill.node.service import Service
 from p2pcodistill.node.signer import Signer
-from p2pcodistill.node.sums import SumKeeper
 from p2pcodistill.node.uploads import Uploads
 from p2pcodistill.node.world import Work, World
 from p2pcodistill.runfolder import FULL_DISK, is_full_disk
-from p2pcodistill.sums.asking import SumAsked
-from p2pcodistill.sums.party import Party
+from p2pcodistill.statement_store import StatementStore
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import PeerConnected, PeerDisconnected, Refused, VersionAnnounced
-from p2pcodistill.transport.base import Closed, Opened, Received, Rejected, TransportEvent
+from p2pcodistill.transport.base import Cause, Closed, Opened, Received, Rejected, TransportEvent
 from p2pcodistill.transport.refusals import RefusalLog
 
 TICK_S = 1.0
@@ -65,17 +65,14 @@ class Site:
     """
 
     def __init__(
-        self,
-        role: Role,
-        world: World,
-        *,
-        topics: Mapping[str, Topic] | None = None,
-        kept: StatementStore | None = None,
-        party: Party | None = None,
+        self, role: Role, world: World, services: Sequence[Service] = (), kept: StatementStore | None = None
     ) -> None:
-        """The site exchanges signed statements on these `topics`, and the newest ones are `kept` there. With a
-        `party`, it takes part in sums."""
-        self._role, self._world, self._kept = role, world, kept
+        """The site exchanges signed statements on the topics of its `services`, and the newest are `kept` in that store.
+        Without such a store, it exchanges none."""
+        self.role, self.world, self._services, self._kept = role, world, services, kept
+        topics = {} if kept is None else {withholding.TOPIC_NAME: withholding.TOPIC}
+        for service in services:
+            topics.update(service.topics)
         self._store = store = world.store
         remembered = Remembered(
             incarnation=store.incarnation,
@@ -86,7 +83,7 @@ class Site:
                 for name in role.teachers
             },
             pinned_schemas=store.pinned_schemas,
-            statements=kept.load() if kept and topics else (),
+            statements=kept.load() if kept else (),
         )
         self.gossip = Gossip(
             role, remembered, topics=topics, window_bytes=world.window_bytes, verify=world.verify
@@ -99,7 +96,6 @@ class Site:
         self.offers = Offers([*role.teachers, *([role.name] if self._reads_own else [])], store, world.clock)
         self._through: dict[str, str] = {}  # the relay of each peer whose last session had one
         self.uploads = Uploads(world, role.caps, self._refusals, self._through)
-        self.sums = None if party is None else SumKeeper(party, world, self.uploads, self._report)
         self._links = LinkMeter(
             role.students,
             role.caps,
@@ -121,6 +117,8 @@ class Site:
         self._pruned_s = -math.inf
         self._num_unflushed_bytes = 0
         self._flushing: Work[None] | None = None
+        for service in services:
+            service.attach(self)
 
     # --- what happens to it ------------------------------------------------------------------------------------------
 
@@ -136,7 +134,8 @@ class Site:
                 await self.feed(gossip.PayloadReceived(peer, payload))
             case Opened(peer, relay):
                 self._through.pop(peer, None)
-                self._through.update({} if relay is None else {peer: relay})
+                if relay is not None:
+                    self._through[peer] = relay
                 await self.feed(gossip.PeerOpened(peer))
             case Closed(peer, why):
                 self.uploads.forget(peer)
@@ -153,17 +152,17 @@ class Site:
         """Let time pass: notice what has stalled, measure, and remove the frames that nobody needs any more."""
         async with self._lock:
             await self._feed_locked(gossip.Ticked())
-            if self.sums is not None:
-                await self.sums.tick()
-            now_s = self._world.clock()
+            for service in self._services:
+                await service.tick()
+            now_s = self.world.clock()
             self._refusals.flush(now_s)
             self.uploads.charge(now_s)
             if (rate_bytes_per_s := self.measurements.tick(now_s)) is not None:
-                await self._world.lead.send(LinksMeasured(rate_bytes_per_s))
+                await self.world.ranks.send(LinksMeasured(rate_bytes_per_s))
             finished = self.gossip.finished_teachers
             if finished or self._finished_teachers:
                 self._finished_teachers = finished
-                await self._world.lead.send(TeachersFinished(finished))
+                await self.world.ranks.send(TeachersFinished(finished))
             if self._store.is_prunable or now_s - self._pruned_s >= PRUNE_INTERVAL_S:
                 await self._prune(now_s)
 
@@ -179,19 +178,19 @@ class Site:
         the last launch."""
         async with self._lock:
             incarnation = self._store.incarnation + 1
-            await self._world.aside(self._store.save_incarnation, incarnation)
+            await self.world.aside(self._store.save_incarnation, incarnation)
             await self._feed_locked(gossip.IncarnationRaised(incarnation))
             self.signer.begin_launch()
-            if self.sums is not None:
-                self.sums.begin_launch()
+            for service in self._services:
+                await service.begin_launch()
             # The last ranks may have been asked for a keyframe, and have ended without it.
             await self._feed_locked(gossip.KeyframeUnavailable())
 
     async def change_status(self, member: str, status: Status, why: str | None = None) -> None:
         """`member` has this `status` from now on. `why` tells the user more than the status alone would."""
         async with self._lock:
-            if self.sums is not None:
-                await self.sums.change_status(member, status)
+            for service in self._services:
+                await service.change_status(member, status)
             if status is Status.ACTIVE:
                 await self._feed_locked(gossip.MemberRestored(member))
             else:
@@ -203,11 +202,11 @@ class Site:
         if self.offers.is_broken_by(broken):
             await self.feed(gossip.ChainBroken(broken.origin))
 
-    async def ask_sum(self, asked: SumAsked) -> None:
-        """The ranks ask for a sum. Without `[sums]`, nothing of it leaves the site."""
-        if self.sums is not None:
-            async with self._lock:
-                await self.sums.ask(asked)
+    async def pass_to_services(self, message: RankMessage) -> None:
+        """Give the services a message of rank 0. If no service takes it, nothing of the message leaves the site."""
+        async with self._lock:
+            for service in self._services:
+                await service.hear_ranks(message)
 
     def flush(self) -> None:
         """Report all that has been counted and not reported yet."""
@@ -217,7 +216,7 @@ class Site:
     # --- what it does ------------------------------------------------------------------------------------------------
 
     async def _feed_locked(self, event: gossip.Event) -> None:
-        events, world = [event], self._world
+        events, world = [event], self.world
         while events:
             for action in self.gossip.handle(events.pop(0), world.clock()):
                 if type(action) is gossip.SendPayload:  # by far the most frequent
@@ -229,22 +228,23 @@ class Site:
     async def _announce(self, signed: SignedManifest) -> None:
         """A frame of this site's ranks is in the store."""
         await self._feed_locked(gossip.FramePublished(signed))
-        if self._reads_own and (offer := self.offers.extend(self._role.name)):
-            await self._world.lead.send(FrameOffered(offer))
+        if self._reads_own and (offer := self.offers.extend(self.role.name)):
+            await self.world.ranks.send(FrameOffered(offer))
 
     async def perform(self, action: gossip.Action) -> Sequence[gossip.Event]:
         """Carry out `action`, and return the events that gossip has to hear of."""
-        store, world = self._store, self._world
+        store, world = self._store, self.world
         match action:
-            case gossip.Report():
-                await self._report(action.event)
-                if self.sums is not None:
-                    await self.sums.note(action.event)
-            case gossip.HearOfSums(peer, message):
-                if self.sums is not None:
-                    return await self.sums.hear(peer, message)
-                why = f"{peer} speaks of sums, but this site's file has no table [sums]"
-                await self._report(Refused(peer, UnaskedError.reason, why))
+            case gossip.Report(event, cause):
+                await self.report(event, cause)
+                for service in self._services:
+                    await service.observe(event)
+            case gossip.PassToService(peer, message):
+                for service in self._services:
+                    if (events := await service.hear_peer(peer, message)) is not None:
+                        return events
+                why = f"{peer} sends messages for a feature that this site's file does not turn on"
+                await self.report(Refused(peer, UnaskedError.reason, why))
                 return [gossip.TransportRefused(peer, MalformedError.reason)]
             case gossip.ServeChunk():
                 self.uploads.serve(action.peer, action.frame_id, action.index)
@@ -252,7 +252,7 @@ class Site:
                 return await self._fetch(action)
             case gossip.OfferFrame():
                 if offer := self.offers.extend(action.signed.manifest.origin):
-                    await world.lead.send(FrameOffered(offer))
+                    await world.ranks.send(FrameOffered(offer))
             case gossip.AbandonFrame(frame_id):
                 await world.aside(store.abandon, frame_id)  # it may wait for the disk
             case gossip.PinSchema(origin, schema_hash):
@@ -261,20 +261,20 @@ class Site:
                 await world.aside(store.save_incarnation, incarnation)
                 return [gossip.FramePublished(signed) for signed in await self.signer.renew(incarnation)]
             case gossip.RequestKeyframe():
-                if not (world.lead.is_heard and self.signer.has_chain):
+                if not (world.ranks.is_heard and self.signer.has_chain):
                     return [gossip.KeyframeUnavailable()]
-                await world.lead.send(KeyframeWanted())
+                await world.ranks.send(KeyframeWanted())
             case gossip.DropChain(origin):
                 self.offers.withdraw(origin)
                 store.drop(origin)
             case gossip.DropOwnChain():
                 self.signer.mute()
-                self.offers.withdraw(self._role.name)
-                store.drop(self._role.name)
+                self.offers.withdraw(self.role.name)
+                store.drop(self.role.name)
             case gossip.OfferOwnChain():
-                self.offers.extend(self._role.name)
-                self.signer.unmute(at_once=not world.lead.is_heard)
-                await world.lead.send(OwnFramesRecovered())
+                self.offers.extend(self.role.name)
+                self.signer.unmute(at_once=not world.ranks.is_heard)
+                await world.ranks.send(OwnFramesRecovered())
             case gossip.KeepStatement(statement):
                 if self._kept is not None:
                     await world.aside(self._kept.keep, statement)
@@ -287,8 +287,8 @@ class Site:
     async def _fetch(
         self, action: gossip.BeginFetch | gossip.StoreChunk | gossip.CompleteFrame
     ) -> Sequence[gossip.Event]:
-        """Put another's frame into the store. A full disk only costs this frame: training continues with what it has."""
-        store, aside = self._store, self._world.aside
+        """Put a fetched frame into the store. A full disk only costs this frame: training continues with what it has."""
+        store, aside = self._store, self.world.aside
         frame_id = action.signed.frame_id if isinstance(action, gossip.BeginFetch) else action.frame_id
         try:
             if isinstance(action, gossip.StoreChunk):
@@ -313,35 +313,40 @@ class Site:
         self._num_unflushed_bytes += num_bytes
         if self._num_unflushed_bytes >= _FLUSH_BYTES and (self._flushing is None or self._flushing.done()):
             self._num_unflushed_bytes = 0
-            self._flushing = self._world.aside(self._store.flush, frame_id)
+            self._flushing = self.world.aside(self._store.flush, frame_id)
 
     async def _prune(self, now_s: float) -> None:
         store, self._pruned_s = self._store, now_s
         # Whatever is part of a teacher's chain stays in any case.
         kept = self.gossip.frames_in_use(now_s) | self.offers.frame_ids(store.loose_origins)
-        relayed = store.origins.difference(self._role.teachers, [self._role.name])
+        relayed = store.origins.difference(self.role.teachers, [self.role.name])
         for frame_id in store.prune(keep_frame_ids=kept, relayed_origins=relayed):
             await self._feed_locked(gossip.FrameLost(frame_id))
 
-    async def _report(self, event: Event) -> None:
+    async def report(self, event: Event, cause: Cause | None = None) -> None:
+        """Log `event`, and act on what it says of peers. Refusals are logged at a bounded rate."""
         if isinstance(event, Refused):
-            self._refusals.note(event.peer, event.reason, event.why, self._world.clock())
+            self._refusals.note(event.peer, event.reason, event.why, self.world.clock(), cause)
             return
         if isinstance(event, PeerConnected):
             event = PeerConnected(event.peer, self._through.get(event.peer))
-        self._world.report(event)
+        self.world.report(event)
         if isinstance(event, VersionAnnounced):
             if self.offers.hear(event.origin, Version(event.incarnation, event.step)):
-                await self._world.lead.send(VersionKnown(event.origin, event.incarnation, event.step))
+                await self.world.ranks.send(VersionKnown(event.origin, event.incarnation, event.step))
         elif isinstance(event, PeerDisconnected):  # in quarantine, it may remain connected
             self.uploads.forget(event.peer)
 
     def _report_refusal(self, rejected: Rejected) -> None:
-        self._world.report(Refused(rejected.peer, rejected.reason, rejected.why, rejected.num_times))
+        for service in self._services:
+            if (explained := service.explain(rejected)) is None:
+                return
+            rejected = explained
+        self.world.report(Refused(rejected.peer, rejected.reason, rejected.why, rejected.num_times))
 
     def _chunk_bytes(self, num_frame_bytes: int) -> int:
         """The chunk size for a frame of the ranks."""
         if num_frame_bytes <= MIN_CHUNK_BYTES:  # a single chunk in any case
-            return self._world.chunk_bytes
-        scale = DEFAULT_CHUNK_BYTES / self._world.chunk_bytes
+            return self.world.chunk_bytes
+        scale = DEFAULT_CHUNK_BYTES / self.world.chunk_bytes
         return max(MIN_CHUNK_BYTES, int(self._links.chunk_bytes(int(num_frame_bytes * scale)) / scale))

@@ -15,7 +15,7 @@ from typing import TypeAlias
 from p2pcodistill.errors import OversizedError
 from p2pcodistill.files import limits as open_files
 from p2pcodistill.gossip.codec import encode_message, lane_of
-from p2pcodistill.gossip.messages import Chunk, Gone, SumPiece
+from p2pcodistill.gossip.messages import Chunk, Gone, ServicePiece
 from p2pcodistill.node.world import World
 from p2pcodistill.transport.refusals import RefusalLog
 from p2pcodistill.transport.shaper import Shaper, UploadCaps
@@ -29,6 +29,8 @@ MAX_BURST_BYTES = 1 << 20
 CHARGE_INTERVAL_S = 0.1
 """How often control messages are counted towards the caps, at most."""
 
+_PIECE_MARK = "piece:"
+"""In a request, this precedes the id of a service's body, which stands in place of a frame's id."""
 _Request: TypeAlias = tuple[str, int]
 
 
@@ -93,8 +95,8 @@ class Uploads:
         self._num_bytes_charged: dict[str, int] = {}
         self._last_chunk_bytes: dict[str, int] = {}
         self._sent = SentChunks(world.transport.num_bytes_under_way)
-        self.read_other: Callable[[str, int], SumPiece | None] = lambda _name, _index: None
-        """Answers the requests that are for pieces of sums, which take turns with chunks."""
+        self.read_piece: Callable[[str, int], bytes] = lambda _body_id, _index: b""
+        """Gives the data for a request of `serve_piece`. The service that serves pieces sets it."""
 
     def serve(self, peer: str, frame_id: str, index: int) -> None:
         """Queue a chunk for `peer`, unless it is queued or on its way already: an impatient peer does not get it twice."""
@@ -105,6 +107,10 @@ class Uploads:
             why = f"{peer} asked for more than {MAX_REQUESTS} chunks at once"
             self._refusals.note(peer, OversizedError.reason, why, self._clock())
         self.asked.set()
+
+    def serve_piece(self, peer: str, body_id: str, index: int) -> None:
+        """Queue a piece of a service's body for `peer`. Pieces take turns with chunks."""
+        self.serve(peer, _PIECE_MARK + body_id, index)
 
     def forget(self, peer: str) -> None:
         """The session with `peer` is over."""
@@ -161,7 +167,10 @@ class Uploads:
         frame_id, index = request
         # A peer that asks again may have found the chunk damaged: the disk may have changed it.
         was_sent = self._sent.was_sent(peer, request)
-        piece = self.read_other(frame_id, index)
+        piece = None
+        if frame_id.startswith(_PIECE_MARK):
+            body_id = frame_id.removeprefix(_PIECE_MARK)
+            piece = ServicePiece(body_id, index, self.read_piece(body_id, index))
         try:
             data = piece.data if piece else self._store.read_chunk(frame_id, index, verify=was_sent)
         except OSError as error:

@@ -74,7 +74,7 @@ class World:
     aside: Executor
     store: AnyStore
     transport: Sender
-    lead: RankZero
+    ranks: RankZero
     report: Callable[[Event], None]
 
     # Only simulations change the rest, to fit many sites into one process.

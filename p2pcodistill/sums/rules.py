@@ -42,9 +42,3 @@ def scope_of(stage: int, withdrawals: Sequence[str]) -> str:
     """Sums begin anew with each stage and with each revocation."""
     digest = hashlib.sha256(" ".join(sorted(withdrawals)).encode()).hexdigest()
     return f"{stage}/{digest[:16]}" if withdrawals else str(stage)
-
-
-def with_sums(topology_digest: bytes) -> bytes:
-    """What the hellos of a site with `[sums]` state of the topology. So sites with and without the table refuse each other
-    at once, instead of waiting for each other, and no older release is sent a message about sums."""
-    return hashlib.sha256(b"p2pcodistill-sums-1" + topology_digest).digest()

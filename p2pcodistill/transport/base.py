@@ -17,6 +17,7 @@ import ipaddress
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Protocol, TypeAlias
 
 from p2pcodistill.errors import AddressError, MalformedError, OversizedError, RefusedError
@@ -54,6 +55,28 @@ class Received:
     payload: tuple[bytes, ...]
 
 
+class Cause(Enum):
+    """Causes of refusals that code acts on, and that their `reason` is too coarse to tell."""
+
+    OWN_KEY_UNKNOWN = auto()
+    """The peer was reached, and has turned down this site's key."""
+    DIGESTS_DIFFER = auto()
+    """The peer is of the same run, but its hello states other members or another topology."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stranger:
+    """The cause of a refusal at the door: somebody at `address` came with a key that belongs to no peer."""
+
+    address: str
+    curve_key: bytes
+
+    def in_words(self, key: str | None = None) -> str:
+        """The sentence for the user. Whoever knows whose key it was can describe the `key`."""
+        key = key or f"the key {self.curve_key.hex()[:8]}…, which is not on this site's list of peers"
+        return f"{self.address} tried to connect with {key}"
+
+
 @dataclass(frozen=True, slots=True)
 class Rejected:
     """Something from outside was refused. `reason` is a word of `errors.RefusedError`, `why` the sentence.
@@ -66,6 +89,7 @@ class Rejected:
     reason: str
     why: str
     num_times: int = 1
+    cause: Cause | Stranger | None = None
 
 
 TransportEvent: TypeAlias = Opened | Closed | Received | Rejected

@@ -2,7 +2,7 @@
 
 A *channel* is one dial: two connections, one for each lane, under an id that is never used again. Both sides may dial at the
 same time, so there may be two channels; one carries payloads, the other stands by. If each side chose for itself, payloads
-would overtake each other, and one side could lose what the other believes delivered. So the side with the lower key *leads*:
+would overtake each other, and one side could lose what the other believes delivered. So the side with the lower key *picks*:
 it picks one of the complete channels, says so on both lanes ahead of any payload, and keeps it until it is lost. The other
 side follows. Hence both see the same sessions, one for each time that a channel is picked.
 
@@ -79,11 +79,11 @@ Step: TypeAlias = Opened | Closed | Rejected | Pick | Drop
 
 
 class PeerChannels:
-    """The channels with one peer. `leads`: this side's key is the lower one. `run` is how the sessions of this run begin."""
+    """The channels with one peer. `picks`: this side's key is the lower one. `run` is how the sessions of this run begin."""
 
-    def __init__(self, peer: str, *, leads: bool, run: bytes = b"") -> None:
+    def __init__(self, peer: str, *, picks: bool, run: bytes = b"") -> None:
         self.peer = peer
-        self.leads = leads
+        self.picks = picks
         self._run = run
         self.channels: list[Channel] = []
         self.in_use: Channel | None = None
@@ -136,7 +136,7 @@ class PeerChannels:
         """The peer says that the session runs on `channel`."""
         if channel is self.in_use or channel not in self.channels:
             return []
-        if self.leads or len(channel.routes) < len(Lane):
+        if self.picks or len(channel.routes) < len(Lane):
             why = f"{self.peer} picks a connection that is not its to pick"
             return [Rejected(self.peer, MalformedError.reason, why)]
         steps = self.lose(self.in_use, f"{self.peer} has moved to another connection") if self.in_use else []
@@ -184,7 +184,7 @@ class PeerChannels:
         return [step for channel in channels for step in self.lose(channel, channel.broken or why)]
 
     def _pick(self) -> list[Step]:
-        if not self.leads or self.in_use is not None:
+        if not self.picks or self.in_use is not None:
             return []
         self.in_use = next((c for c in self.channels if c.complete and c.broken is None), None)
         return [Opened(self.peer), Pick(self.in_use)] if self.in_use is not None else []

@@ -26,7 +26,7 @@ from p2pcodistill.files import limits as open_files
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport.backoff import Backoff
 from p2pcodistill.transport.bandwidth import Lane
-from p2pcodistill.transport.base import split_address
+from p2pcodistill.transport.base import Cause, Rejected, split_address
 from p2pcodistill.transport.channels import Channel
 from p2pcodistill.transport.lanes import Lanes
 from p2pcodistill.transport.sockets import (
@@ -65,7 +65,12 @@ class _Dial:
         self.channel, self.over, self.address, self.is_spliced = channel, over, address, is_spliced
         self.dealers: dict[Lane, zmq.asyncio.Socket] = {}
         self.broken = {lane: asyncio.Event() for lane in Lane}
-        self.refusal: str | None = None
+        self.refusal: Rejected | None = None
+
+    def note_refusal(self, why: str, cause: Cause | None = None) -> str:
+        """Record that the connection was turned down, and return `why`."""
+        self.refusal = Rejected(self.channel.peer, UnknownPeerError.reason, why, cause=cause)
+        return why
 
 
 class _Refusals:
@@ -77,13 +82,13 @@ class _Refusals:
 
     def __init__(self, lanes: Lanes, peer: str) -> None:
         self._lanes, self._peer = lanes, peer
-        self._last: str | None = None
-        self._told: str | None = None
+        self._last: Rejected | None = None
+        self._told: Rejected | None = None
 
-    def note(self, reason: str, refusal: str | None, *, is_complete: bool) -> None:
+    def note(self, refusal: Rejected | None, *, is_complete: bool) -> None:
         if refusal is not None:
             if refusal == self._last != self._told:
-                self._lanes.refuse(self._peer, reason, refusal)
+                self._lanes.refuse(self._peer, refusal.reason, refusal.why, refusal.cause)
                 self._told = refusal
             self._last = refusal
         elif is_complete:
@@ -124,7 +129,7 @@ class Dialler:
                 self._change[peer].clear()
                 await self._change[peer].wait()
             is_complete = is_steady = False
-            reason, refusal, silence = UnknownPeerError.reason, None, _unanswered(peer, address)
+            refusal, silence = None, _unanswered(peer, address)
             try:
                 async with AsyncExitStack() as tunnels:
                     targets = await self._find_targets(tunnels, peer, address, attempt)
@@ -133,10 +138,10 @@ class Dialler:
                     # Otherwise a link that breaks at once would be dialled without a pause, and look like an attack.
                     is_steady = is_complete and time.monotonic() - dialled_s >= self._timing.steady_s
             except (ProxyError, UnresolvedError) as error:
-                reason, refusal = error.reason, str(error)
+                refusal = Rejected(peer, error.reason, str(error))
             except UnansweredError as error:
                 silence = str(error)
-            refusals.note(reason, refusal, is_complete=is_complete)
+            refusals.note(refusal, is_complete=is_complete)
             if is_steady or refusal is not None or self._lanes.peers[peer].in_use is not None:
                 silent_s = time.monotonic()
             elif silent_s is not None and time.monotonic() - silent_s >= self._timing.unanswered_s:
@@ -149,7 +154,7 @@ class Dialler:
     async def keep_splicing(self, context: zmq.asyncio.Context, peer: str, circuits: Circuits) -> None:
         """Keep a channel to `peer` through one of the relays, for as long as there is no direct one.
 
-        Only the side that leads does so. Whatever it has not dialled itself is then known to be direct.
+        Only the side that picks does so. Whatever it has not dialled itself is then known to be direct.
         """
         timing, channels = self._timing, self._lanes.peers[peer]
         backoff = Backoff(timing.splice_after_s, timing.max_redial_s, self._rng)
@@ -161,7 +166,7 @@ class Dialler:
             order = [relay for relay in dict.fromkeys((*order, *circuits.relays)) if relay in circuits.relays]
             wait_s = 0.0
             for relay in list(order):
-                is_needed = channels.leads and not any(channel.greeted for channel in channels.channels)
+                is_needed = channels.picks and not any(channel.greeted for channel in channels.channels)
                 if not is_needed or peer in self._lanes.denied or relay not in circuits.relays:
                     break
                 with contextlib.suppress(UnansweredError, OSError):  # the latter: no open files are left
@@ -171,7 +176,7 @@ class Dialler:
                         is_complete, refusal = await self._dial(
                             context, peer, f"the relay {relay}", targets, circuit_id
                         )
-                    refusals.note(UnknownPeerError.reason, refusal, is_complete=is_complete)
+                    refusals.note(refusal, is_complete=is_complete)
                     if is_complete and time.monotonic() - dialled_s >= timing.steady_s:
                         break
             else:
@@ -210,7 +215,7 @@ class Dialler:
         address: str,
         targets: Mapping[Lane, str],
         circuit_id: bytes | None = None,
-    ) -> tuple[bool, str | None]:
+    ) -> tuple[bool, Rejected | None]:
         """Dial both lanes and serve them until the channel is dropped. Returns whether it was complete, and any refusal."""
         if peer in self._lanes.denied:  # since the name was looked up
             return False, None
@@ -247,7 +252,7 @@ class Dialler:
                 for worker in workers:
                     worker.cancel()
         if dial.refusal is None and dial.channel.was_turned_away:
-            dial.refusal = (
+            dial.note_refusal(
                 f"{peer} at {address} turns this site away: does another process hold this site's key, or does {peer} run "
                 "another release? Its log says more"
             )
@@ -261,25 +266,22 @@ class Dialler:
                     channel.routes[lane] = Route(dial.dealers[lane])
                     self._lanes.greet(channel, lane)
                 case zmq.EVENT_HANDSHAKE_FAILED_AUTH:
-                    dial.refusal = (
-                        f"{peer} at {dial.address} does not know our key: add this site's public identity to "
-                        "its list"
-                    )
-                    self._lanes.lose(channel, dial.refusal)
+                    why = f"{peer} at {dial.address} does not know our key: add this site's public identity to its list"
+                    self._lanes.lose(channel, dial.note_refusal(why, Cause.OWN_KEY_UNKNOWN))
                 case zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
                     others = (
                         ", and so does a proxy that only lets TLS pass"
                         if not dial.is_spliced and self._tunnels_to(dial.address)
                         else ""
                     )
-                    dial.refusal = (
+                    why = (
                         f"{dial.address} hangs up at once: is {peer} running there, and is the public identity listed here "
                         f"for {peer} the one that it uses? (A node that is frozen seems to hang up, too{others}.)"
                     )
-                    self._lanes.lose(channel, dial.refusal)
+                    self._lanes.lose(channel, dial.note_refusal(why))
                 case zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-                    dial.refusal = f"{dial.address} answers, but not as {peer}: check the address"
-                    self._lanes.lose(channel, dial.refusal)
+                    why = f"{dial.address} answers, but not as {peer}: check the address"
+                    self._lanes.lose(channel, dial.note_refusal(why))
                 case zmq.EVENT_CLOSED:
                     self._lanes.lose(channel, f"nobody answers at {dial.address}")
                 case zmq.EVENT_CONNECT_RETRIED if not dial.broken[lane].is_set():

@@ -24,7 +24,16 @@ from p2pcodistill.errors import FloodedError, MalformedError, RefusedError, Revo
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport import wire
 from p2pcodistill.transport.bandwidth import Lane, LinkEstimate
-from p2pcodistill.transport.base import Closed, Opened, Received, Rejected, Traffic, check_payload
+from p2pcodistill.transport.base import (
+    Cause,
+    Closed,
+    Opened,
+    Received,
+    Rejected,
+    Stranger,
+    Traffic,
+    check_payload,
+)
 from p2pcodistill.transport.channels import Channel, Drop, PeerChannels, Pick, Step
 from p2pcodistill.transport.inbox import Inbox
 from p2pcodistill.transport.rate_limit import TokenBucket
@@ -76,7 +85,7 @@ class Lanes:
         self._own_key = identity.public.curve_key
         tag, self._check_tag = _tag_of(run), _tag_of(CHECK_RUN)
         self.peers = {
-            name: PeerChannels(name, leads=self._own_key < keys.curve_key, run=tag)
+            name: PeerChannels(name, picks=self._own_key < keys.curve_key, run=tag)
             for name, keys in peers.items()
         }
         self.denied = set(denied)
@@ -96,7 +105,7 @@ class Lanes:
         """`peer`, which has no channel, has new keys from now on. Connections made with the old ones are ignored."""
         self._names = {user_id: name for user_id, name in self._names.items() if name != peer}
         self._names[z85.encode(public.curve_key)] = peer
-        self.peers[peer].leads = self._own_key < public.curve_key
+        self.peers[peer].picks = self._own_key < public.curve_key
 
     def name_of(self, user_id: bytes) -> str | None:
         """The peer with this key, as ZAP and the metadata of frames spell it."""
@@ -117,9 +126,9 @@ class Lanes:
     def _is_check(self, session: bytes | None) -> bool:
         return session is not None and session.startswith(self._check_tag)
 
-    def refuse(self, peer: str | None, reason: str, why: str) -> None:
+    def refuse(self, peer: str | None, reason: str, why: str, cause: Cause | Stranger | None = None) -> None:
         """Report something that was refused."""
-        self._refusals.note(peer, reason, why, self._now_s())
+        self._refusals.note(peer, reason, why, self._now_s(), cause)
 
     # --- what arrives ------------------------------------------------------------------------------------------------
 
@@ -412,8 +421,3 @@ class Lanes:
 def revoked(peer: str) -> str:
     """Why a peer is not listened to: its key was taken off the list, or is not on it yet."""
     return f"the key of {peer} is revoked here"
-
-
-def unlisted(curve_key: bytes) -> str:
-    """What a refusal calls a key that belongs to no peer."""
-    return f"the key {curve_key.hex()[:8]}…, which is not on this site's list of peers"

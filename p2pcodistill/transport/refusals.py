@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from p2pcodistill.transport.base import Rejected
+from p2pcodistill.transport.base import Cause, Rejected, Stranger
 
 MAX_INTERVAL_S = 60.0
 _FLOOD = 20.0
@@ -18,6 +18,7 @@ class _Tally:
     interval_s: float
     num_unreported: int = 0
     why: str = ""
+    cause: Cause | Stranger | None = None
     was_flood: bool = False
 
 
@@ -25,8 +26,8 @@ class RefusalLog:
     """Reports the first refusal of a kind at once, and those that follow as one `Rejected` after `interval_s`, then after
     twice as long, and so on up to a minute.
 
-    A kind is a peer (or somebody unknown) and a reason, so there are few. The latest `why` stands for all that are counted
-    with it.
+    A kind is a peer (or somebody unknown) and a reason, so there are few. The latest `why` and `cause` stand for all
+    refusals that are counted with them.
     """
 
     def __init__(self, report: Callable[[Rejected], None], interval_s: float) -> None:
@@ -34,13 +35,15 @@ class RefusalLog:
         self._interval_s = interval_s
         self._tallies: dict[tuple[str | None, str], _Tally] = {}
 
-    def note(self, peer: str | None, reason: str, why: str, now_s: float) -> None:
+    def note(
+        self, peer: str | None, reason: str, why: str, now_s: float, cause: Cause | Stranger | None = None
+    ) -> None:
         """Something was refused."""
         tally = self._tallies.get((peer, reason))
         if tally is None or (tally.num_unreported == 0 and now_s - tally.reported_s >= 2 * tally.interval_s):
             tally = self._tallies[peer, reason] = _Tally(float("-inf"), self._interval_s)
         tally.num_unreported += 1
-        tally.why = why
+        tally.why, tally.cause = why, cause
         self._report_if_due(peer, reason, tally, now_s)
 
     def flush(self, now_s: float) -> None:
@@ -55,7 +58,7 @@ class RefusalLog:
         if not tally.num_unreported or elapsed_s < (self._interval_s if is_early else tally.interval_s):
             return
         tally.was_flood = is_flood
-        self._report(Rejected(peer, reason, tally.why, tally.num_unreported))
+        self._report(Rejected(peer, reason, tally.why, tally.num_unreported, tally.cause))
         if tally.reported_s >= 0:  # it goes on
             tally.interval_s = min(2 * tally.interval_s, max(self._interval_s, MAX_INTERVAL_S))
         tally.reported_s = now_s

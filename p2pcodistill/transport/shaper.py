@@ -10,8 +10,6 @@ from collections.abc import Collection, Hashable, Mapping
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from p2pcodistill.config.site import NodeConfig
-
 BYTES_PER_MBIT = 125_000.0
 BURST_S = 0.25
 """The most that a bucket saves up while nobody sends, as seconds of its rate: late timers must not cost throughput."""
@@ -26,15 +24,6 @@ class UploadCaps:
 
     site_bytes_per_s: float | None = None
     link_bytes_per_s: Mapping[str, float] = field(default_factory=dict)
-
-    @classmethod
-    def of(cls, config: NodeConfig) -> UploadCaps:
-        """The caps in a site's file."""
-        site_mbit, links = config.max_upload_mbit, {p.name: p.max_upload_mbit for p in config.peers}
-        return cls(
-            None if site_mbit is None else BYTES_PER_MBIT * site_mbit,
-            {name: BYTES_PER_MBIT * mbit for name, mbit in links.items() if mbit is not None},
-        )
 
 
 class TokenBucket:

@@ -1,7 +1,7 @@
 """What ZeroMQ transports say to each other beneath the payloads: one header, the first part of every message.
 
 GREET   0x01, version, lane, session id (8 bytes), channel id (8 bytes)      first on every lane, answered in kind
-PICK    0x02                 from the side that leads: the session runs on this channel
+PICK    0x02                 from the side that picks: the session runs on this channel
 KEEP    0x03                 both sides, on every lane, every `keep_alive_s`
 BYE     0x04                 this channel is out of use; also the answer to whatever comes on such a channel
 DATA    0x05, then 1 to 4 parts: a payload

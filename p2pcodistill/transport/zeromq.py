@@ -28,10 +28,10 @@ from p2pcodistill.config.proxy import Proxy
 from p2pcodistill.errors import AddressError, MalformedError, QuarantinedError, RevokedError, UnknownPeerError
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport.bandwidth import Lane
-from p2pcodistill.transport.base import Traffic, TransportEvent, check_address, check_sendable
+from p2pcodistill.transport.base import Stranger, Traffic, TransportEvent, check_address, check_sendable
 from p2pcodistill.transport.dialling import Dialler, PeerEndpoint
 from p2pcodistill.transport.inbox import Inbox
-from p2pcodistill.transport.lanes import Lanes, revoked, unlisted
+from p2pcodistill.transport.lanes import Lanes, revoked
 from p2pcodistill.transport.rate_limit import TokenBucket
 from p2pcodistill.transport.refusals import RefusalLog
 from p2pcodistill.transport.shaper import UploadCaps
@@ -265,8 +265,8 @@ class ZeroMQTransport:
             name = self._lanes.name_of(user_id)
             is_admitted = False
             if name is None:
-                why = f"{address.decode()} tried to connect with {unlisted(key)}"
-                self._lanes.refuse(None, UnknownPeerError.reason, why)
+                stranger = Stranger(address.decode(), key)
+                self._lanes.refuse(None, UnknownPeerError.reason, stranger.in_words(), stranger)
             elif name in self._lanes.denied:
                 self._lanes.refuse(name, RevokedError.reason, revoked(name))
             elif not self._admissions[name].take(asyncio.get_running_loop().time()):

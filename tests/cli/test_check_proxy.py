@@ -20,6 +20,7 @@ from p2pcodistill.config.strict import parse_model
 from p2pcodistill.identity import Identity
 from p2pcodistill.node import Node
 from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.services import SERVICES
 
 
 class Members:
@@ -51,7 +52,7 @@ class Members:
     async def check_beside_relay(self, config: NodeConfig) -> dict[str, PeerFindings]:
         own = self.config("hub", only_relays=True, listen=f"tcp://127.0.0.1:{self.port}")
         has_started = asyncio.Event()
-        node = Node(own, base_folder=self.folder, subscriber=lambda _: has_started.set())
+        node = Node(own, base_folder=self.folder, subscriber=lambda _: has_started.set(), services=SERVICES)
         running = asyncio.create_task(node.run())
         try:
             await asyncio.wait_for(has_started.wait(), GENEROUS_S)

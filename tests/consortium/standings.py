@@ -8,7 +8,7 @@ from typing import Any
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.standing import Standing
-from p2pcodistill.consortium.statement_store import StatementStore
+from p2pcodistill.statement_store import StatementStore
 
 
 def standing_of(desks: Any, name: str) -> Standing:

@@ -15,14 +15,13 @@ from p2pcodistill.consortium.members import MAX_MEMBERS, MemberList, fingerprint
 from p2pcodistill.consortium.request import PREFIX, Request, parse_requests, terms_of
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.standing import Standing
-from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.consortium.terms import describe_terms
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.identity import Identity
-from p2pcodistill.node.membership.lists import MemberWatch
 from p2pcodistill.node.plan import SitePlan
-from p2pcodistill.telemetry.node_events import Refused
-from p2pcodistill.transport.lanes import unlisted
+from p2pcodistill.services.member_lists import MemberListService
+from p2pcodistill.statement_store import StatementStore
+from p2pcodistill.transport.base import Rejected, Stranger
 
 pytestmark = pytest.mark.usefixtures("nobody_answers")
 
@@ -275,13 +274,13 @@ def test_a_stranger_may_wait_to_be_admitted_but_a_revoked_key_does_not(desks: An
     desks.admit(desks.accept("tokyo"), desks.accept("lima"))
     desks.accept("oslo")
     desks.do("berlin", f"revoke berlin.toml lima {flags}")
-    events: list[Any] = []
-    watch = MemberWatch(standing_of(desks, "berlin"), events.append)
-    for name in ("oslo", "lima"):
-        key = standing_of(desks, name).identity.public.curve_key
-        watch.report(Refused(None, "unknown-peer", f"somebody came with {unlisted(key)}"))
-    assert events[0].why.endswith("list of peers. It may be a site that waits to be admitted")
-    assert events[1].why == "somebody came with the key of lima, which berlin has revoked"
+    service = MemberListService(standing_of(desks, "berlin"))
+    strangers = [
+        Stranger("somebody", standing_of(desks, name).identity.public.curve_key) for name in ("oslo", "lima")
+    ]
+    waiting, revoked = (service.explain(Rejected(None, "unknown-peer", "", cause=one)) for one in strangers)
+    assert "admitted" in waiting.why and "revoked" not in waiting.why
+    assert "lima" in revoked.why and "revoked" in revoked.why and "admitted" not in revoked.why
 
 
 def test_a_lead_without_data_relays_for_sites_that_only_dial_out(desks: Any) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import shutil
 from datetime import UTC, datetime
 from pathlib import Path
@@ -18,15 +17,16 @@ from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest, Version, 
 from p2pcodistill.checkpoint.store.store import FrameStore
 from p2pcodistill.config.roster import Status
 from p2pcodistill.consortium.last_day import is_over
-from p2pcodistill.consortium.members import NEWER, MemberList, fingerprint
+from p2pcodistill.consortium.members import NEWER, fingerprint
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.errors import ConfigError, ReplayedError, SignatureError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.membership.former_keys import FormerKeys
-from p2pcodistill.node.membership.lists import declare_revoked
-from p2pcodistill.node.membership.trust import Trust
+from p2pcodistill.node.membership.trust import Trust, declare_revoked
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.process import Node
+from p2pcodistill.services import SERVICES
+from p2pcodistill.services.member_lists import MemberListService
 
 pytestmark = pytest.mark.usefixtures("nobody_answers")
 LEAD = f"{TEXT_RUN} --data notes.csv --address 127.0.0.1:1"
@@ -227,13 +227,6 @@ def test_a_revocation_counts_at_once_while_the_node_stops_for_an_earlier_one(des
         desks.do("berlin", f"revoke berlin.toml {name}")
         lists.append(RunFile.read(desks.run_file).statement)
 
-    async def next_list(_site: object) -> MemberList:
-        if not lists:
-            raise EOFError
-        former = standing.listed
-        assert standing.adopt(lists.pop(0))
-        return former
-
     transport = Mock()
     trust = Trust(
         config=config,
@@ -244,12 +237,13 @@ def test_a_revocation_counts_at_once_while_the_node_stops_for_an_earlier_one(des
         store=Mock(),
         ranks=AsyncMock(),
         report=Mock(),
-        members=Mock(standing=standing, next_list=next_list),
         reload=None,
         stop=asyncio.Event(),
     )
-    with contextlib.suppress(EOFError):
-        asyncio.run(trust.follow_lists())
+    for statement in lists:
+        former = standing.listed
+        assert standing.adopt(statement)
+        asyncio.run(MemberListService(standing).apply_list(former, trust))
 
     assert trust.stop.is_set() and [call.args for call in transport.deny.call_args_list] == [
         ("oslo",),
@@ -323,7 +317,7 @@ async def test_a_running_node_stops_when_the_last_day_has_ended(
     desks: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     desks.lead(f"{LEAD} --listen tcp://127.0.0.1:0 --last-day 2090-03-31")
-    node = Node(config_of(desks, "berlin"), base_folder=desks.folder("berlin"))
+    node = Node(config_of(desks, "berlin"), base_folder=desks.folder("berlin"), services=SERVICES)
     later_s = datetime(2090, 4, 1, tzinfo=UTC).timestamp()
     monkeypatch.setattr("p2pcodistill.consortium.last_day.time", type("Clock", (), {"time": lambda: later_s}))
 

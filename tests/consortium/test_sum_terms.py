@@ -13,6 +13,7 @@ from p2pcodistill.consortium.sum_terms import what_is_missed, what_is_summed
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.services.sums import SumService
 
 TASK = {"name": "text-classification", "pretrained": "some/model", "classes": ["no", "yes"]}
 
@@ -55,6 +56,6 @@ def test_the_table_changes_the_hello_and_cannot_be_added_to_a_run_that_has_begun
     folder = without.open_run_folder()
     (folder.training / "step-1").mkdir()
     folder.close()
-    assert without.party(folder) is None
+    assert SumService.of(site(), tmp_path) is None
     with pytest.raises(RunFolderError, match="head_from_sums"):
         with_sums.check_run_folder()

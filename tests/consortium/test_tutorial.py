@@ -88,7 +88,7 @@ class Reader:
 @pytest.fixture
 def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Reader]:
     monkeypatch.setattr(
-        "p2pcodistill.node.membership.lists.DELIVERY_TIMEOUT_S", 0.1
+        "p2pcodistill.services.member_lists.DELIVERY_TIMEOUT_S", 0.1
     )  # if no node runs, nobody can answer
     reader = Reader(tmp_path)
     yield reader

@@ -26,7 +26,7 @@ from p2pcodistill.telemetry.node_events import RelayReads
 
 HUB, TRAINING = "oslo", ("berlin", "tokyo", "lima")
 TOPICS = {
-    "card": Topic("card"),
+    "card": Topic("card", follows_frames=True),
     "other": Topic("other"),
     "list": Topic("list", precedes_agreement=True),
     withholding.TOPIC_NAME: withholding.TOPIC,

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.gossip.events import Declared, KeepStatement, MemberRevoked, PeerOpened, StatementFound
 from p2pcodistill.gossip.membership import members_digest
@@ -21,6 +20,7 @@ from p2pcodistill.gossip.messages import (
     Terms,
 )
 from p2pcodistill.gossip.statements import MAX_BURST_STATEMENTS, Topic, sign_statement
+from p2pcodistill.statement_store import StatementStore
 
 
 def check_card(statement: Statement) -> None:

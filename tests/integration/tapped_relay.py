@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.checkpoint.store.store import FrameStore
-from p2pcodistill.consortium.statement_store import StatementStore
 from p2pcodistill.gossip.messages import OLDEST_PROTOCOL_VERSION, Terms
 from p2pcodistill.gossip.protocol import Gossip
+from p2pcodistill.statement_store import StatementStore
 from p2pcodistill.transport.lanes import Lanes
 from p2pcodistill.transport.zeromq import ZeroMQTransport
 

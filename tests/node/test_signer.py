@@ -46,7 +46,7 @@ class Desk(Recorder):
 
     @property
     def answers(self):
-        return [(taken.step, taken.base_step, taken.accepted) for taken in self.lead.messages]
+        return [(taken.step, taken.base_step, taken.accepted) for taken in self.ranks.messages]
 
     def submit(self, ready):
         self.signer.submit(ready, Path(ready.path))
@@ -231,7 +231,7 @@ async def fetch_chain(desk):
         run.cancel()
     desk.signer = berlin
     desk.announced.clear()
-    desk.lead.messages.clear()
+    desk.ranks.messages.clear()
     desk.records.clear()
 
 

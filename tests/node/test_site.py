@@ -127,8 +127,8 @@ async def test_what_arrives_is_flushed_while_the_rest_is_on_its_way(berlin, monk
 async def test_the_ranks_are_offered_the_whole_chain_now_and_when_they_join(berlin):
     first = await berlin.offer(50)
     second = await berlin.offer(100, 50)
-    offers = [message.offer for message in berlin.lead.messages]
-    assert all(isinstance(message, FrameOffered) for message in berlin.lead.messages)
+    offers = [message.offer for message in berlin.ranks.messages]
+    assert all(isinstance(message, FrameOffered) for message in berlin.ranks.messages)
     assert [(offer.teacher, offer.incarnation, offer.step) for offer in offers] == [
         ("tokyo", 1, 50),
         ("tokyo", 1, 100),
@@ -246,8 +246,8 @@ async def test_own_frames_are_renewed_and_keyframes_asked_of_the_ranks(berlin):
     assert published == [gossip.FramePublished(stored.signed) for stored in berlin.store.chain("berlin")]
     assert [event.signed.version for event in published] == [(8, 50), (8, 100)]
     assert await berlin.site.perform(gossip.RequestKeyframe()) == []
-    assert berlin.lead.messages[2:] == [KeyframeWanted()]
-    berlin.lead.is_heard = False
+    assert berlin.ranks.messages[2:] == [KeyframeWanted()]
+    berlin.ranks.is_heard = False
     assert await berlin.site.perform(gossip.RequestKeyframe()) == [gossip.KeyframeUnavailable()]
 
 
@@ -275,7 +275,7 @@ async def test_the_ranks_are_told_of_what_teachers_announced_now_and_when_they_j
         await berlin.site.perform(gossip.Report(event))
         berlin.now_s += 7
     assert [record["origin"] for record in berlin.records] == ["tokyo", "tokyo", "oslo"]
-    assert berlin.lead.messages == [VersionKnown("tokyo", 1, 50), VersionKnown("tokyo", 1, 100)]
+    assert berlin.ranks.messages == [VersionKnown("tokyo", 1, 50), VersionKnown("tokyo", 1, 100)]
     both = VersionKnown("tokyo", 1, 50, 21.0), VersionKnown("tokyo", 1, 100, 14.0)
     assert berlin.site.offers.known() == both
     await berlin.offer(100)
@@ -296,7 +296,7 @@ async def test_the_ranks_are_told_which_teachers_have_finished_until_these_begin
     for incarnation in (1, 1, 2, 2):
         await berlin.connect("tokyo", incarnation)
         await berlin.site.tick()
-    assert berlin.lead.messages == [*2 * [TeachersFinished(("tokyo",))], TeachersFinished(())]
+    assert berlin.ranks.messages == [*2 * [TeachersFinished(("tokyo",))], TeachersFinished(())]
 
 
 async def test_only_a_connection_on_which_the_peer_has_said_hello_counts_as_lost(berlin):

@@ -16,6 +16,7 @@ from p2pcodistill.errors import UserError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.process import RESTARTING, Node, Outcome
 from p2pcodistill.node.workers import launched, supervise
+from p2pcodistill.services import SERVICES
 from p2pcodistill.telemetry.records import Record
 
 STOPPED = Outcome("stopped", 128 + signal.SIGTERM)
@@ -56,7 +57,13 @@ class Restart:
 
     def first(self) -> Node:
         """The first node. Its successor stops as soon as it reads the file."""
-        return Node(self._config([]), base_folder=self._folder, subscriber=self._hear, reload=self._read)
+        return Node(
+            self._config([]),
+            base_folder=self._folder,
+            subscriber=self._hear,
+            reload=self._read,
+            services=SERVICES,
+        )
 
 
 @pytest.fixture

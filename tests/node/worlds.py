@@ -30,9 +30,9 @@ class Recorder:
         self.sent = defaultdict(deque)
         self.num_bytes_sent = Counter()
         self.max_payloads = 1000
-        self.lead = Lead()
+        self.ranks = RankZero()
         self.records = []
-        self.world = World(lambda: self.now_s, on_thread, self.store, self, self.lead, self._report)
+        self.world = World(lambda: self.now_s, on_thread, self.store, self, self.ranks, self._report)
 
     def send(self, peer, lane, payload):
         if len(self.sent[peer]) >= self.max_payloads:
@@ -55,7 +55,7 @@ class Recorder:
         self.records.append(to_record(event))
 
 
-class Lead:
+class RankZero:
     def __init__(self):
         self.is_heard = True
         self.messages = []

@@ -11,6 +11,7 @@ from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTE
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.node.link_meter import LEAST_CHUNK_BYTES
+from p2pcodistill.node.plan import upload_caps_of
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import loopback, write_node_files, write_scenario
 from p2pcodistill.simulation.jobs import make_jobs
@@ -128,7 +129,7 @@ def test_node_files_and_virtual_sites_have_the_same_caps(tmp_path: Path) -> None
     job = make_jobs(scenario)[0]
     for place in write_node_files(job, scenario, folder, addresses=[loopback(port) for port in range(4)]):
         config = parse_model(NodeConfig, load_toml(place.node_file), source="the node's file")
-        of_node = UploadCaps.of(config)
+        of_node = upload_caps_of(config)
         neighbours = topology.neighbours_of(place.site)
         of_links = {peer: rate for peer, rate in of_node.link_bytes_per_s.items() if peer in neighbours}
         assert UploadCaps(of_node.site_bytes_per_s, of_links) == caps[place.site]

@@ -19,9 +19,9 @@ Message: TypeAlias = tuple[str, bytes] | tuple[str, int] | tuple[str]
 class Side:
     """One process of a site, and what it has sent and received on each channel."""
 
-    def __init__(self, world: World, name: str, peer: str, *, leads: bool, session: bytes) -> None:
+    def __init__(self, world: World, name: str, peer: str, *, picks: bool, session: bytes) -> None:
         self.world, self.name, self.peer, self.session = world, name, peer, session
-        self.channels = PeerChannels(peer, leads=leads)
+        self.channels = PeerChannels(peer, picks=picks)
         self.known: dict[bytes, Channel] = {}
         self.is_open = False
 
@@ -109,7 +109,7 @@ class World:
         return self.num_ids.to_bytes(8)
 
     def start(self, name: str) -> Side:
-        return Side(self, name, "ba"["ab".index(name)], leads=name == "a", session=self.new_id())
+        return Side(self, name, "ba"["ab".index(name)], picks=name == "a", session=self.new_id())
 
     def restart(self, name: str) -> None:
         for channel_id in self.sides[name].known:
@@ -182,7 +182,7 @@ def open_channel(
 
 
 def test_the_leader_keeps_what_it_picked_until_it_is_lost() -> None:
-    channels = PeerChannels("tokyo", leads=True)
+    channels = PeerChannels("tokyo", picks=True)
     first, steps = open_channel(channels, b"1", b"s", dialled=True)
     assert steps == [Opened("tokyo"), Pick(first)]
     second, steps = open_channel(channels, b"2", b"s", dialled=False)
@@ -198,7 +198,7 @@ def test_the_leader_keeps_what_it_picked_until_it_is_lost() -> None:
 
 
 def test_a_process_in_another_run_takes_nobodys_place() -> None:
-    channels = PeerChannels("tokyo", leads=True, run=b"ours")
+    channels = PeerChannels("tokyo", picks=True, run=b"ours")
     first, _ = open_channel(channels, b"1", b"ours1", dialled=True)
     other, steps = open_channel(channels, b"2", b"trial", dialled=False)
     assert [type(step) for step in steps] == [Rejected, Drop] and "another run" in steps[0].why
@@ -210,14 +210,14 @@ def test_a_process_in_another_run_takes_nobodys_place() -> None:
     first, _ = open_channel(channels, b"4", b"ours1", dialled=False)
     assert channels.in_use is first and other not in channels.channels
     # If the other one was first, it has to go.
-    channels = PeerChannels("tokyo", leads=True, run=b"ours")
+    channels = PeerChannels("tokyo", picks=True, run=b"ours")
     other, _ = open_channel(channels, b"1", b"trial", dialled=True)
     first, _ = open_channel(channels, b"2", b"ours1", dialled=True)
     assert channels.in_use is first and other not in channels.channels
 
 
 def test_the_follower_waits_to_be_told() -> None:
-    channels = PeerChannels("tokyo", leads=False)
+    channels = PeerChannels("tokyo", picks=False)
     first, steps = open_channel(channels, b"1", b"s", dialled=True)
     assert steps == []
     second, steps = open_channel(channels, b"2", b"s", dialled=False)
@@ -229,7 +229,7 @@ def test_the_follower_waits_to_be_told() -> None:
 
 
 def test_a_peer_that_connects_again_has_given_up_its_old_connection() -> None:
-    channels = PeerChannels("tokyo", leads=True)
+    channels = PeerChannels("tokyo", picks=True)
     ours, _ = open_channel(channels, b"1", b"s", dialled=True)
     first, _ = open_channel(channels, b"2", b"s", dialled=False)
     second, steps = open_channel(channels, b"3", b"s", dialled=False)
@@ -238,7 +238,7 @@ def test_a_peer_that_connects_again_has_given_up_its_old_connection() -> None:
 
 
 def test_a_new_process_ends_every_channel_of_the_old_one() -> None:
-    channels = PeerChannels("tokyo", leads=True)
+    channels = PeerChannels("tokyo", picks=True)
     first, _ = open_channel(channels, b"1", b"old", dialled=True)
     second, _ = open_channel(channels, b"2", b"old", dialled=False)
     third, steps = open_channel(channels, b"3", b"new", dialled=False)
@@ -259,7 +259,7 @@ def test_a_new_process_ends_every_channel_of_the_old_one() -> None:
 
 
 def test_a_double_stands_in_for_a_process_that_is_gone_until_it_is_back() -> None:
-    channels = PeerChannels("tokyo", leads=True)
+    channels = PeerChannels("tokyo", picks=True)
     now_s, number = 0.0, 0
 
     def connect(session: bytes) -> bool:
@@ -282,9 +282,9 @@ def test_a_double_stands_in_for_a_process_that_is_gone_until_it_is_back() -> Non
     assert connect(b"new") and not connect(b"old")
 
 
-@pytest.mark.parametrize("leads", [True, False])
-def test_silence_and_breaks_are_noticed_together(leads: bool) -> None:
-    channels = PeerChannels("tokyo", leads=leads)
+@pytest.mark.parametrize("picks", [True, False])
+def test_silence_and_breaks_are_noticed_together(picks: bool) -> None:
+    channels = PeerChannels("tokyo", picks=picks)
     first, _ = open_channel(channels, b"1", b"s", dialled=True)
     second, _ = open_channel(channels, b"2", b"s", dialled=False)
     channels.follow(first)

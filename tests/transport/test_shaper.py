@@ -9,6 +9,7 @@ import pytest
 
 from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.identity import Identity
+from p2pcodistill.node.plan import upload_caps_of
 from p2pcodistill.transport.shaper import Shaper, TokenBucket, UploadCaps
 
 CHUNK = 1 << 18
@@ -152,8 +153,8 @@ def test_caps_are_read_from_a_sites_file() -> None:
         PeerConfig(name="lima", public_identity=line),
     )
     config = NodeConfig(name="berlin", peers=peers, max_upload_mbit=8.0)
-    assert UploadCaps.of(config) == UploadCaps(1e6, {"oslo": 2.5e5})
-    assert UploadCaps.of(NodeConfig(name="berlin")) == UploadCaps()
+    assert upload_caps_of(config) == UploadCaps(1e6, {"oslo": 2.5e5})
+    assert upload_caps_of(NodeConfig(name="berlin")) == UploadCaps()
 
 
 def test_the_cap_for_a_relay_holds_for_all_peers_behind_it_together() -> None:

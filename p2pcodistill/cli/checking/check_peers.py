@@ -31,11 +31,10 @@ from p2pcodistill.gossip.messages import (
     Refusal,
     Terms,
 )
-from p2pcodistill.node.membership.lists import is_key_unknown
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.runfolder import is_locked
-from p2pcodistill.transport.base import Closed, Opened, Received, Rejected, split_address
+from p2pcodistill.transport.base import Cause, Closed, Opened, Received, Rejected, split_address
 from p2pcodistill.transport.lanes import CHECK_RUN
 from p2pcodistill.transport.sockets import Timing, resolve_address
 from p2pcodistill.transport.tunnels import Tunnels
@@ -96,8 +95,7 @@ class _Heard:
     hello: Hello | None = None
     relay: str | None = None
     """Through which the connection runs."""
-    refusal: tuple[str, str] | None = None
-    """The reason and the sentence."""
+    refusal: Rejected | None = None
 
     @property
     def is_check(self) -> bool:
@@ -161,7 +159,7 @@ class PeerCheck:
             members=plan.keys,
             topology_digest=plan.topology_digest,
             model_digest=plan.model_digest,
-            has_lead=self._has_lead,
+            advice=plan.mismatch_advice,
         )
         # As a process of another run, it takes the place of no node that holds this site's key, wherever that is running.
         self._transport = ZeroMQTransport(
@@ -237,8 +235,8 @@ class PeerCheck:
                         self._hear(self._heard[peer], decode_message(payload))
                 case Rejected(None, _, why):
                     self._strangers[why] = None
-                case Rejected(str(peer), reason, why):
-                    self._heard[peer].refusal = reason, why
+                case Rejected(str(peer)) as rejected:
+                    self._heard[peer].refusal = rejected
 
     @staticmethod
     def _hear(heard: _Heard, message: object) -> None:
@@ -250,7 +248,7 @@ class PeerCheck:
                 heard.hello = replace(heard.hello, terms=message)
                 heard.has_terms.set()
             case Refusal(reason, why):
-                heard.refusal = reason, why
+                heard.refusal = Rejected(None, reason, why)
 
     async def _try(self, peer: str) -> PeerFindings:
         found, heard = PeerFindings(peer), self._heard[peer]
@@ -307,12 +305,12 @@ class PeerCheck:
         return obstacle
 
     def _explain_silence(self, peer: str, address: str | None) -> Fault:
-        reason, why = self._heard[peer].refusal or ("", "")
-        if self._has_lead and is_key_unknown(reason, why):
+        refusal = self._heard[peer].refusal
+        if refusal and self._has_lead and refusal.cause is Cause.OWN_KEY_UNKNOWN:
             what = f"{peer} can be reached, but has no list of members with this site: is it admitted yet?"
             return Fault(Stage.RECOGNISING, what, may_pass=True)
-        if why and reason not in (UnansweredError.reason, UnresolvedError.reason):
-            return Fault(Stage.RECOGNISING, why)
+        if refusal and refusal.why and refusal.reason not in (UnansweredError.reason, UnresolvedError.reason):
+            return Fault(Stage.RECOGNISING, refusal.why)
         if address is None:
             return Fault(
                 Stage.CONNECTING,

@@ -32,9 +32,9 @@ from p2pcodistill.consortium.standing import (
 )
 from p2pcodistill.errors import ConfigError, RefusedError, UserError
 from p2pcodistill.identity import Identity
-from p2pcodistill.node.membership.lists import deliver
 from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.runfolder import is_locked
+from p2pcodistill.services.member_lists import deliver
 
 
 class Signing:

@@ -1,1 +1,1 @@
-"""Whom a running node takes for a member: the lead's lists, reloads of its file, and former keys."""
+"""Whom a running node takes for a member: changes of trust, reloads of its file, and former keys."""

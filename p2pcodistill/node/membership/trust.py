@@ -1,4 +1,4 @@
-"""Whom a running node trusts. That changes when its file is reloaded, when the lead signs a list, and after the last day.
+"""Whom a running node trusts. That changes when its file is reloaded, and when a service brings other members.
 
 What can take effect at once does. For anything else the node is asked to stop, and its successor starts with `config`.
 """
@@ -6,6 +6,7 @@ What can take effect at once does. For anything else the node is asked to stop, 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,17 +14,17 @@ from pathlib import Path
 from p2pcodistill.checkpoint.store.store import FrameStore
 from p2pcodistill.config.roster import Roster, Status
 from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.consortium import last_day
 from p2pcodistill.errors import UserError
 from p2pcodistill.gossip import events as gossip
+from p2pcodistill.gossip import withholding
+from p2pcodistill.gossip.statements import sign_statement
 from p2pcodistill.group.link_messages import TrustChanged
-from p2pcodistill.node.membership.lists import MemberWatch, declare_revoked
 from p2pcodistill.node.membership.reload import Reload, compare
 from p2pcodistill.node.plan import SitePlan
-from p2pcodistill.node.site import TICK_S, Site
+from p2pcodistill.node.site import Site
 from p2pcodistill.node.world import RankZero
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import ConfigReloaded, MembersChanged, Refused
+from p2pcodistill.telemetry.node_events import ConfigReloaded, Refused
 from p2pcodistill.transport.zeromq import ZeroMQTransport
 
 
@@ -31,8 +32,8 @@ from p2pcodistill.transport.zeromq import ZeroMQTransport
 class Trust:
     """Keeps the parts of one node in line with `config`, the configuration in force.
 
-    `members` watches the lead's list, if there is a lead. `reload` reads the site's file in `base_folder` again, whenever
-    `reload_requested` is set. Setting `stop` makes the node end in order.
+    `reload` reads the site's file in `base_folder` again, whenever `reload_requested` is set. Setting `stop` makes the node
+    end in order.
     """
 
     config: NodeConfig
@@ -43,7 +44,6 @@ class Trust:
     store: FrameStore
     ranks: RankZero
     report: Callable[[Event], None]
-    members: MemberWatch | None
     reload: Callable[[], NodeConfig] | None
     stop: asyncio.Event
     reload_requested: asyncio.Event = field(default_factory=asyncio.Event)
@@ -61,11 +61,6 @@ class Trust:
         for name, status in self.roster.refused.items():
             await self.site.change_status(name, status)
 
-    def next_config(self) -> NodeConfig:
-        """That of the node's successor. Raises ConfigError if the run is over, or the lead has revoked this site."""
-        last_day.require_not_over(self.config)
-        return self.config if self.members is None else self.members.standing.among_members(self.config)
-
     async def follow_reloads(self) -> None:
         """Read the configuration again when asked to. If it is not valid, report this and keep the one in force."""
         while True:
@@ -79,7 +74,7 @@ class Trust:
             except UserError as error:
                 self.report(Refused(None, "configuration", f"not reloaded: {error}"))
                 continue
-            await self._adopt(found)
+            await self.adopt(found)
             if found.needs_restart:
                 why = f"changes to these keys need a restart: {', '.join(found.needs_restart)}"
                 try:
@@ -88,55 +83,34 @@ class Trust:
                     why = f"the node would not start again with this file: {error}"
                 self.report(Refused(None, "configuration", why))
             if found.restarts:
-                self._stop_node()
+                self.restart_node()
 
-    async def follow_lists(self) -> None:
-        """Follow the lead's list: addresses and revocations count at once, and other members after a restart."""
-        while self.members is not None:
-            former = await self.members.next_list(self.site)
-            standing = self.members.standing
-            listed, found = standing.listed, None
-            if (listed.digest, listed.revoked) == (former.digest, former.revoked) and not standing.is_revoked:
-                found = compare(self.config, standing.among_members(self.config))
-            restarts = found is None or bool(found.needs_restart) or found.restarts
-            revoked = listed.revocations_since(former)
-            self.report(MembersChanged(standing.newest.number, listed.without(former), [*revoked], restarts))
-            for name, is_kept in revoked.items():
-                if name in self.plan.endpoints and is_kept:
-                    await self._distrust(name, Status.RETIRED)
-                elif name in self.plan.endpoints:
-                    await self._distrust(name, Status.REVOKED, f"{listed.lead_name} has revoked it")
-            if found is None or restarts:
-                self._stop_node()  # until the workers have stopped, further revocations count too
-            else:
-                await self._adopt(found)
-
-    async def await_last_day(self) -> None:
-        """When it has ended, close all connections, however long the workers then take to stop."""
-        while not last_day.is_over(self.config):  # noqa: ASYNC110 - the clock may be set meanwhile
-            await asyncio.sleep(TICK_S)
+    def deny_all(self) -> None:
+        """Close the connections with all peers, and accept no new ones."""
         for name in self.plan.endpoints:
             self.transport.deny(name)
-        self._stop_node()
 
-    def _stop_node(self) -> None:
+    def restart_node(self) -> None:
+        """Make the node end in order, so that its successor can take over."""
         self.has_stopped = True
         self.stop.set()
 
-    async def _distrust(self, name: str, status: Status, why: str | None = None) -> None:
+    async def distrust(self, name: str, status: Status, why: str | None = None) -> None:
+        """Refuse the peer `name`, which has this `status` now. See `Site.change_status` for `why`."""
         is_retired = status is Status.RETIRED
         await self.site.change_status(name, status, why)
         self.transport.deny(name)  # after the last messages of gossip to it
         if not is_retired or self.site.offers.has(name):
             await self.ranks.send(TrustChanged(name, is_trusted=is_retired))
 
-    async def _adopt(self, found: Reload) -> None:
+    async def adopt(self, found: Reload) -> None:
+        """Put into force all changes that need no restart."""
         self.config = found.config
         await declare_revoked(self.site, self.config, self.plan)
         for name in found.replaced:
-            await self._distrust(name, Status.REVOKED, "its public identity was replaced")
+            await self.distrust(name, Status.REVOKED, "its public identity was replaced")
         for name, status in found.refused.items():
-            await self._distrust(name, status)
+            await self.distrust(name, status)
         for name, public in found.identities.items():
             await self.site.feed(gossip.MemberRekeyed(name, public))
             self.transport.rekey(name, public)
@@ -153,3 +127,21 @@ class Trust:
             if name in self.plan.dialled:
                 self.transport.move(name, address)
         self.report(ConfigReloaded(list(found.changed), list(found.needs_restart)))
+
+
+async def declare_revoked(site: Site, config: NodeConfig, plan: SitePlan) -> None:
+    """Have all members keep this site's frames from the students that its own file revokes.
+
+    In a global model that would not be enough, since each contribution answers the others. There, only sites that have
+    revoked the same members agree in their hellos.
+    """
+    names = set(config.roster.having(Status.REVOKED)).intersection(plan.possible_students)
+    body = withholding.encode_names(names if config.global_model is None else ())
+    held = site.gossip.statements.newest(withholding.TOPIC_NAME).get(config.name)
+    if body != (held.body if held else b""):
+        # By the clock, the serial number is also higher than that of a statement that was lost with a disk.
+        serial = max(int(time.time()), held.serial + 1 if held else 1)
+        statement = sign_statement(
+            plan.identity.sign, config.run, withholding.TOPIC_NAME, config.name, serial, body
+        )
+        await site.feed(gossip.StatementFound(statement))

@@ -25,13 +25,13 @@ from p2pcodistill.group.link_messages import (
 )
 from p2pcodistill.node.site import TICK_S, Site
 from p2pcodistill.node.world import World
+from p2pcodistill.services.sums import SumService
 from p2pcodistill.simulation.virtual.disk import empty_store
 from p2pcodistill.simulation.virtual.ranks import Ranks
 from p2pcodistill.simulation.virtual.surroundings import Surroundings
 from p2pcodistill.simulation.virtual.transport import VirtualTransport
 from p2pcodistill.simulation.virtual.wires import VirtualLink
 from p2pcodistill.sums.asking import SumAsked
-from p2pcodistill.sums.party import Party
 from p2pcodistill.sums.records import SumId
 from p2pcodistill.sums.rules import Rules
 from p2pcodistill.sums.shelf import Shelved
@@ -98,7 +98,7 @@ class VirtualNode:
             aside=_Done.of,
             store=self.store,
             transport=VirtualTransport(self.name, self.links, self._scale),
-            lead=self,
+            ranks=self,
             report=self._report_scaled,
             bytes_scale=self._scale,
             chunk_bytes=settings.chunk_bytes,
@@ -109,11 +109,8 @@ class VirtualNode:
             sign=around.sign,
             verify=around.verify,
         )
-        role, rules = self._role, self.sum_rules
-        party = None
-        if rules is not None:
-            party = Party(role.name, role.run, role.identity, role.members, rules, self._shelf)
-        self._site = Site(role, world, party=party)
+        services = [] if self.sum_rules is None else [SumService(self.sum_rules, self._shelf)]
+        self._site = Site(self._role, world, services)
         neighbours = list(dict.fromkeys((*self.teachers, *self.students)))
         self.report(NodeStarted(self.name, self._role.run, "virtual", self.store.incarnation, neighbours, 0))
         for member, is_retired in self.shut_out.items():
@@ -201,7 +198,7 @@ class VirtualNode:
 
     def ask_sum(self, asked: SumAsked) -> None:
         """The ranks ask for a sum."""
-        self._run(Site.ask_sum, asked)
+        self._run(Site.pass_to_services, asked)
 
     def finish(self) -> None:
         """Training has finished. The node continues to serve."""

@@ -1,0 +1,16 @@
+"""The features that extend a node, each as a `node.service.Service`, and the list that joins them to it."""
+
+from p2pcodistill.node.service import ServiceFactory
+from p2pcodistill.services.cards import CardService
+from p2pcodistill.services.last_day import LastDayService
+from p2pcodistill.services.member_lists import MemberListService
+from p2pcodistill.services.sums import SumService
+
+SERVICES: tuple[ServiceFactory, ...] = (
+    LastDayService.of,
+    MemberListService.of,
+    CardService.of,
+    SumService.of,
+)
+"""Each factory gets the configuration as the services before it have left it. So the lead's list comes before the services
+that need the members."""
