@@ -162,8 +162,15 @@ def _run(modules: Sequence[Sequence[str]], folder: Path, environment: Mapping[st
     before, log = resource.getrusage(resource.RUSAGE_CHILDREN), folder / "output.log"
     variables = os.environ | {"OMP_NUM_THREADS": "1", **environment}
     with log.open("wb") as output:
+        # Linux shares the processor by session, and the workers of each node have one of their own.
         processes = [
-            subprocess.Popen([sys.executable, "-m", *module], env=variables, stdout=output, stderr=output)
+            subprocess.Popen(
+                [sys.executable, "-m", *module],
+                env=variables,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
             for module in modules
         ]
     deadline_s = time.monotonic() + _TIMEOUT_S
