@@ -412,13 +412,15 @@ class Place(StrictModel):
     num_members: PositiveInt = 1
     seed: NonNegativeInt = 0
     """The run's seed for the order of examples. Unlike that of a site's training, it is the same at all members."""
+    members: tuple[str, ...] = ()
+    """The names of the members that train, in their order."""
 
     @classmethod
     def of(cls, config: NodeConfig) -> Place:
         """The place of the site with this file."""
         members, training = config.training_members, config.training
         seed = training.seed if training.order_seed is None else training.order_seed
-        return cls(index=members.index(config.name), num_members=len(members), seed=seed)
+        return cls(index=members.index(config.name), num_members=len(members), seed=seed, members=members)
 
 
 class GroupSpec(ExchangeSpec):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from p2pcodistill.metrics.classification import f1_score
@@ -36,18 +36,19 @@ class Pooled:
     within_sites: tuple[str, ...]
 
 
-def part_of(scores: Scores) -> list[float]:
-    """A site's part of the sum. Its length only depends on the model."""
+def part_of(scores: Scores, left_out: Collection[str] = (), *, has_classes: bool = True) -> list[float]:
+    """A site's part of the sum, without the metrics that are `left_out`. Its length only depends on the model, and on
+    whether it has the counts of each class, which `has_classes` says."""
     num_rows, part = scores.num_rows, [float(scores.num_rows)]
     for name in _NAMES:
         estimate, power = scores.metrics.get(name), 2 if name == "rmse" else 1
-        if estimate is None or not math.isfinite(estimate.value):
+        if estimate is None or name in left_out or not math.isfinite(estimate.value):
             part += [0.0, 0.0, 0.0]
             continue
         low, high = (estimate.value if end is None else end for end in (estimate.low, estimate.high))
         error = (high**power - low**power) / (2 * Z_95)
         part += [num_rows, num_rows * estimate.value**power, (num_rows * error) ** 2]
-    for label, row in scores.confusion.items():
+    for label, row in scores.confusion.items() if has_classes else ():
         part += [row[label], sum(row.values()), sum(other[label] for other in scores.confusion.values())]
     return part
 

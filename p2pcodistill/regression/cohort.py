@@ -33,6 +33,7 @@ __all__ = [
     "Cohort",
     "Columns",
     "Numbers",
+    "agree_on_thresholds",
     "describe_cohort",
     "describe_site",
     "taken_together",
@@ -212,7 +213,7 @@ def describe_cohort(
     ConfigError if the settings differ, DataError if there are too few people or too many categories, and SumAnewError.
     """
     require_short_names(own)
-    thresholds = yield from _agree(len(own) > 0, [*settings, _RULES], min_rows, secret or os.urandom(32))
+    thresholds = yield from agree_on_thresholds(len(own) > 0, settings, min_rows, secret or os.urandom(32))
     screening = _Screening(own, (yield from find_common_values(own, thresholds)), thresholds)
     classes = yield from _screen_all_rows(screening)
     has_classes = bool(own.num_classes) and not classes.is_few_C.any()
@@ -252,8 +253,11 @@ def taken_together(
     return [*(group for place, group in enumerate(groups) if place not in joined), merged]
 
 
-def _agree(adds: bool, settings: Sequence[str], min_rows: int, secret: bytes) -> Summing[Thresholds]:
-    """The first sum."""
+def agree_on_thresholds(
+    adds: bool, settings: Sequence[str], min_rows: int, secret: bytes
+) -> Summing[Thresholds]:
+    """The first sum, which has nothing of the rows. See `describe_cohort` for the arguments and the errors."""
+    settings = [*settings, _RULES]
     lot: Key = (_Kind.LOT, 0, *hashed(f"lot {secret.hex()}"))
     keys = [lot, (_Kind.MIN_ROWS, min(min_rows, MAX_IN_KEY), 0, 0)]
     keys += [(_Kind.SETTING, 0, *hashed(setting)) for setting in settings]

@@ -51,7 +51,8 @@ def main() -> int:
         if EVALUATE_VARIABLE not in os.environ:
             train(spec)
         elif not _local_rank():
-            from p2pcodistill.trainer.evaluating import evaluate_together  # late: training needs none of it
+            # Late, since training needs none of it.
+            from p2pcodistill.trainer.evaluating.together import evaluate_together
 
             model, *data = map(Path, json.loads(os.environ[EVALUATE_VARIABLE]))
             evaluate_together(spec, model, data)

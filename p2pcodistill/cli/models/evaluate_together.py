@@ -49,15 +49,27 @@ def print_evaluation(run_folder: Path) -> None:
         [name_of(name) + "*" * (name in within), _cell(each), _cell(own["metrics"].get(name))]
         for name, each in pooled["metrics"].items()
     ]
+    if not result["has_classes"]:
+        rows += [
+            [name_of(name), "-", _cell(each)]
+            for name, each in own["metrics"].items()
+            if name not in pooled["metrics"]
+        ]
     print(
         f"\nThe model {escaped(result['model'])} at {', '.join(result['members'])}, with 95 % confidence intervals:\n"
     )
     print("\n".join(aligned(rows)))
     if within:
         print("* the mean of the sites' own figures, weighted by their rows")
+    if not result["has_classes"]:
+        withheld = "The figures of single classes" + ("" if result["has_accuracy"] else " and the accuracy")
+        print(
+            f"{withheld} are not summed, since fewer than {result['min_rows']} people (sums.min_rows) are behind one of "
+            "their counts."
+        )
     if result["has_earlier_part"]:
         print(
-            "These are the totals of an earlier evaluation on other data. For new ones, see `p2pcodistill continue --help`."
+            "This site's part is from a run folder that is lost. For new totals, see `p2pcodistill continue --help`."
         )
     print(f"\nThe figures are in the run folder, as {EVALUATION_FILE}.")
 

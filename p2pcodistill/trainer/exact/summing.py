@@ -19,7 +19,7 @@ import secrets
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Generic, TypeAlias, TypeVar
+from typing import Generic, Protocol, TypeAlias, TypeVar
 
 import numpy as np
 import torch
@@ -32,7 +32,6 @@ from p2pcodistill.regression.summing import Part, SumAnewError, Summing, alone
 from p2pcodistill.sums.added_rows import AddedRows
 from p2pcodistill.sums.asking import FOR_ALL, UNTIL_ENOUGH, UNTIL_OVERDUE
 from p2pcodistill.sums.summing import Steps, SumResult, Sums, attendance_of
-from p2pcodistill.tasks.table.exact_rows import ExactRows
 from p2pcodistill.trainer.exact.changes import differs_in_few, views_of
 
 NOTES_FILE = "attempts.json"
@@ -66,23 +65,36 @@ class Summed(Generic[_Result]):
     """For each member, why the result lacks its rows, if it does."""
 
 
+class SeriesRows(Protocol):
+    """The rows that a site adds to a `Series`."""
+
+    @property
+    def rows(self) -> Columns:
+        """Their cells and people."""
+
+    @property
+    def digest(self) -> str:
+        """It changes with any of them."""
+
+
 class PrivateMembersError(Exception):
     """The members that it names have `[privacy]`, so they give no figures."""
 
 
 class Series:
     """The sums for this `purpose` among the `members`, of which the site of `spec` has `rows`. With `heeds_privacy`, they
-    do not go on without a member that has `[privacy]`."""
+    do not go on without a member that has `[privacy]`. The rows are held against those of earlier series of this `kind`."""
 
     def __init__(
         self,
         sums: Sums,
         spec: GroupSpec,
         members: Sequence[str],
-        rows: ExactRows,
+        rows: SeriesRows,
         purpose: str,
         *,
         heeds_privacy: bool,
+        kind: str = "table",
     ) -> None:
         # With other members, as when one was admitted, these are other sums.
         self._name = f"{purpose}-{hashlib.sha256(' '.join(sorted(members)).encode()).hexdigest()[:8]}"
@@ -102,7 +114,7 @@ class Series:
         self._secret = self._notes.setdefault(_SECRET, secrets.token_hex(32))
         self._members: tuple[str, ...] | None = None
         self._min_rows = spec.sums.min_rows if spec.sums else 1
-        self._added, self._views = AddedRows(spec.training_folder, "table"), views_of(self._rows)
+        self._added, self._views = AddedRows(spec.training_folder, kind), views_of(self._rows)
         self._refuses = differs_in_few(self._rows, self._added.changes(self._views), self._min_rows)
 
     def run(self, work: Work[_Result], *, is_repeated: bool = False) -> Steps[Summed[_Result]]:
@@ -230,7 +242,7 @@ class Series:
         if self._refuses:
             return self._refusal([self._site])
         return DataError(
-            "this site's rows have changed since it added them to the regression: to fit it anew, see `p2pcodistill "
+            "this site's rows have changed since it added them to these sums: to sum anew, see `p2pcodistill "
             "continue --help`; or else restore the rows"
         )
 

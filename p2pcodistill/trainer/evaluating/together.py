@@ -1,4 +1,4 @@
-"""The ranks' side of `node --evaluate`: they score a saved model on the site's data, and sum that with the others."""
+"""Loads the model, scores it, runs the sums, and writes their result."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import json
 import time
 from pathlib import Path
 
-import torch
+import numpy as np
 
 from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.config.site import GroupSpec
@@ -16,12 +16,18 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.group.device import choose_device
 from p2pcodistill.group.exchange import GroupExchange
-from p2pcodistill.metrics.pooled import part_of, pool
+from p2pcodistill.metrics.scores import Scores
+from p2pcodistill.regression.columns import Columns
+from p2pcodistill.regression.summing import Summing
 from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
-from p2pcodistill.sums.summing import Sums, SumSetup
+from p2pcodistill.sums.summing import Steps, Sums, SumSetup
 from p2pcodistill.tasks.folder import saved_module
 from p2pcodistill.tasks.model_folder import find_model
 from p2pcodistill.telemetry.sum_events import SCORES_SUM, RowsLacking
+from p2pcodistill.telemetry.training_events import WorkerWarned
+from p2pcodistill.trainer.evaluating.rows import EvaluatedRows, Layout, read_rows
+from p2pcodistill.trainer.evaluating.summing import SummedScores, sum_scores
+from p2pcodistill.trainer.exact.summing import Series, Summed
 
 _LAYOUT = {"text_column", "label_column", "format"}
 
@@ -46,25 +52,30 @@ def evaluate_together(spec: GroupSpec, model: Path, data: list[Path]) -> None:
             setup, Agreement([], None, num_columns=0), lambda: exchange.inbox().stop_requested, time.sleep
         )
         scores, digest = saved.evaluate(data, lambda _num_rows: _go_on(sums)), _digest_of(path)
-        part = torch.tensor(part_of(scores), dtype=torch.float64)
-        total = sums.wait(sums.add(f"{SCORES_SUM} {digest}", part, num_rows=scores.num_rows))
-        lacking = {name: why for name in (*total.present, *total.absent) if (why := total.why_lacking(name))}
-        if lacking and total.members:
+        layout = Layout(
+            getattr(config, "format", None), getattr(config, "label_column", None), spec.task.group_column
+        )
+        rows = read_rows(data, layout, scores, lambda: _go_on(sums))
+        if layout.group_column and rows.rows.groups_N is None:
+            why = f"the data lack {layout.group_column!r} (task.group_column), so each row counts as a person"
+            exchange.report(WorkerWarned(why))
+        summed = sums.wait(sum_with_members(sums, spec, digest, scores, rows))
+        gone = (*spec.former.revoked, *spec.former.retired)
+        if lacking := {name: why for name, why in summed.why_lacking.items() if why and name not in gone}:
             exchange.report(RowsLacking(lacking, []))
     except SystemExit:
         return
     finally:
         exchange.close()
-    if not total.members:
-        raise ConfigError(
-            "too few members may add their scores: see sums.min_rows, sums.min_members and [privacy] in their files"
-        )
-    pooled = pool(total.tensor.tolist())
+    pooled = summed.result.pooled
     result = {
         "model": digest,
-        "members": total.members,
+        "members": summed.members,
         "within_sites": pooled.within_sites,
-        "has_earlier_part": total.has_changed,
+        "has_earlier_part": summed.is_from_lost_disk,
+        "min_rows": summed.result.min_rows,
+        "has_classes": summed.result.have_classes,
+        "has_accuracy": summed.result.have_accuracy,
         **{
             key: {
                 "num_rows": of.num_rows,
@@ -74,6 +85,24 @@ def evaluate_together(spec: GroupSpec, model: Path, data: list[Path]) -> None:
         },
     }
     write_durably(spec.model_path.with_name(EVALUATION_FILE), json.dumps(result, indent=2).encode())
+
+
+def sum_with_members(
+    sums: Sums, spec: GroupSpec, model: str, scores: Scores, rows: EvaluatedRows
+) -> Steps[Summed[SummedScores]]:
+    """The scores of all members for the `model` with this digest. Raises DataError, also if only a few of any member's
+    `rows` have changed since it evaluated any model."""
+    assert spec.sums is not None, "the command has checked that"
+    members = spec.place.members
+    min_rows = spec.sums.min_rows if len(members) > 1 else 1  # a lone site discloses nothing
+    if rows.fewest_people(np.array(scores.num_rows)) < min_rows:
+        rows = EvaluatedRows(Columns({}, {}, np.zeros(0, np.int64)))
+
+    def work(own: Columns, secret: bytes) -> Summing[SummedScores]:
+        return sum_scores(scores, rows.fewest_people, adds=len(own) > 0, min_rows=min_rows, secret=secret)
+
+    series = Series(sums, spec, members, rows, f"{SCORES_SUM} {model}", heeds_privacy=False, kind="scores")
+    return series.run(work)
 
 
 def _go_on(sums: Sums) -> None:
