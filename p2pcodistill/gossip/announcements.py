@@ -39,7 +39,7 @@ MAX_BURST_VERSIONS = 10_000.0
 SCHEMA_COST = 100.0
 """A new schema counts as this many versions, because it is written to disk."""
 MAX_PLAN_MANIFEST_BYTES = 4 * MAX_MANIFEST_BYTES
-"""Of all manifests of a plan, or of a path: no origin can make this site hold more of them. An honest path costs at most
+"""The cap on all manifests of a plan or a path: no origin can make this site hold more. An honest path costs at most
 about as much as two keyframes, and so do its manifests."""
 
 Verify: TypeAlias = Callable[[bytes, bytes, PublicIdentity], SignedManifest]

@@ -14,13 +14,14 @@ from p2pcodistill.transport.bandwidth import Lane as Lane
 PROTOCOL_VERSION = 9
 """The newest version of the protocol that this release speaks."""
 OLDEST_PROTOCOL_VERSION = 6
-"""The oldest one, so that sites can be updated one at a time. Each release speaks at least the version before its newest."""
+"""The oldest version that this release speaks, so that sites can be updated one at a time. Each release speaks at least
+the version before its newest."""
 STATEMENTS_VERSION = 8
-"""The first one that has `Statement` and `Subscribe`."""
+"""The first version that has `Statement` and `Subscribe`."""
 RECOVERY_VERSION = 9
-"""The first one in which a member may ask for its own frames."""
+"""The first version in which a member may ask for its own frames."""
 SPLICING_VERSION = 9
-"""The first one in which a relay need not read what it passes on, and which has `Outdated`."""
+"""The first version in which a relay need not read what it passes on, and which has `Outdated`."""
 HELLO_VERSION = 6
 """What every `Hello` says first. Nodes that only speak version 6 insist on it; newer ones add `Terms`."""
 MODEL_DIGEST_BYTES = 16
@@ -30,9 +31,9 @@ MAX_HAVE_BYTES = MAX_MANIFEST_BYTES // DIGEST_BYTES // 8 + 1
 MAX_REASON_CHARS = 32
 MAX_WHY_CHARS = 1000
 MAX_STATEMENT_BYTES = 128 << 10
-"""Of the body of any statement. Its topic may allow less."""
+"""The cap on the body of any statement. Its topic may allow less."""
 MAX_SIGNERS = 1024
-"""Of one topic."""
+"""The cap on the signers of one topic."""
 
 
 @dataclass(frozen=True, slots=True)

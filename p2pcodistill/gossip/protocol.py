@@ -6,7 +6,7 @@ is refused, reported and forgotten.
 
 This module hands each event to whoever keeps the state that it concerns: `sessions` who may speak, `announcements`,
 `finishing` and `statements` what others have signed, `fetching` and `serving` which chunks are under way, and `publishing`
-and `relaying` who is told of frames, and `withholding` and `discretion` who must not be.
+and `relaying` who is told of frames, and `withholding` and `relay_filter` who must not be.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ from p2pcodistill.errors import (
 from p2pcodistill.gossip import events, messages
 from p2pcodistill.gossip.announcements import Accepted, Announcements, Verify
 from p2pcodistill.gossip.codec import send
-from p2pcodistill.gossip.discretion import Discretion, OlderMembers
 from p2pcodistill.gossip.events import Action, Report
 from p2pcodistill.gossip.fetching.transfers import Transfers
 from p2pcodistill.gossip.finishing import Finishing
-from p2pcodistill.gossip.membership import Membership, common_version
+from p2pcodistill.gossip.handshake import Handshake, common_version
 from p2pcodistill.gossip.messages import Announce, Hello
 from p2pcodistill.gossip.publishing import Publishing
 from p2pcodistill.gossip.recovering import Recovery
+from p2pcodistill.gossip.relay_filter import OlderMembers, RelayFilter
 from p2pcodistill.gossip.relaying import Sharing
-from p2pcodistill.gossip.role import Remembered, Role
+from p2pcodistill.gossip.role import Role, StoredState
 from p2pcodistill.gossip.serving import Serving
 from p2pcodistill.gossip.sessions import BLAMED, SessionHooks, Sessions
 from p2pcodistill.gossip.statements import Statements, Topic
@@ -57,7 +57,7 @@ DEFAULT_PING_INTERVAL_S = 5.0
 class Gossip:
     """What one site knows and says.
 
-    It begins with its `role`, and with what its store has `remembered`. It exchanges statements on the `topics`.
+    It begins with its `role`, and with the `stored_state` from its store. It exchanges statements on the `topics`.
 
     At most `window_bytes` are asked of a peer and not yet received, and nobody may ask this site for more in one message.
     Requests to a peer that is silent for `stall_timeout_s` are made again. A teacher without a session for `relay_after_s`
@@ -67,7 +67,7 @@ class Gossip:
     def __init__(
         self,
         role: Role,
-        remembered: Remembered,
+        stored_state: StoredState,
         *,
         topics: Mapping[str, Topic] | None = None,
         window_bytes: int = DEFAULT_WINDOW_BYTES,
@@ -76,7 +76,7 @@ class Gossip:
         ping_interval_s: float = DEFAULT_PING_INTERVAL_S,
         verify: Verify = verify_manifest,
     ) -> None:
-        site, run, teachers, held = role.name, role.run, role.teachers, remembered.held
+        site, run, teachers, held = role.name, role.run, role.teachers, stored_state.held
         neighbours = (*teachers, *role.students)
         if (
             site not in role.members
@@ -86,7 +86,7 @@ class Gossip:
             raise ValueError("a site and its neighbours must be different members of the run")
         self._site, self._teachers = site, tuple(teachers)
         self._members = members = dict(role.members)  # shared by all parts, because keys may be replaced
-        self._membership = Membership(
+        self._handshake = Handshake(
             run=run,
             members=members,
             topology_digest=role.topology_digest,
@@ -97,7 +97,7 @@ class Gossip:
             run=run,
             teachers={teacher: members[teacher] for teacher in teachers},
             held=held,
-            pinned_schemas=remembered.pinned_schemas,
+            pinned_schemas=stored_state.pinned_schemas,
             max_chunk_bytes=window_bytes,
             max_frame_bytes=role.max_frame_bytes,
             verify=verify,
@@ -110,20 +110,20 @@ class Gossip:
             stall_timeout_s=stall_timeout_s,
         )
         self.statements = Statements(
-            site, run, members, topics or {}, remembered.statements, sign=role.identity.sign
+            site, run, members, topics or {}, stored_state.statements, sign=role.identity.sign
         )
-        """To be read only: events change it."""
-        self._serving = Serving(self._transfers.downloads, remembered.chains, window_bytes=window_bytes)
-        self._discretion = (
+        """The signed statements that this site holds. Callers only read them: events change them."""
+        self._serving = Serving(self._transfers.downloads, stored_state.chains, window_bytes=window_bytes)
+        self._relay_filter = (
             OlderMembers(site)
             if site in role.relay_members
-            else Discretion(role, topics or {}, self._serving.origin_of)
+            else RelayFilter(role, topics or {}, self._serving.origin_of)
         )
         hooks = SessionHooks(
-            self._hello_to, self._enter, self._obey, self._leave, self._discretion.notice_for
+            self._hello_to, self._enter, self._obey, self._leave, self._relay_filter.notice_for
         )
         self._sessions = Sessions(
-            self._membership, self._transfers, self.statements, hooks, ping_interval_s=ping_interval_s
+            self._handshake, self._transfers, self.statements, hooks, ping_interval_s=ping_interval_s
         )
         self._ready, self._revoked = self._sessions.ready, self._sessions.revoked
         self._retired: set[str] = set()  # those of the revoked whose frames still travel
@@ -134,8 +134,8 @@ class Gossip:
             site,
             run,
             students,
-            remembered.own_frames,
-            incarnation=remembered.incarnation,
+            stored_state.own_frames,
+            incarnation=stored_state.incarnation,
             sign=role.identity.sign,
             keeps_chain=role.neighbours_of is not None,
         )
@@ -146,7 +146,7 @@ class Gossip:
             self._publishing,
             self._announcements,
             self._transfers,
-            was_in_touch=bool(remembered.pinned_schemas),
+            was_in_touch=bool(stored_state.pinned_schemas),
         )
         self._is_flooded = role.neighbours_of is not None
         self._sharing = Sharing(
@@ -158,7 +158,7 @@ class Gossip:
             serving=self._serving,
             finishing=self._finishing,
             relay_after_s=relay_after_s,
-            may_follow=self._discretion.may_follow,
+            may_follow=self._relay_filter.may_follow,
         )
 
     @property
@@ -226,7 +226,7 @@ class Gossip:
             actions.append(action)
             if type(action) is events.AbandonFrame:
                 actions += self._sharing.abandon(action.frame_id)
-        return self._discretion.screen(self._withholding.screen(actions, now_s))
+        return self._relay_filter.screen(self._withholding.screen(actions, now_s))
 
     def _handle(self, event: events.Event, now_s: float) -> list[Action]:
         match event:
@@ -245,7 +245,7 @@ class Gossip:
                     *self._sessions.tick(now_s),
                     *self._sharing.tick(now_s),
                     *self._recovery.tick(now_s),
-                    *self._discretion.tick(),
+                    *self._relay_filter.tick(),
                 ]
             case events.FrameLost(frame_id):
                 if self._serving.origin_of(frame_id) == self._site:
@@ -352,7 +352,7 @@ class Gossip:
             case messages.Finished():
                 return self._sharing.finish(peer, message)
             case messages.Outdated():
-                return self._discretion.hear(peer, message)
+                return self._relay_filter.hear(peer, message)
         return []
 
     def _hear(self, peer: str, announce: Announce, now_s: float) -> list[Action]:
@@ -432,7 +432,7 @@ class Gossip:
     # --- what sessions begin and end ----------------------------------------------------------------------------------
 
     def _hello_to(self, peer: str) -> Hello:
-        return self._membership.hello(self.incarnation, self._announcements.known_incarnation(peer))
+        return self._handshake.hello(self.incarnation, self._announcements.known_incarnation(peer))
 
     def _enter(self, peer: str, hello: Hello, now_s: float) -> list[Action]:
         self._finishing.greet(peer, hello.incarnation)
@@ -441,10 +441,10 @@ class Gossip:
             self._is_flooded
             and peer in self._teachers
             and hello.known_incarnation_of_you > 0
-            and (common_version(self._membership.terms, hello.terms) or 0) >= messages.RECOVERY_VERSION
+            and (common_version(self._handshake.terms, hello.terms) or 0) >= messages.RECOVERY_VERSION
         )
         return [
-            *self._discretion.open(peer, hello),
+            *self._relay_filter.open(peer, hello),
             *(self._recovery.open(peer, now_s) if may_hold_own else ()),
             *self._publishing.open(peer, _credible(hello.known_incarnation_of_you, self.incarnation), now_s),
             *self._sharing.open(peer),
@@ -453,7 +453,7 @@ class Gossip:
     def _leave(self, peer: str, why: str, now_s: float) -> list[Action]:
         self._announcements.close(peer)
         self._withholding.close(peer)
-        self._discretion.close(peer)
+        self._relay_filter.close(peer)
         self._transfers.close(peer)
         self._publishing.close(peer)
         self._recovery.close(peer)

@@ -32,7 +32,7 @@ from p2pcodistill.telemetry import node_events
 from p2pcodistill.transport.rate_limit import TokenBucket
 
 MAX_FOLLOWERS = 256
-"""Of one origin, at the origin itself or at a relay: any further `Follow` is declined."""
+"""The cap on the followers of one origin, at the origin itself or at a relay: any further `Follow` is declined."""
 MAX_ANSWERS = 32
 """How often a peer is told a path of one origin before this site holds something new of it; honest ones stop far earlier."""
 MAX_FRAMES_PER_REQUEST = 2

@@ -21,7 +21,7 @@ PATIENCE_S = 60.0
 
 
 class Recovery:
-    """Of the frames of `site`, whose key is `public`.
+    """Fetches the lost frames of `site`, whose key is `public`.
 
     A site that `was_in_touch` with any member before its node started has published on top of what the others held. Another
     one may have begun anew on an empty disk, so that the numbers of its versions say nothing.

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from p2pcodistill.checkpoint.manifest import MAX_FRAME_BYTES, SignedManifest, Version
-from p2pcodistill.gossip.membership import PLAIN_ADVICE, MismatchAdvice
+from p2pcodistill.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
 from p2pcodistill.gossip.messages import MODEL_DIGEST_BYTES, Statement
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.transport.shaper import UploadCaps
@@ -24,7 +24,7 @@ class Role:
     teachers: Sequence[str]
     students: Sequence[str]
     students_of: Mapping[str, Collection[str]]
-    """For every member, those that may ever learn from it. It is not copied, and never changed."""
+    """For every member, the members that may ever learn from it. The mapping is not copied, and never changed."""
     topology_digest: bytes
     caps: UploadCaps = field(default_factory=UploadCaps)
     max_frame_bytes: int = MAX_FRAME_BYTES
@@ -32,9 +32,9 @@ class Role:
     is_relay: bool = True
     """Whether this site passes on the frames of a teacher that a peer cannot reach."""
     relay_members: Collection[str] = ()
-    """The members that only relay; this site may be one. See `discretion`."""
+    """The members that only relay; this site may be one. See `relay_filter`."""
     relays_may_read: bool = True
-    """Whether those get this site's frames if an older release needs that."""
+    """Whether the `relay_members` get this site's frames if an older release needs that."""
     model_digest: bytes = bytes(MODEL_DIGEST_BYTES)
     """What peers are told of this site's model (see `Terms`)."""
     neighbours_of: Mapping[str, Collection[str]] | None = None
@@ -44,7 +44,7 @@ class Role:
 
 
 @dataclass(frozen=True, slots=True)
-class Remembered:
+class StoredState:
     """What a site's store holds when its node starts. By default, it holds nothing."""
 
     incarnation: int = 0

@@ -39,7 +39,7 @@ from p2pcodistill.gossip import messages
 from p2pcodistill.gossip.codec import decode_message, is_about_session, is_about_statements, send, terms_in
 from p2pcodistill.gossip.events import Action, PassToService, Report
 from p2pcodistill.gossip.fetching.transfers import Transfers
-from p2pcodistill.gossip.membership import DigestMismatchError, Membership, common_version
+from p2pcodistill.gossip.handshake import DigestMismatchError, Handshake, common_version
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
 from p2pcodistill.gossip.statements import Statements
 from p2pcodistill.telemetry import node_events
@@ -61,7 +61,7 @@ MAX_MESSAGES_PER_S = 500.0
 MAX_BURST_MESSAGES = 10_000.0
 MAX_SESSIONS_PER_S = 1.0
 MAX_BURST_SESSIONS = 100.0
-"""Enough for a link that breaks every few seconds, which is nobody's fault."""
+"""The limit on new sessions leaves room for a link that breaks every few seconds, which is nobody's fault."""
 FOLLOW_COST = 20.0
 """A `Follow` counts as this many messages: small as it is, it may be answered with a manifest."""
 WANT_COST = 1 / 32
@@ -71,7 +71,7 @@ SERVICE_COST = 1 / 16
 MAX_BROKEN_CHAINS = 3
 """How many chains of an origin in a row may turn out to be unusable: a disk or a process here may be at fault."""
 BROKEN_MEMORY_S = 3600.0
-"""Two of them are in a row if no more than this lies between them: sound chains are not reported."""
+"""Two broken chains are in a row if at most this time lies between them: sound chains are not reported."""
 
 BLAMED = frozenset((MalformedError.reason, OversizedError.reason, FloodedError.reason))
 """What the transport refuses that can only be the fault of whoever holds the key. `replayed` is not among it: if two
@@ -99,12 +99,12 @@ class _Ready:
     due_s: float = math.inf
     """When to look again whether the peer is silent."""
     pings: dict[int, float] = field(default_factory=dict)
-    """When those under way were sent, by nonce."""
+    """When the pings under way were sent, by nonce."""
     is_suspect: bool = False
     disputed: set[str] = field(default_factory=set)
     """The origins for which the peer has another key, which may be the fault of neither side."""
     reminder: str | None = None
-    """The frame of its own that it was shown, because it has lost its memory."""
+    """The peer's own frame that the peer was shown, because it has lost its memory."""
 
 
 @dataclass(slots=True)
@@ -141,14 +141,14 @@ class Sessions:
 
     def __init__(
         self,
-        membership: Membership,
+        handshake: Handshake,
         transfers: Transfers,
         statements: Statements,
         hooks: SessionHooks,
         *,
         ping_interval_s: float,
     ) -> None:
-        self._membership, self._transfers, self._hooks = membership, transfers, hooks
+        self._handshake, self._transfers, self._hooks = handshake, transfers, hooks
         self._statements, self._ping_interval_s = statements, ping_interval_s
         self.ready: dict[str, _Ready] = {}
         """The peers whose hello was accepted in the current session, in the order of their hellos."""
@@ -229,7 +229,7 @@ class Sessions:
 
     def _say_hello(self, peer: str) -> list[Action]:
         self._states[peer] = _State.AWAITING_HELLO
-        return [send(peer, self._hooks.hello_to(peer)), send(peer, self._membership.terms)]
+        return [send(peer, self._hooks.hello_to(peer)), send(peer, self._handshake.terms)]
 
     def _await_hello(self, peer: str, payload: messages.Payload, now_s: float) -> list[Action]:
         """`peer`, which is not ready, says something. Raises RefusedError."""
@@ -270,7 +270,7 @@ class Sessions:
         if refusal := self._shut_out_if_distrusted(peer, now_s):
             return refusal
         try:
-            self._membership.check(peer, hello)
+            self._handshake.check(peer, hello)
         except HelloMismatchError as error:
             return self._shut_out(peer, error, now_s) + self._open_statements(peer, hello, agrees=False)
         if (notice := self._hooks.notice_for(peer, hello)) is not None:
@@ -286,8 +286,8 @@ class Sessions:
         ]
 
     def _open_statements(self, peer: str, hello: Hello, *, agrees: bool) -> list[Action]:
-        version = common_version(self._membership.terms, hello.terms) or 0
-        if version < messages.STATEMENTS_VERSION or hello.run != self._membership.run:
+        version = common_version(self._handshake.terms, hello.terms) or 0
+        if version < messages.STATEMENTS_VERSION or hello.run != self._handshake.run:
             return []
         return self._statements.open(peer, agrees=agrees)
 
@@ -362,7 +362,7 @@ class Sessions:
         return [refused, *self.count_refusal(peer, error.reason, now_s)]
 
     def count_refusal(self, peer: str, reason: str, now_s: float) -> list[Action]:
-        """The same for a refusal that has already been reported."""
+        """Count a refusal that has already been reported, and quarantine `peer` if it is refused too often."""
         record = self._records[peer]
         record.refused_s.append(now_s)
         is_often = len(record.refused_s) == MAX_REFUSALS and now_s - record.refused_s[0] <= REFUSAL_MEMORY_S
@@ -378,7 +378,7 @@ class Sessions:
         return [quarantined, *self._shut_out_if_distrusted(peer, now_s)]
 
     def blame(self, peer: str, reason: str, num_times: int, now_s: float) -> list[Action]:
-        """The same for several of them."""
+        """Count `num_times` refusals that have already been reported."""
         if peer in self.revoked:
             return []  # it is shut out already
         times = range(min(num_times, MAX_REFUSALS))

@@ -13,7 +13,7 @@ _FILE = "attempt.json"
 
 
 class Attempts:
-    """Of the open run folder `folder`. Raises RunFolderError if its record is damaged."""
+    """The attempts in the open run folder `folder`. Raises RunFolderError if its record is damaged."""
 
     def __init__(self, folder: RunPaths) -> None:
         self._folder, self._path = folder, folder.training / _FILE

@@ -1,7 +1,8 @@
 """What the links to the neighbours can carry, in both directions, and what this means for this site's own frames.
 
 Downloads are measured by gossip's windows, uploads by the transport's receipts. The best rate within the last seconds of
-traffic counts, because an idle link has not become slower. Configured caps are treated like links.
+traffic counts, because an idle link has not become slower. Configured caps are treated like links. `Measurements` writes
+the results to the event log.
 """
 
 from __future__ import annotations
@@ -11,11 +12,14 @@ from collections.abc import Callable, Collection, Mapping
 from operator import itemgetter
 
 from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MAX_CHUNK_BYTES
-from p2pcodistill.telemetry.node_events import LinkMeasured
+from p2pcodistill.node.world import World
+from p2pcodistill.telemetry.node_events import LinkMeasured, TrafficMeasured
 from p2pcodistill.transport.bandwidth import LinkEstimate
 from p2pcodistill.transport.base import Traffic
 from p2pcodistill.transport.shaper import BYTES_PER_MBIT, UploadCaps
 
+MIN_TRAFFIC_BYTES = 4096
+"""Less than this, such as heartbeats, can wait for a later record."""
 CHUNK_ROUND_TRIPS = 4.0
 SHORTEST_CHUNK_S, LONGEST_CHUNK_S = 0.5, 2.0
 """How long a chunk should take on the slowest link to a student: this many round trips, within these limits.
@@ -28,9 +32,9 @@ LEAST_CHUNK_BYTES = 64 << 10
 LARGEST_WANTED_CHUNK_BYTES = 512 << 10
 """On fast links, processor time decides: small chunks cost more per byte, and larger ones again, for fresh memory."""
 MIN_CHUNKS = 64
-"""Per frame, if chunks are larger than the default: peers should have something to share with each other."""
+"""The fewest chunks of a frame, if they are larger than the default: peers should have something to share."""
 MAX_CHUNKS = 4096
-"""Per frame, as far as MAX_CHUNK_BYTES allows: a manifest of 128 KiB."""
+"""The most chunks of a frame, as far as MAX_CHUNK_BYTES allows: a manifest of 128 KiB."""
 MIN_MOVED_BYTES = 1 << 16
 """A link is not reported again before this much traffic has moved over it."""
 
@@ -158,3 +162,36 @@ def _round_trip_s(*seen: Traffic | LinkEstimate | None) -> float | None:
 
 def _mbit(rate_bytes_per_s: float | None) -> float | None:
     return None if rate_bytes_per_s is None else round(rate_bytes_per_s / BYTES_PER_MBIT, 3)
+
+
+class Measurements:
+    """Writes how much has moved and what the links carry, whenever there is something new."""
+
+    def __init__(self, world: World, links: LinkMeter) -> None:
+        self._world, self._links = world, links
+        self._num_bytes_reported = 0
+        self._reported_s = world.clock()
+
+    def tick(self, now_s: float) -> float | None:
+        """Write what is due. Returns the bytes per second that rank 0's frames can count on, when it is time to tell it."""
+        if now_s - self._reported_s < self._world.measure_interval_s:
+            return None
+        self._reported_s = now_s
+        self.flush(MIN_TRAFFIC_BYTES)
+        return self._links.shared_rate_bytes_per_s()
+
+    def flush(self, min_bytes: int = 1) -> None:
+        """Write everything that has not been reported yet."""
+        self.write_traffic(min_bytes)
+        for measured in self._links.measure():
+            self._world.report(measured)
+
+    def write_traffic(self, min_bytes: int) -> None:
+        """Write how much has moved, if it is at least `min_bytes` more than the last time."""
+        traffic = dict(self._world.transport.traffic())
+        sent = {peer: of_peer.num_bytes_sent for peer, of_peer in traffic.items()}
+        received = {peer: of_peer.num_bytes_received for peer, of_peer in traffic.items()}
+        num_sent, num_received = sum(sent.values()), sum(received.values())
+        if num_sent + num_received >= self._num_bytes_reported + min_bytes:
+            self._num_bytes_reported = num_sent + num_received
+            self._world.report(TrafficMeasured(num_sent, num_received, sent, received))

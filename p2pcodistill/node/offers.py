@@ -12,10 +12,10 @@ from p2pcodistill.checkpoint.store.store import AnyStore
 from p2pcodistill.group.link_messages import ChainBroken, VersionKnown
 
 _NUM_OFFERS_KEPT = 2
-"""Per teacher: the ranks may still be reading the checkpoint that they were offered before the newest one."""
+"""The offers kept of each teacher: the ranks may still be reading the checkpoint before the newest."""
 
 _MAX_VERSIONS_KNOWN = 32
-"""Per teacher: all of them go into one message."""
+"""The versions kept of each teacher: all of them go into one message."""
 
 
 class Offers:

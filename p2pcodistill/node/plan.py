@@ -27,7 +27,7 @@ from p2pcodistill.config.strict import StrictModel, defaults_of, parse_model
 from p2pcodistill.config.sums import has_head, with_sums
 from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.gossip.membership import PLAIN_ADVICE, MismatchAdvice
+from p2pcodistill.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
 from p2pcodistill.gossip.role import Role
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model

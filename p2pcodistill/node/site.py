@@ -24,7 +24,7 @@ from p2pcodistill.errors import MalformedError, NoRoomError, RefusedError, Unask
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip import withholding
 from p2pcodistill.gossip.protocol import Gossip
-from p2pcodistill.gossip.role import Remembered, Role
+from p2pcodistill.gossip.role import Role, StoredState
 from p2pcodistill.group.link_messages import (
     ChainBroken,
     FrameOffered,
@@ -35,8 +35,7 @@ from p2pcodistill.group.link_messages import (
     TeachersFinished,
     VersionKnown,
 )
-from p2pcodistill.node.link_meter import LinkMeter
-from p2pcodistill.node.measuring import Measurements
+from p2pcodistill.node.link_meter import LinkMeter, Measurements
 from p2pcodistill.node.offers import Offers
 from p2pcodistill.node.service import Service
 from p2pcodistill.node.signer import Signer
@@ -74,7 +73,7 @@ class Site:
         for service in services:
             topics.update(service.topics)
         self._store = store = world.store
-        remembered = Remembered(
+        stored_state = StoredState(
             incarnation=store.incarnation,
             own_frames=[stored.signed for stored in store.frames(role.name)],
             held={name: chain[-1].version for name in role.teachers if (chain := store.chain(name))},
@@ -86,7 +85,7 @@ class Site:
             statements=kept.load() if kept else (),
         )
         self.gossip = Gossip(
-            role, remembered, topics=topics, window_bytes=world.window_bytes, verify=world.verify
+            role, stored_state, topics=topics, window_bytes=world.window_bytes, verify=world.verify
         )
         self._lock = asyncio.Lock()  # held while gossip is fed, and while frames become complete or go
         self.moved = asyncio.Event()

@@ -21,7 +21,7 @@ from p2pcodistill.transport.refusals import RefusalLog
 from p2pcodistill.transport.shaper import Shaper, UploadCaps
 
 MAX_REQUESTS = 4096
-"""Per peer: twice a whole window of the smallest chunks."""
+"""The cap on the waiting requests of one peer: twice a whole window of the smallest chunks."""
 RETRY_S = 0.02
 """When to retry a peer after the transport had no room for it, or this process no open files left for its frame."""
 MAX_BURST_BYTES = 1 << 20

@@ -20,7 +20,7 @@ from p2pcodistill.errors import NotAgreedError, ReplayedError, UnknownPeerError,
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.messages import Statement
 from p2pcodistill.gossip.protocol import Gossip
-from p2pcodistill.gossip.role import Remembered, Role
+from p2pcodistill.gossip.role import Role, StoredState
 from p2pcodistill.gossip.statements import Topic
 from p2pcodistill.node.membership.reload import compare
 from p2pcodistill.node.membership.trust import Trust
@@ -191,7 +191,7 @@ async def deliver(
         max_frame_bytes=0,
         mismatch_advice=plan.mismatch_advice,
     )
-    protocol = Gossip(role, Remembered(statements=[statement]), topics=standing.topics)
+    protocol = Gossip(role, StoredState(statements=[statement]), topics=standing.topics)
     endpoints = {peer.name: PeerEndpoint(plan.keys[peer.name], peer.address) for peer in config.peers}
     transport = ZeroMQTransport(
         plan.identity, config.listen, endpoints, denied=plan.roster.refused, run=CHECK_RUN, proxy=plan.proxy

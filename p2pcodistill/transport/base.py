@@ -25,9 +25,9 @@ from p2pcodistill.transport.bandwidth import Lane
 
 MAX_PAYLOAD_PARTS = 4
 MAX_PART_BYTES = 5 << 20
-"""Above the largest chunk (4 MiB) and the largest manifest (a little over 2 MiB)."""
+"""The cap on a part of a payload: above the largest chunk (4 MiB) and the largest manifest (a little over 2 MiB)."""
 MAX_CONTROL_BYTES = 4 << 20
-"""Of a whole control payload: an urgent control message may have to wait behind it."""
+"""The cap on a whole control payload: an urgent control message may have to wait behind it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,6 @@ from zmq.utils.monitor import parse_monitor_message
 from p2pcodistill.errors import OversizedError, ProxyError, UnansweredError, UnknownPeerError, UnresolvedError
 from p2pcodistill.files import limits as open_files
 from p2pcodistill.identity import Identity, PublicIdentity
-from p2pcodistill.transport.backoff import Backoff
 from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import Cause, Rejected, split_address
 from p2pcodistill.transport.channels import Channel
@@ -52,6 +51,29 @@ class PeerEndpoint:
 
     public: PublicIdentity
     address: str | None = None
+
+
+class Backoff:
+    """The waits between dials: exponential back-off with full jitter, drawn by `rng`.
+
+    Sites that lost each other at the same moment (because a router restarted) must not all come back at the same moment. So
+    each site waits for a time drawn uniformly between zero and a cap, which doubles with every failure from `min_s` to
+    `max_s`. (Of the variants that AWS's article on back-off compares, "full jitter" costs the least work.)
+    """
+
+    def __init__(self, min_s: float, max_s: float, rng: random.Random) -> None:
+        self._min_s, self._max_s, self._rng = min_s, max_s, rng
+        self._cap_s = min_s
+
+    def reset(self) -> None:
+        """An attempt succeeded."""
+        self._cap_s = self._min_s
+
+    def next_s(self) -> float:
+        """How long to wait now."""
+        wait_s = self._rng.uniform(0.0, self._cap_s)
+        self._cap_s = min(2 * self._cap_s, self._max_s)
+        return wait_s
 
 
 class _Dial:

@@ -13,7 +13,7 @@ import hashlib
 import itertools
 import os
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import cast
 
 import zmq
@@ -37,7 +37,6 @@ from p2pcodistill.transport.base import (
 from p2pcodistill.transport.channels import Channel, Drop, PeerChannels, Pick, Step
 from p2pcodistill.transport.inbox import Inbox
 from p2pcodistill.transport.rate_limit import TokenBucket
-from p2pcodistill.transport.reading import content_of, keep_reading, size_bytes
 from p2pcodistill.transport.receipts import RECEIPT_INTERVAL_S, Deliveries
 from p2pcodistill.transport.refusals import RefusalLog
 from p2pcodistill.transport.sockets import Route, cut_connection, send_now
@@ -47,9 +46,13 @@ FRAME_ENVELOPE_BYTES = 42
 """What CURVE and ZMTP add to each part of a message (7 less for one below 256 bytes)."""
 MAX_HEADERS_PER_S = 100.0
 MAX_BURST_HEADERS = 1000.0
-"""Of messages that carry nothing: an honest peer sends an occasional sign of life, and receipts for what it is sent."""
+"""Limits on messages that carry nothing. An honest peer only sends receipts, and an occasional sign of life."""
 LEAVE_WITHIN_S = 2.0
 """How long a denied peer may take to read what it was told last, and to leave."""
+MAX_BURST = 16
+MAX_BURST_BYTES = 1 << 20
+"""What is read in one go, in messages and in bytes: other sockets, which may have control messages, need their turn."""
+_MIN_VIEW_BYTES = 32 << 10
 _MAX_FORMER_ROUTES = 4096
 _RUN_TAG_BYTES = 3
 CHECK_RUN = "--check peers"
@@ -141,11 +144,11 @@ class Lanes:
 
     async def read_dialled(self, channel: Channel, lane: Lane, dealer: zmq.asyncio.Socket) -> None:
         """Take what arrives on a connection that this side has made, until cancelled."""
-        await keep_reading(dealer, self._inbox, functools.partial(self._hear_dialled, channel, lane))
+        await _keep_reading(dealer, self._inbox, functools.partial(self._hear_dialled, channel, lane))
 
     async def read_accepted(self, router: zmq.asyncio.Socket) -> None:
         """Take what arrives at the address that is listened on, until cancelled."""
-        await keep_reading(
+        await _keep_reading(
             router,
             self._inbox,
             lambda frames: self._hear_accepted(Route(router, (frames[0].bytes,)), frames[1:]),
@@ -153,7 +156,7 @@ class Lanes:
 
     def _hear_dialled(self, channel: Channel, lane: Lane, frames: list[zmq.Frame]) -> None:
         if not self._is_check(channel.session):
-            self._num_received[channel.peer] += size_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
+            self._num_received[channel.peer] += _size_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
         self._on_message(channel, lane, frames)
 
     def _hear_accepted(self, route: Route, frames: list[zmq.Frame]) -> None:
@@ -170,7 +173,7 @@ class Lanes:
             known = None
         # Ballast may still arrive when the check has said goodbye on the other lane.
         if not self._is_check(self.peers[peer].session if known is None else known[0].session):
-            self._num_received[peer] += size_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
+            self._num_received[peer] += _size_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
         if known is not None:
             self._on_message(*known, frames)
             return
@@ -228,7 +231,7 @@ class Lanes:
         match header:
             case wire.Kind.DATA:
                 if lane is Lane.BULK:
-                    channel.receipts.receive(size_bytes(frames[1:]))
+                    channel.receipts.receive(_size_bytes(frames[1:]))
                     self._send_receipt(channel)
                 self._on_payload(channel, lane, frames[1:])
             case wire.Kind.CELL:
@@ -259,7 +262,7 @@ class Lanes:
             self.refuse(channel.peer, error.reason, f"{channel.peer} sent {error}")
             return
         if channel is self.peers[channel.peer].in_use:  # else it is late: its session is over
-            self._inbox.put(Received(channel.peer, lane, tuple(content_of(lane, part) for part in parts)))
+            self._inbox.put(Received(channel.peer, lane, tuple(_content_of(lane, part) for part in parts)))
 
     def _on_cell(self, channel: Channel, lane: Lane, parts: list[zmq.Frame]) -> None:
         peer = channel.peer
@@ -268,7 +271,7 @@ class Lanes:
         try:
             if self.cell_handler is None:
                 raise MalformedError("a cell, but is no relay here")
-            cell = decode_cell(lane, [content_of(lane, part) for part in parts])
+            cell = decode_cell(lane, [_content_of(lane, part) for part in parts])
             self._discount(self._num_received, channel, cell)
             if not self.cell_handler.hear(peer, cell) and not cell.data:
                 self._count_header(peer)
@@ -421,3 +424,35 @@ class Lanes:
 def revoked(peer: str) -> str:
     """Why a peer is not listened to: its key was taken off the list, or is not on it yet."""
     return f"the key of {peer} is revoked here"
+
+
+async def _keep_reading(
+    source: zmq.asyncio.Socket, inbox: Inbox, hear: Callable[[list[zmq.Frame]], None]
+) -> None:
+    """Wait for a message, and take those with it that have arrived by then, while the inbox has room."""
+    while True:
+        await inbox.room()
+        hear(await source.recv_multipart(copy=False))
+        num_bytes = 0
+        for _ in range(MAX_BURST):
+            try:  # with DONTWAIT, pyzmq returns a future that is already done
+                frames = await source.recv_multipart(zmq.DONTWAIT, copy=False)
+            except zmq.Again:
+                break
+            hear(frames)
+            num_bytes += _size_bytes(frames)
+            if num_bytes >= MAX_BURST_BYTES or inbox.full:
+                break
+        await asyncio.sleep(0)  # receiving what is already there never yields; others need a turn
+
+
+def _content_of(lane: Lane, frame: zmq.Frame) -> bytes:
+    """The content of a part. Large parts on the bulk lane are not copied: hashing and writing only need a view."""
+    if lane is Lane.CONTROL or len(frame) < _MIN_VIEW_BYTES:
+        return frame.bytes
+    return cast(bytes, frame.buffer.toreadonly())
+
+
+def _size_bytes(frames: Iterable[zmq.Frame]) -> int:
+    """The size of all these parts."""
+    return sum(map(len, frames))

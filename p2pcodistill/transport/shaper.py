@@ -26,7 +26,7 @@ class UploadCaps:
     link_bytes_per_s: Mapping[str, float] = field(default_factory=dict)
 
 
-class TokenBucket:
+class ByteBucket:
     """Lets bytes through at `rate_bytes_per_s`."""
 
     def __init__(self, rate_bytes_per_s: float) -> None:
@@ -62,8 +62,8 @@ class Shaper(Generic[Request]):
         self, caps: UploadCaps, *, max_requests: int, through: Mapping[str, str] | None = None
     ) -> None:
         self._through = {} if through is None else through
-        self._site = None if caps.site_bytes_per_s is None else TokenBucket(caps.site_bytes_per_s)
-        self._links = {peer: TokenBucket(rate) for peer, rate in caps.link_bytes_per_s.items()}
+        self._site = None if caps.site_bytes_per_s is None else ByteBucket(caps.site_bytes_per_s)
+        self._links = {peer: ByteBucket(rate) for peer, rate in caps.link_bytes_per_s.items()}
         self._max_requests = max_requests
         self._waiting: dict[str, dict[Request, None]] = {}  # in order, and without duplicates
         # What each peer was given. One that begins to ask again is set level with the one whose turn it was: it gets its
@@ -136,5 +136,5 @@ class Shaper(Generic[Request]):
             return 0.0
         return max((bucket.wait_s(now_s) for bucket in self._buckets_of(peer)), default=0.0)
 
-    def _buckets_of(self, peer: str) -> list[TokenBucket]:
+    def _buckets_of(self, peer: str) -> list[ByteBucket]:
         return [self._links[name] for name in (peer, self._through.get(peer, "")) if name in self._links]

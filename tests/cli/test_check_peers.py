@@ -19,7 +19,7 @@ from p2pcodistill.cli.checking import check_peers as peer_check
 from p2pcodistill.cli.checking.check_peers import PeerCheck, Stage, try_peers
 from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.gossip.codec import encode_message
-from p2pcodistill.gossip.membership import Membership
+from p2pcodistill.gossip.handshake import Handshake
 from p2pcodistill.gossip.messages import Ballast, Lane
 from p2pcodistill.identity import Identity
 from p2pcodistill.node import Node
@@ -60,7 +60,7 @@ def configure(tmp_path: Path) -> Iterator[Callable[..., NodeConfig]]:
 async def running(config: NodeConfig, folder: Path, *, speaks_terms: bool, incarnation: int = 1) -> Any:
     """What a node says when a session begins. Yields the payloads that it receives, which do not count as its traffic."""
     plan = SitePlan(config, base_folder=folder)
-    membership = Membership(
+    handshake = Handshake(
         run=config.run,
         members=plan.keys,
         topology_digest=plan.topology.digest,
@@ -73,8 +73,8 @@ async def running(config: NodeConfig, folder: Path, *, speaks_terms: bool, incar
         while True:
             match await transport.receive():
                 case Opened(peer):
-                    hello = membership.hello(incarnation)
-                    for message in (hello, membership.terms) if speaks_terms else (hello,):
+                    hello = handshake.hello(incarnation)
+                    for message in (hello, handshake.terms) if speaks_terms else (hello,):
                         transport.send(peer, Lane.CONTROL, encode_message(message))
                 case Received() as payload:
                     received.append(payload)

@@ -50,7 +50,7 @@ from p2pcodistill.gossip.events import (
 )
 from p2pcodistill.gossip.messages import HELLO_VERSION, Chunk, Finished, Gone, Hello, Message, Terms, Want
 from p2pcodistill.gossip.protocol import Gossip
-from p2pcodistill.gossip.role import Remembered, Role
+from p2pcodistill.gossip.role import Role, StoredState
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.telemetry import node_events
 from p2pcodistill.telemetry.event import Event as TelemetryEvent
@@ -255,7 +255,7 @@ class Node:
         settings |= changes
         role, remembered = (
             kind(**{each.name: settings.pop(each.name) for each in fields(kind) if each.name in settings})
-            for kind in (Role, Remembered)
+            for kind in (Role, StoredState)
         )
         self.gossip = Gossip(role, remembered, **settings)
 

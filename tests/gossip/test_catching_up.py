@@ -20,7 +20,7 @@ from p2pcodistill.gossip.events import (
     RequestKeyframe,
     TrainingFinished,
 )
-from p2pcodistill.gossip.membership import members_digest
+from p2pcodistill.gossip.handshake import members_digest
 from p2pcodistill.gossip.messages import (
     HELLO_VERSION,
     Announce,

@@ -12,7 +12,7 @@ from p2pcodistill.checkpoint.manifest import MAX_INCARNATION, Version
 from p2pcodistill.errors import FloodedError, MalformedError, SignatureError, UnknownPeerError
 from p2pcodistill.gossip.events import PeerClosed, PeerOpened, TrainingFinished
 from p2pcodistill.gossip.finishing import MAX_STATEMENTS, Finishing
-from p2pcodistill.gossip.membership import members_digest
+from p2pcodistill.gossip.handshake import members_digest
 from p2pcodistill.gossip.messages import HELLO_VERSION, Finished, Hello
 from p2pcodistill.gossip.sessions import MAX_REFUSALS
 from p2pcodistill.identity import PublicIdentity

@@ -23,7 +23,7 @@ from p2pcodistill.gossip.events import (
     PeerOpened,
     Ticked,
 )
-from p2pcodistill.gossip.membership import members_digest
+from p2pcodistill.gossip.handshake import members_digest
 from p2pcodistill.gossip.messages import (
     HELLO_VERSION,
     Announce,
@@ -39,8 +39,7 @@ from p2pcodistill.gossip.messages import (
     Want,
 )
 from p2pcodistill.gossip.publishing import BELIEVE_AGAIN_AFTER_S
-from p2pcodistill.gossip.relay_search import NEWS_FACTOR
-from p2pcodistill.gossip.relaying import PATH_PATIENCE_S, RELAY_GRACE_S
+from p2pcodistill.gossip.relaying import NEWS_FACTOR, PATH_PATIENCE_S, RELAY_GRACE_S
 from p2pcodistill.gossip.serving import READER_IDLE_S
 from p2pcodistill.gossip.sessions import MAX_BURST_SESSIONS, MAX_REFUSALS
 from p2pcodistill.telemetry import node_events

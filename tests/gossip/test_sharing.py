@@ -18,8 +18,7 @@ from p2pcodistill.gossip.messages import (
     NoPath,
     Unfollow,
 )
-from p2pcodistill.gossip.relay_search import NEWS_FACTOR
-from p2pcodistill.gossip.relaying import RELAY_GRACE_S
+from p2pcodistill.gossip.relaying import NEWS_FACTOR, RELAY_GRACE_S
 from p2pcodistill.gossip.serving import READER_GRACE_S
 from p2pcodistill.telemetry import node_events
 

@@ -10,7 +10,7 @@ import pytest
 
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.gossip.events import Declared, KeepStatement, MemberRevoked, PeerOpened, StatementFound
-from p2pcodistill.gossip.membership import members_digest
+from p2pcodistill.gossip.handshake import members_digest
 from p2pcodistill.gossip.messages import (
     HELLO_VERSION,
     MAX_STATEMENT_BYTES,

@@ -17,7 +17,7 @@ from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.gossip.codec import decode_message, encode_message, lane_of
-from p2pcodistill.gossip.membership import members_digest
+from p2pcodistill.gossip.handshake import members_digest
 from p2pcodistill.gossip.messages import HELLO_VERSION, Announce, CatchUp, Chunk, Hello, Message, Want
 from p2pcodistill.identity import Identity
 from p2pcodistill.tasks.language_model.recurrent import LSTMModel

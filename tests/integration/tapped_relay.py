@@ -77,7 +77,7 @@ def _be_old() -> None:
 
     def begin_as_old(self: Gossip, *arguments: Any, **keys: Any) -> None:
         begin(self, *arguments, **keys)
-        self._membership.terms = Terms(OLDEST_PROTOCOL_VERSION, 8)
+        self._handshake.terms = Terms(OLDEST_PROTOCOL_VERSION, 8)
 
     Gossip.__init__ = begin_as_old  # type: ignore[method-assign]
     ZeroMQTransport.serve_as_relay = lambda *_: None  # type: ignore[method-assign]

@@ -11,7 +11,7 @@ from patience import GENEROUS_S
 from p2pcodistill.checkpoint.manifest import Manifest, Version, digest_chunks, sign_manifest
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.codec import decode_message, encode_message, finished_text
-from p2pcodistill.gossip.membership import Membership
+from p2pcodistill.gossip.handshake import Handshake
 from p2pcodistill.gossip.messages import Chunk, Finished, Lane
 from p2pcodistill.group.link_messages import (
     ChainBroken,
@@ -68,14 +68,14 @@ class Berlin(Recorder):
             await self.site.receive(Received(peer, Lane.CONTROL, encode_message(message)))
 
     async def connect(self, peer, incarnation=1):
-        membership = Membership(
+        handshake = Handshake(
             run="run",
             members=BERLIN.members,
             topology_digest=BERLIN.topology_digest,
             model_digest=BERLIN.model_digest,
         )
         await self.site.receive(Opened(peer))
-        await self.hear(peer, membership.hello(incarnation), membership.terms)
+        await self.hear(peer, handshake.hello(incarnation), handshake.terms)
 
     async def offer(self, *arguments, **options):
         signed, _ = await self.fetch(*arguments, **options)

@@ -26,10 +26,10 @@ from p2pcodistill.errors import (
 )
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.codec import decode_message
-from p2pcodistill.gossip.membership import members_digest
+from p2pcodistill.gossip.handshake import members_digest
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello, Payload, Refusal
 from p2pcodistill.gossip.protocol import Gossip
-from p2pcodistill.gossip.role import Remembered, Role
+from p2pcodistill.gossip.role import Role, StoredState
 from p2pcodistill.simulation.hostile import FLOOD_PER_TICK, TICK_S, Deed, HostileSite, Spoken
 from p2pcodistill.simulation.virtual.run import seeded_identity
 from p2pcodistill.telemetry.node_events import PeerQuarantined, Refused, VersionAnnounced
@@ -72,7 +72,7 @@ class Encounter:
             seed=seed,
         )
         role = Role("berlin", "run", IDENTITIES["berlin"], PUBLIC, ["tokyo", "lima"], ["lima"], {}, bytes(32))
-        self.berlin = Gossip(replace(role, max_frame_bytes=1 << 20), Remembered(incarnation=1))
+        self.berlin = Gossip(replace(role, max_frame_bytes=1 << 20), StoredState(incarnation=1))
         self.now_s = 0.0
         self.actions: list[gossip.Action] = []
         self.said: list[Payload] = []

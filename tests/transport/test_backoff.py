@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import statistics
 
-from p2pcodistill.transport.backoff import Backoff
+from p2pcodistill.transport.dialling import Backoff
 
 
 def test_waits_are_uniform_between_nothing_and_a_cap_that_doubles() -> None:

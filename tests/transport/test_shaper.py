@@ -10,7 +10,7 @@ import pytest
 from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.plan import upload_caps_of
-from p2pcodistill.transport.shaper import Shaper, TokenBucket, UploadCaps
+from p2pcodistill.transport.shaper import ByteBucket, Shaper, UploadCaps
 
 CHUNK = 1 << 18
 
@@ -59,7 +59,7 @@ def test_a_cap_is_met_within_a_chunk_and_a_burst(rate_bytes_per_s: float, latene
 
 
 def test_a_bucket_saves_up_a_quarter_of_a_second_at_most() -> None:
-    bucket = TokenBucket(1000.0)
+    bucket = ByteBucket(1000.0)
     assert bucket.wait_s(0.0) == 0.0
     bucket.spend(250, 3600.0)  # an hour later
     assert bucket.wait_s(3600.0) == 0.0

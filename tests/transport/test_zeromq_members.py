@@ -29,6 +29,7 @@ from p2pcodistill.identity import Identity
 from p2pcodistill.transport import lanes, wire
 from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.base import (
+    Cause,
     Closed,
     Opened,
     Received,
@@ -251,10 +252,12 @@ async def test_a_peer_that_does_not_know_us_is_named_once(transports: list[ZeroM
     dialler = await open_site(transports, HIGH, server=reached_at(LOW, server))
     rejected = await expect(dialler, Rejected)
     assert (rejected.peer, rejected.reason) == ("server", "unknown-peer")
-    assert "does not know our key" in rejected.why
+    assert rejected.cause is Cause.OWN_KEY_UNKNOWN
     refused = 0
     while refused < 6:  # at least three dials, a lane each
-        refused += (await expect(server, Rejected)).num_times
+        at_the_door = await expect(server, Rejected)
+        assert at_the_door.cause.curve_key == HIGH.public.curve_key
+        refused += at_the_door.num_times
     await dialler.close()
     assert not dialler._inbox._first, "told once, until it changes"
 

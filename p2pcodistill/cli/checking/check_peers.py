@@ -20,7 +20,7 @@ from p2pcodistill.config.proxy import FROM_ENVIRONMENT, proxy_variable
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.errors import HelloMismatchError, ProxyError, RefusedError, UnansweredError, UnresolvedError
 from p2pcodistill.gossip.codec import decode_message, encode_message
-from p2pcodistill.gossip.membership import Membership, common_version
+from p2pcodistill.gossip.handshake import Handshake, common_version
 from p2pcodistill.gossip.messages import (
     HELLO_VERSION,
     PROTOCOL_VERSION,
@@ -83,6 +83,13 @@ class PeerFindings:
     peer: str
     facts: list[str] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)
+    has_round_trip: bool = False
+
+    def note_round_trip(self, round_trip_s: float) -> None:
+        """Add the round trip to the facts, unless it has been measured before."""
+        if not self.has_round_trip:
+            self.has_round_trip = True
+            self.facts.append(f"round trip {1000 * round_trip_s:.3g} ms")
 
 
 @dataclass(slots=True)
@@ -154,7 +161,7 @@ class PeerCheck:
         self._only_relays, self._relay_members = config.only_relays, config.relay_members
         self._relays_may_read = config.lets_relays_read
         self._peers = [name for name in dict.fromkeys(plan.dialled) if name not in self._refused]
-        self._membership = Membership(
+        self._handshake = Handshake(
             run=config.run,
             members=plan.keys,
             topology_digest=plan.topology_digest,
@@ -277,7 +284,7 @@ class PeerCheck:
                 f"it connects to this site, which is enough, but not the other way round ({obstacle.what})"
             )
         if not await _happens(heard.has_greeted, HELLO_TIMEOUT_S) or heard.is_check:
-            for message in (self._membership.hello(0, _CHECK_MARK), self._membership.terms):
+            for message in (self._handshake.hello(0, _CHECK_MARK), self._handshake.terms):
                 self._transport.send(peer, Lane.CONTROL, encode_message(message))
             if not await _happens(heard.has_greeted, ANSWER_TIMEOUT_S):
                 what = f"{peer} is connected, but says nothing: try again"
@@ -323,12 +330,12 @@ class PeerCheck:
         )
 
     def _compare(self, found: PeerFindings, hello: Hello) -> None:
-        peer, ours, theirs = found.peer, self._membership.terms, hello.terms
+        peer, ours, theirs = found.peer, self._handshake.terms, hello.terms
         try:
-            self._membership.check(peer, hello)
+            self._handshake.check(peer, hello)
         except HelloMismatchError as error:
             found.faults += [
-                Fault(Stage.AGREEING, what, may_pass=self._has_lead and hello.run == self._membership.run)
+                Fault(Stage.AGREEING, what, may_pass=self._has_lead and hello.run == self._handshake.run)
                 for what in str(error).split("; ")
             ]
         else:
@@ -414,8 +421,8 @@ class PeerCheck:
                 Fault(Stage.TRAINING, f"the link to {peer} carries less than {slowest_mbit:.1f} Mbit/s")
             )
             return
-        if traffic.round_trip_s is not None and not any("round trip" in fact for fact in found.facts):
-            found.facts.append(f"round trip {1000 * traffic.round_trip_s:.3g} ms")
+        if traffic.round_trip_s is not None:
+            found.note_round_trip(traffic.round_trip_s)
         found.facts.append(
             f"upload {round(8e-6 * (rate_bytes_per_s or traffic.rate_bytes_per_s), 1):g} Mbit/s"
         )
@@ -488,5 +495,5 @@ async def _connect(peer: str, address: str, found: PeerFindings) -> Fault | None
         why = os.strerror(error.errno) if error.errno else error
         what = f"cannot connect to {peer} at {where} ({why}): check the route, and the firewalls on the way"
         return Fault(Stage.CONNECTING, what)
-    found.facts.append(f"round trip {1000 * min(round_trips_s):.3g} ms")
+    found.note_round_trip(min(round_trips_s))
     return None

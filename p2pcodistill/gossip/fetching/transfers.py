@@ -49,7 +49,7 @@ class Transfers:
         """`held` maps each origin to the version that its chain in the store leads to."""
         self._site, self._window_bytes, self._stall_timeout_s = site, window_bytes, stall_timeout_s
         self.downloads: dict[str, Download] = {}
-        """Those under way, by frame."""
+        """The downloads that are under way, by frame."""
         self.links: dict[str, LinkEstimate] = {}
         """What downloads and pings have shown of the links with peers."""
         self.fellows: dict[str, dict[str, None]] = {}

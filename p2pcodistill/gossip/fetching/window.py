@@ -13,7 +13,7 @@ SLOW_FACTOR = 12
 DRAG_FACTOR = 3
 """What is under way for more stall timeouts than this is asked of somebody else, once nothing else is left to fetch."""
 MIN_WINDOW_CHUNKS = 2
-"""One arrives while the request for the next one travels."""
+"""One chunk arrives while the request for the next chunk travels."""
 FIRST_WINDOW_BYTES = 512 << 10
 """The smallest window until this much has arrived: the first chunks only show how few of them were asked for."""
 _PRODUCTS = 2.25

@@ -18,7 +18,7 @@ from p2pcodistill.checkpoint.store.store import FrameStore
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.errors import ConfigError, UserError
-from p2pcodistill.gossip.membership import members_digest
+from p2pcodistill.gossip.handshake import members_digest
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
 from p2pcodistill.group.orphans import die_with_parent
 from p2pcodistill.node.plan import SitePlan

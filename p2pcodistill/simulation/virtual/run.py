@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest, sign_manifest, verify_manifest
 from p2pcodistill.errors import GroupError
-from p2pcodistill.gossip.membership import members_digest
+from p2pcodistill.gossip.handshake import members_digest
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
 from p2pcodistill.gossip.role import Role
 from p2pcodistill.identity import Identity, PublicIdentity

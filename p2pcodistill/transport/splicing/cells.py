@@ -28,17 +28,17 @@ from p2pcodistill.transport.bandwidth import Lane
 from p2pcodistill.transport.wire import ID_BYTES
 
 MAX_PIECE_BYTES = 256 << 10
-"""With a quarter of this, a transfer takes half as much processor time again."""
+"""The largest piece of a stream. With a quarter of this size, a transfer takes half as much processor time again."""
 MIN_COST_BYTES = 1 << 10
 """What a smaller piece counts for, so that a window also limits the number of messages."""
 CONTROL_WINDOW_BYTES = 64 << 10
 MIN_WINDOW_BYTES, MAX_WINDOW_BYTES = 128 << 10, 4 << 20
-"""For bulk. The relay chooses."""
+"""The range of windows for bulk, from which the relay chooses."""
 CREDITS_PER_WINDOW = 4
 """Credit is given for at least this part of a window."""
 MAX_CALLS_PER_S = 2.0
 MAX_BURST_CALLS = 100.0
-"""Of one member to another."""
+"""Limits on the calls of one member to another."""
 RETRY_S = 0.02
 """When to try again after a connection had no room for bulk."""
 _HEAD = struct.Struct(f">BB{ID_BYTES}sI")
@@ -79,7 +79,7 @@ class CellHandler(Protocol):
         """A session with `peer` has begun."""
 
     def end(self, peer: str) -> None:
-        """That session is over."""
+        """The session with `peer` is over."""
 
     def hear_offer(self, peer: str) -> None:
         """`peer` says that it knows of cells."""

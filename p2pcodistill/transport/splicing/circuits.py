@@ -39,7 +39,7 @@ class _Stream:
         self.num_arrived_bytes = 0
         """What has arrived, and has no credit yet."""
         self.num_sent_bytes = 0
-        """Likewise."""
+        """What has been sent, and has no credit yet."""
         self.has_arrivals, self.has_credit = asyncio.Event(), asyncio.Event()
 
 
@@ -79,7 +79,7 @@ class Circuits:
 
     @property
     def relays(self) -> tuple[str, ...]:
-        """Those that can be asked for a circuit now."""
+        """The relays that can be asked for a circuit now."""
         return () if self._is_closing else tuple(self._circuits)
 
     def relay_of(self, peer: str, channel_id: bytes) -> str | None:

@@ -22,7 +22,7 @@ from p2pcodistill.transport.splicing import cells
 from p2pcodistill.transport.splicing.cells import Cell, Order
 
 MAX_HELD_BYTES = 32 << 20
-"""Of one member's bulk for all others, which sets the window in runs of ten members or more."""
+"""The cap on one member's bulk that the relay holds for all others. It sets the window in runs of ten members or more."""
 URGENT_BYTES_PER_S = 16 << 10
 """So much of a control stream is passed on at once. More takes turns with bulk, or a member could evade the caps."""
 _MAX_BURST_PIECES = 16

@@ -33,7 +33,7 @@ def _is_older(hello: Hello) -> bool:
     return hello.terms is None or hello.terms.newest_version < messages.SPLICING_VERSION
 
 
-class Discretion:
+class RelayFilter:
     """What a site that trains keeps from the members that only relay.
 
     Of the `topics`, relays get those that precede agreement, which they need to admit members. `origin_of` tells whose
@@ -134,7 +134,7 @@ class Discretion:
 
 
 class OlderMembers:
-    """The same interface for a member that only relays: it tells the others which members need it to read."""
+    """Takes the place of `RelayFilter` at a member that only relays. It tells its peers which members need it to read."""
 
     def __init__(self, site: str) -> None:
         self._site = site

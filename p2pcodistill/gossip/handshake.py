@@ -46,8 +46,8 @@ def members_digest(members: Iterable[str]) -> bytes:
     return hashlib.sha256(msgpack.packb(["p2pcodistill-members-2", list(members)])).digest()
 
 
-class Membership:
-    """The run that one site belongs to, as its hellos state it."""
+class Handshake:
+    """Makes the hellos of one site, and checks those of its peers. `advice` is for the user if their digests differ."""
 
     def __init__(
         self,

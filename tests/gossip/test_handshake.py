@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from p2pcodistill.errors import HelloMismatchError
-from p2pcodistill.gossip.membership import Membership, common_version, members_digest
+from p2pcodistill.gossip.handshake import Handshake, common_version, members_digest
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello, Terms
 
 MEMBERS = ("berlin", "tokyo", "lima")
@@ -18,8 +18,8 @@ HELLO = Hello(
 
 
 @pytest.fixture
-def membership() -> Membership:
-    return Membership(
+def handshake() -> Handshake:
+    return Handshake(
         run="run",
         members=MEMBERS,
         topology_digest=b"t" * 32,
@@ -27,9 +27,9 @@ def membership() -> Membership:
     )
 
 
-def test_sites_that_agree_accept_each_others_hello(membership: Membership) -> None:
-    assert membership.hello(5, 2) == HELLO
-    membership.check("tokyo", HELLO)
+def test_sites_that_agree_accept_each_others_hello(handshake: Handshake) -> None:
+    assert handshake.hello(5, 2) == HELLO
+    handshake.check("tokyo", HELLO)
 
 
 @pytest.mark.parametrize(
@@ -49,9 +49,9 @@ def test_sites_that_agree_accept_each_others_hello(membership: Membership) -> No
         ({"run": "other", "topology_digest": bytes(32)}, "run 'other'.*; tokyo has a different topology"),
     ],
 )
-def test_a_mismatch_is_named(membership: Membership, change: dict[str, Any], words: str) -> None:
+def test_a_mismatch_is_named(handshake: Handshake, change: dict[str, Any], words: str) -> None:
     with pytest.raises(HelloMismatchError, match=words):
-        membership.check("tokyo", replace(HELLO, **change))
+        handshake.check("tokyo", replace(HELLO, **change))
 
 
 @pytest.mark.parametrize(

@@ -57,7 +57,7 @@ class Run:
             relays_may_read=name != self.refusing,
         )
         if is_old:
-            node.gossip._membership.terms = Terms(6, self.version)
+            node.gossip._handshake.terms = Terms(6, self.version)
         return node
 
     def train(self, step: int = 0) -> None:
