@@ -23,6 +23,8 @@ class GuardedGlobalModel(GlobalModel):
     Memory: one more copy of what travels.
     """
 
+    _tells_first_updates = False
+
     def __init__(
         self, config: GlobalModelConfig, roster: Roster, plan: PrivacyPlan, num_charged: Callable[[], int]
     ) -> None:

@@ -95,6 +95,13 @@ class ModelPart:
             self, marks=tuple(f"p2pcodistill.{kind}_{digest[:32]}" for kind, digest in digests.items())
         )
 
+    @property
+    def knows_vocabulary(self) -> bool:
+        """Whether its schema says what its tokens are, or the module has this attribute: its task tokenizes text."""
+        return vars(self.module).get("knows_vocabulary") is True or any(
+            mark.startswith("p2pcodistill.tokenizer_") for mark in self.marks
+        )
+
     def with_digest_of(self, repeat: Callable[[Tensor], None]) -> ModelPart:
         """The same part, with the digest of rank 0. `repeat` puts the numbers of rank 0 in the place of a rank's own."""
         if not self.digest or self.note is None:

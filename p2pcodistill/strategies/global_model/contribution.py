@@ -60,7 +60,7 @@ class Note:
 
     history: History = field(default_factory=History)
     work: Work = field(default_factory=Work)
-    """Only a member with an outer optimizer tells this."""
+    """Without an outer optimizer, this only has the `first` updates."""
 
     @property
     def version(self) -> Heard:

@@ -12,6 +12,7 @@ from p2pcodistill.strategies.base import Context
 from p2pcodistill.strategies.global_model.background import Background
 from p2pcodistill.strategies.global_model.correction import Correction
 from p2pcodistill.strategies.global_model.member import Member
+from p2pcodistill.strategies.global_model.mismatches import Mismatches
 from p2pcodistill.strategies.global_model.shares import label_shift
 from p2pcodistill.strategies.global_model.work import Interval
 from p2pcodistill.strategies.offers import PoolsBuffers
@@ -64,6 +65,8 @@ class Lead:
         self._context, self._class_counts, self._gone = context, class_counts, gone
         self.shift_K: Tensor | None = None
         """What follows the order `shifts_labels`."""
+        self.mismatches: Mismatches | None = None
+        """None at a site that tells nothing of its first updates."""
         self.has_batches = True
         """Whether the training loop shows its batches, on which a teacher could run."""
         self._changed: set[str] = set()
@@ -125,6 +128,8 @@ class Lead:
             exponents_N = None
         if is_discarded or not keeps_progress:
             correction.replace()
+        if self.mismatches is not None:
+            self.mismatches.note_interval(progress_N, interval)
         member.contribute(progress_N, interval, buffers, exponents_N, is_final=is_final)
         self._stands_in = True
         if member.has_diverged:
@@ -151,6 +156,8 @@ class Lead:
         if not member.has_greeted:
             return orders
         changed, self._changed = self._changed, set()
+        for warning in self.mismatches.new_warnings() if changed and self.mismatches else ():
+            self._context.report(WorkerWarned(warning))
         if changed or correction.replaces:
             self._far_ahead = member.far_ahead([*self._far_ahead, *self._gone])
             before, self._teaching = self._teaching, self._teachers()

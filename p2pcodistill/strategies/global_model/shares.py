@@ -17,6 +17,8 @@ _BIAS = 64
 """What `root_exponents` makes of 1."""
 _EXPONENTS = (-32, 8)
 """Importance is kept within these powers of two, so that no member's claim can be absurd."""
+NO_IMPORTANCE = _EXPONENTS[0]
+"""The importance of a weight that has had no gradient, or whose optimizer keeps no second moments."""
 
 
 def root_exponents(moments: Tensor, divisor: float | Tensor) -> Tensor:

@@ -28,6 +28,7 @@ from p2pcodistill.strategies.global_model.history import History, Roster
 from p2pcodistill.strategies.global_model.interim import interim_of
 from p2pcodistill.strategies.global_model.lead import Lead, Orders
 from p2pcodistill.strategies.global_model.member import Member, Origin
+from p2pcodistill.strategies.global_model.mismatches import DIRECTION_STEPS, Mismatches, output_layer_of
 from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
 from p2pcodistill.strategies.global_model.shares import class_rarities
 from p2pcodistill.strategies.global_model.training.frozen_teacher import FrozenTeacher
@@ -55,6 +56,7 @@ class GlobalModel(Exchanging):
 
     name = "global_model"
     is_tied_to_run = True
+    _tells_first_updates = True
 
     def __init__(self, config: GlobalModelConfig, roster: Roster, local: LocalTraining) -> None:
         """Raises ConfigError for a weight or class counts that no site can have."""
@@ -188,9 +190,23 @@ class GlobalModel(Exchanging):
         ):  # this update was made without the others' contributions, and is replaced by them
             self.poll()
         else:
+            self._note_direction()
             ends_interval = step % context.config.exchange_interval_steps == 0 and step != self._num_steps
             self._go_on(ends_interval and not self._budget_tokens, step)
         self._exchange_if_stopped()
+
+    def _note_direction(self) -> None:
+        """Once in a run with a budget, on every rank; see `mismatches`."""
+        is_due = self._budget_tokens and not self._orders.step and self._interval.num_steps == DIRECTION_STEPS
+        if not is_due or (self._lead is None and not self._part.is_sharded):
+            return
+        lead, vector_N = self._lead, None
+        if lead is not None:
+            lead.collect()
+            vector_N = lead.correction.without_progress()
+        self._weights.read_less(vector_N)
+        if lead is not None and lead.mismatches is not None and vector_N is not None:
+            lead.mismatches.note_direction(vector_N, DIRECTION_STEPS)
 
     def _go_on(self, ends_interval: bool, step: int) -> None:
         """An exchange that finds the background busy is put off until that is free, but by no more than an interval."""
@@ -264,7 +280,10 @@ class GlobalModel(Exchanging):
         member = kind(self._roster, self._config, origin, saved, self._link, context.clock)
         vector_N = self._weights.new_vector(layout.num_weights)
         correction = Correction(member.known, layout, vector_N, self._weights.wait)
-        return Lead(member, correction, self._background, context, counts, self._gone)
+        lead = Lead(member, correction, self._background, context, counts, self._gone)
+        if self._tells_first_updates:
+            lead.mismatches = Mismatches(member, output_layer_of(self._part, layout))
+        return lead
 
     def _num_spent(self) -> int:
         """How many of its planned steps the site cannot make any more, even if it has to begin again."""

@@ -13,6 +13,7 @@ from p2pcodistill.errors import MalformedError
 MAX_TOKENS = 1 << 60
 
 _Count = Annotated[int, Field(ge=0, lt=MAX_TOKENS)]
+_BASE64 = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
 
 
 class Interval(NamedTuple):
@@ -24,6 +25,19 @@ class Interval(NamedTuple):
     def after_update(self, num_tokens: int) -> Interval:
         """The interval with one more update, on so many tokens."""
         return Interval(self.num_steps + 1, self.num_tokens + num_tokens)
+
+
+@dataclass(frozen=True, slots=True)
+class FirstUpdates:
+    """What a member tells of its first interval, so that `mismatches` come to light. Any of it may be empty."""
+
+    num_steps: _Count = 0
+    direction: Annotated[str, Field(pattern=r"^([0-9a-f]{62})?$")] = ""
+    """Of its progress in those steps: 31 sums over the weights, of a byte each."""
+    token_levels: Annotated[str, Field(max_length=172, pattern=_BASE64)] = ""
+    """For up to 512 tokens, in two bits each: how far that interval has made the token less likely."""
+    batch_tokens: _Count = 0
+    """The predictions of an update, as a power of two. Only a member that tells its importance and its size tells this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,10 +55,12 @@ class Work:
     """The updates of its last interval; 0 before the first interval of a launch."""
     spent_tokens: _Count = 0
     """The budget that it has found spent, and so has ended; 0 before that."""
+    first: FirstUpdates | None = None
+    """None before its first exchange, after a restart, and at a private site."""
 
     def encode(self) -> bytes:
         """As JSON."""
-        return _ADAPTER.dump_json(self)
+        return _ADAPTER.dump_json(self, exclude_defaults=True)
 
     @classmethod
     def decode(cls, data: bytes) -> Work:

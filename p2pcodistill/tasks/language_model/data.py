@@ -65,7 +65,10 @@ class LanguageData:
         """How many windows the text to train on has; None if it is streamed, and its length unknown."""
         self.description_lines: tuple[str, ...] = ()
         held_out: Documents | TokenCorpus
-        if (files := find_site_shards(config)) is not None:
+        files = find_site_shards(config)
+        self.reads_ids = files is not None
+        """Whether the data are shards of token ids instead of text."""
+        if files is not None:
             corpus, ids = split_corpus_of_ids(files, config, vocabulary.size, self._unpacked_folder)
             held_out = load_held_out(config) if ids is None else ids
             self.streams = passages = self._divide(corpus)
