@@ -95,8 +95,8 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
             "node/workers/group_process.py": 1,
             "node/http_server.py": 1,
             "consortium/last_day.py": 2,  # a date that people have agreed on
-            "node/membership/lists.py": 1,  # only a floor for a serial number, which has to rise after a lost disk, too
-            "node/cards.py": 2,  # the age of a card is only shown
+            "node/membership/trust.py": 1,  # only a floor for a serial number, which has to rise after a lost disk, too
+            "services/cards.py": 2,  # the age of a card is only shown
             "report/federation.py": 1,
             "cli/privacy.py": 1,  # the date of a statement
             "data/formats/base.py": 2,  # the types of cells
