@@ -75,6 +75,11 @@ class TableTask:
         self._order = self._make_order(self.num_examples)
         self.description_lines = [*self._describe(spec.training, batch_size * num_ranks)]
 
+    @property
+    def labels_N(self) -> Tensor:
+        """The labels of the `num_examples` training rows."""
+        return torch.from_numpy(self._site.rows.labels_N[self._site.train])
+
     def make_model(self, config: TableConfig | None = None) -> nn.Module:
         """A new model on the task's device, initialised from torch's random state; see `tasks.base.Task`."""
         return TableNetwork(self._features, config or self._config, self._statistics).to(self._device)
