@@ -44,6 +44,8 @@ GAP, OTHER = "", "(Other)"
 _RULES = "p2pcodistill 0.3.0 or later"
 """A setting of every site, by which the totals of earlier releases are known."""
 _MAX_NAMED = 3
+_NARROW = 1e-4
+"""A deviation that is a smaller share of its mean has lost half of its digits."""
 _Level = TypeVar("_Level")
 _Name = TypeVar("_Name", bound=Hashable)
 
@@ -63,6 +65,8 @@ class Numbers:
     has_two_values: bool = False
     """Or fewer, all of which are `usual`."""
     has_few_gaps: bool = False
+    origin: float = 0.0
+    """What is subtracted from the values before they and their squares are summed; see `_centred`."""
 
     @property
     def is_binary(self) -> bool:
@@ -85,9 +89,9 @@ class Numbers:
         with np.errstate(all="ignore"):
             mean_G = self.sum_G / self.count_G
             spread_G = self.squares_G - self.sum_G * mean_G
-            return mean_G, np.sqrt(
-                spread_G * (spread_G > 1e-13 * self.squares_G) / (self.count_G - ddof)
-            ) + 0.0
+            rounding_G = 1e-13 * self.squares_G + self.count_G * (1e-12 * self.origin) ** 2
+            deviation_G = np.sqrt(spread_G * (spread_G > rounding_G) / (self.count_G - ddof)) + 0.0
+            return self.origin + mean_G, deviation_G
 
     def for_model(self, num_rows: int) -> Numbers:
         """The figures of all `num_rows` that a model may hand on. A few gaps are filled, or else the mean and the deviation
@@ -95,15 +99,18 @@ class Numbers:
         if not self.has_few_gaps or np.isnan(self.sum_G[0]):
             return self
         if (fill := self.fill) is not None:
-            num_gaps = num_rows - self.count_G[0]
+            num_gaps, fill = num_rows - self.count_G[0], fill - self.origin
             total, squares = self.sum_G[0] + num_gaps * fill, self.squares_G[0] + num_gaps * fill**2
         else:
             mean, deviation = (float(each_G[0]) for each_G in self.mean_and_deviation())
             if deviation:
                 decimals = 1 - math.floor(math.log10(deviation))
                 mean, deviation = round(mean, decimals), round(deviation, decimals)
+            mean -= self.origin
             total, squares = num_rows * mean, num_rows * (mean**2 + deviation**2)
-        return Numbers(np.array([num_rows]), 0, 0, np.array([total]), np.array([squares]), self.usual)
+        return Numbers(
+            np.array([num_rows]), 0, 0, np.array([total]), np.array([squares]), self.usual, origin=self.origin
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,6 +228,7 @@ def describe_cohort(
     if has_classes:
         yield from _screen_classes(screening)
     cohort = yield from _sum_columns(screening, has_classes=has_classes)
+    cohort.numbers.update((yield from _centred(own, cohort.numbers)))
     return replace(cohort, rare_classes=(*np.flatnonzero(classes.is_few_C | classes.is_empty_C).tolist(),))
 
 
@@ -228,9 +236,10 @@ def describe_site(own: Columns, like: Cohort) -> Cohort:
     """The rows `own` alone, with the categories of the cohort `like`. Nothing is summed."""
     numbers = {}
     for name, values_N in own.numbers.items():
-        count_G, sum_G, squares_G = _moments_of(own, values_N)
+        origin = like.numbers[name].origin
+        count_G, sum_G, squares_G = _moments_of(own, values_N - origin)
         numbers[name] = Numbers(
-            count_G, int((values_N == 0).sum()), int((values_N == 1).sum()), sum_G, squares_G
+            count_G, int((values_N == 0).sum()), int((values_N == 1).sum()), sum_G, squares_G, origin=origin
         )
     categories = {}
     for name, coded in own.categories.items():
@@ -422,6 +431,27 @@ def _sum_columns(screening: _Screening, *, has_classes: bool) -> Summing[Cohort]
         cohort.categories[name] = dict(sorted(counts.items())) | {OTHER: rest_G}
         cohort.by_class[name] = [tuple(names[place] for place in group) for group in screening.by_class[name]]
     return cohort
+
+
+def _centred(own: Columns, numbers: Mapping[str, Numbers]) -> Summing[dict[str, Numbers]]:
+    """The columns whose deviation is lost in the rounding of their squares, such as dates written as 20240131, summed again
+    around their means. These totals only have further digits of the same figures."""
+    origins = {}
+    for name, column in numbers.items():
+        mean, deviation = (float(each_G[0]) for each_G in column.mean_and_deviation())
+        if deviation < _NARROW * abs(mean) and not column.is_binary:
+            origins[name] = mean
+    if not origins:
+        return {}
+    parts = (
+        _moments_of(own, own.numbers[name] - origin)[1:] * ~np.isnan(numbers[name].sum_G)
+        for name, origin in origins.items()
+    )
+    centred = {}
+    for name, total_2G in zip(origins, (yield from add_up("centred", *parts, is_wide=True)), strict=True):
+        sum_G, squares_G = np.where(np.isnan(numbers[name].sum_G), np.nan, total_2G)
+        centred[name] = replace(numbers[name], sum_G=sum_G, squares_G=squares_G, origin=origins[name])
+    return centred
 
 
 def _group_of(groups: Sequence[tuple[int, ...]]) -> Array:

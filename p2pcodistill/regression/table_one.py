@@ -33,7 +33,9 @@ def without(cohort: Cohort, own: Cohort) -> Cohort:
             whole.num_zeros - part.num_zeros,
             whole.num_ones - part.num_ones,
         )
-        numbers[name] = Numbers(*counts, whole.sum_G - part.sum_G, whole.squares_G - part.squares_G)
+        numbers[name] = Numbers(
+            *counts, whole.sum_G - part.sum_G, whole.squares_G - part.squares_G, origin=whole.origin
+        )
     categories = {
         name: {level: count_G - own.categories[name][level] for level, count_G in levels.items()}
         for name, levels in cohort.categories.items()
