@@ -30,6 +30,7 @@ RATIOS = {
 REFERENCE, SEPARATED = "reference", "no finite estimate: it separates the outcomes"
 _MAX_DISPERSION = 1.5
 _RUNAWAY_SHARE = 0.01
+_MIN_CLUSTERS = 40
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +75,10 @@ def coefficients_of(study: Study) -> list[Coefficient]:
     design, fit, question = study.design, study.fit, study.question
     places = {term: place for place, term in enumerate(design.terms)}
     shape = question.num_outputs, len(places)
-    matrix_PP = np.kron(np.eye(shape[0]), design.to_own_units())
-    errors_KD = np.sqrt(((matrix_PP @ fit.covariance_PP) * matrix_PP).sum(axis=1).clip(0)).reshape(shape)
+    errors_KD, freedom = study.errors.errors_P.reshape(shape), study.errors.degrees_of_freedom
     runaway_KD = np.abs(fit.runaway_P.reshape(shape) @ design.to_own_units(keeps_scale=True).T)
     runs_away_KD = runaway_KD > _RUNAWAY_SHARE * np.abs(fit.runaway_P).max()
-    quantile = float(stdtrit(fit.degrees_of_freedom, 0.975))
+    quantile = float(stdtrit(freedom, 0.975))
 
     def with_interval(each: Coefficient) -> Coefficient:
         if each.note == REFERENCE:
@@ -94,7 +94,7 @@ def coefficients_of(study: Study) -> list[Coefficient]:
         if (value := each.value) is None:
             return each
         error = float(errors_KD[output, place])
-        p_value = None if fit.penalty else float(2 * stdtr(fit.degrees_of_freedom, -abs(value) / error))
+        p_value = None if fit.penalty else float(2 * stdtr(freedom, -abs(value) / error))
         return replace(
             each, error=error, low=value - quantile * error, high=value + quantile * error, p_value=p_value
         )
@@ -118,7 +118,10 @@ def cautions_of(study: Study) -> Iterator[str]:
             f"the outcomes are separated by {', '.join(dict.fromkeys(names))}, so there is no finite estimate for "
             "these, and their predictions are extreme: merge rare categories, or remove task.penalty = 0"
         )
-    if study.design.family == "poisson" and (dispersion := study.fit.dispersion) > _MAX_DISPERSION:
+    if 0 < (num_clusters := study.errors.num_clusters) < _MIN_CLUSTERS:
+        yield f"with only {num_clusters} clusters, the clustered standard errors tend to be too small"
+    assumes_poisson = study.design.family == "poisson" and not num_clusters
+    if assumes_poisson and (dispersion := study.fit.dispersion) > _MAX_DISPERSION:
         yield (
             f"the counts vary {dispersion:.3g} times as much as Poisson's model says (overdispersion): for quasi-Poisson "
             f"intervals, multiply the standard errors by {math.sqrt(dispersion):.3g}"

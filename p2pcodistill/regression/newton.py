@@ -189,7 +189,7 @@ def _sum_at(name: str, sample: Sample, point_P: Array, has_site_intercepts: bool
             pearson = float(((sample.labels_N - means_N) ** 2 / np.maximum(means_N, 1e-300)).sum())
         weights_KK = own.hessian_PP[np.ix_(is_own_P, is_own_P)] + _LOOSE * np.eye(is_own_P.sum())
         if has_site_intercepts and fits(own.hessian_PP):  # they follow the slopes, and drop out
-            follows_PK = np.linalg.solve(weights_KK, own.hessian_PP[is_own_P]).T
+            follows_PK = following_slopes(own.hessian_PP, is_own_P)
             gradient_P = own.gradient_P - follows_PK @ own.gradient_P[is_own_P]
             own = Quadratic(
                 point_P, own.value, gradient_P, own.hessian_PP - follows_PK @ own.hessian_PP[is_own_P]
@@ -207,6 +207,12 @@ def _sum_at(name: str, sample: Sample, point_P: Array, has_site_intercepts: bool
     )
     intercepts_K = np.linalg.solve(weights_KK + _LOOSE * np.eye(len(weights_KK)), weighted_K)
     return _Summed(own, total, pearson, intercepts_K)
+
+
+def following_slopes(hessian_PP: Array, is_own_P: Array) -> Array:
+    """The follows_PK: how far a site's best intercepts fall when each parameter rises by 1."""
+    weights_KK = hessian_PP[np.ix_(is_own_P, is_own_P)] + _LOOSE * np.eye(is_own_P.sum())
+    return np.linalg.solve(weights_KK, hessian_PP[is_own_P]).T
 
 
 def with_own_intercepts(sample: Sample, point_P: Array) -> Array:

@@ -15,6 +15,7 @@ from p2pcodistill.regression.likelihood import Sample
 from p2pcodistill.regression.newton import Fit, Problem, fit_regression
 from p2pcodistill.regression.pooling import Pooling, pool
 from p2pcodistill.regression.small_cells import clear_small_cells
+from p2pcodistill.regression.standard_errors import Errors, clustered_errors, independent_errors
 from p2pcodistill.regression.summing import Array, Summing
 
 ROWS_PER_PARAMETER = 3
@@ -55,12 +56,14 @@ class Question:
 
 @dataclass(frozen=True, slots=True)
 class Study:
-    """The pooled `fit`, which is the same at all sites, and this site's `pooling`. `notes` name what has no term."""
+    """The pooled `fit` and its `errors`, which are the same at all sites, and this site's `pooling`. `notes` name what has
+    no term, and what the errors disregard."""
 
     question: Question
     design: Design
     problem: Problem
     fit: Fit
+    errors: Errors
     pooling: Pooling
     notes: list[str]
 
@@ -89,8 +92,19 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
     )
     sample = question.sample(design, own)
     fit = yield from fit_regression(sample, problem)
+    to_own_units_PP = np.kron(np.eye(question.num_outputs), design.to_own_units())
+    has_clusters = cohort.num_people < cohort.num_rows
+    if has_clusters and not fit.penalty:
+        errors = yield from clustered_errors(sample, own.groups_N, problem, fit, to_own_units_PP)
+    else:
+        errors = independent_errors(fit, to_own_units_PP)
+    if has_clusters and fit.penalty:
+        notes.append(
+            "the intervals take the rows of one task.group_column to be independent, so they may be too narrow: with "
+            "task.penalty = 0, standard errors allow for these clusters"
+        )
     pooling, parameters_P = yield from pool(sample, problem, fit)
-    return Study(question, design, problem, replace(fit, parameters_P=parameters_P), pooling, notes)
+    return Study(question, design, problem, replace(fit, parameters_P=parameters_P), errors, pooling, notes)
 
 
 def null_intercepts(family: str, class_counts: Array, mean: float, exposure: float) -> Array | float:

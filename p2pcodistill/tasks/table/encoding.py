@@ -168,6 +168,10 @@ class Encoder:
                     table, rows, part.labels_B, times_B, is_gap_BM, self._is_blank(is_gap_BM)
                 )
                 if not is_kept_B.all():
+                    if group:
+                        self.left_out.groups.update(
+                            part.groups_B[~is_kept_B & ~np.isnan(part.labels_B)].tolist()
+                        )
                     part = part.take(is_kept_B)
                 self._compare(table, part.numbers_BD, part.codes_BC, part.labels_B)
                 yield part

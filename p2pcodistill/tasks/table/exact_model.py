@@ -26,7 +26,6 @@ from p2pcodistill.regression.estimates import (
     MODEL_NAMES,
     RATIOS,
     Coefficient,
-    cautions_of,
     coefficients_of,
     plain_coefficients,
     ratio_of,
@@ -62,32 +61,36 @@ class _SiteIntercepts(StrictModel):
     intercepts: tuple[FiniteFloat, ...]
 
 
-def summary_of(study: Study, cohort: Cohort, config: TableConfig) -> str:
-    """What was fitted to what, as a phrase."""
+def summary_of(study: Study, cohort: Cohort, config: TableConfig, gaps: str) -> str:
+    """What was fitted to what, as a phrase. `gaps` says what became of the rows that had any."""
     family, fit = study.design.family, study.fit
-    outcome = (
-        f" ({cohort.count_G[2]:,.0f} with {config.label_column} = {config.classes[1]})"
-        if len(config.classes) == 2 and not cohort.rare_classes
-        else ""
-    )
-    sites = f"{cohort.num_sites} site{'s' * (cohort.num_sites > 1)}"
-    each = {"cox": ", with a baseline hazard for each"}.get(
-        family, ", with an intercept for each" * config.site_intercepts
-    )
-    how = f"ridge penalty {fit.penalty:g}" if fit.penalty else "maximum likelihood"
-    chosen = ", chosen from the data" * (config.penalty is None)
+    phrase = f"{MODEL_NAMES[family]} of {cohort.num_rows:,} rows"
+    if len(config.classes) == 2 and not cohort.rare_classes:
+        phrase += f" ({cohort.count_G[2]:,.0f} with {config.label_column} = {config.classes[1]})"
+    phrase += " at 1 site" if cohort.num_sites == 1 else f" at {cohort.num_sites} sites"
+    if family == "cox":
+        phrase += ", with a baseline hazard for each"
+    elif config.site_intercepts:
+        phrase += ", with an intercept for each"
     if config.exposure_column:
-        outcome = f", with the offset log({config.exposure_column}),"
-    return f"{MODEL_NAMES[family]} of {cohort.num_rows:,} rows{outcome} at {sites}{each}; {how}{chosen}"
+        phrase += f"; offset log({config.exposure_column})"
+    phrase += f"; ridge penalty {fit.penalty:g}" if fit.penalty else "; maximum likelihood"
+    if config.penalty is None:
+        phrase += ", chosen from the data"
+    if num_clusters := study.errors.num_clusters:
+        phrase += f", with robust standard errors for {num_clusters:,} clusters"
+    return f"{phrase}; {gaps}"
 
 
-def save_regression(study: Study, cohort: Cohort, summary: str, lines: Sequence[Line], folder: Path) -> None:
+def save_regression(
+    study: Study, cohort: Cohort, summary: str, cautions: Sequence[str], lines: Sequence[Line], folder: Path
+) -> None:
     """Write the pooled fit of `study` into `folder`, with a forest plot of its `lines`. Raises OSError."""
     from p2pcodistill.regression.forest import draw_forest  # matplotlib takes a second
 
     design, coefficients = study.design, coefficients_of(study)
     moments_3M = moments_of(cohort, [*design.numbers, *[LABEL] * (LABEL in cohort.numbers)])
-    described = _Described(version=_VERSION, design=design, summary=summary, cautions=(*cautions_of(study),))
+    described = _Described(version=_VERSION, design=design, summary=summary, cautions=tuple(cautions))
     _write(described, study.fit.parameters_P, moments_3M, coefficients, folder)
     caption = f"{summary[0].upper()}{summary[1:]}."
     draw_forest(lines, design.family, caption, interval_of(study.fit.penalty), folder / FOREST_FILE)
@@ -110,9 +113,10 @@ def _write(
 def moments_of(cohort: Cohort, names: Sequence[str]) -> Array:
     """The moments_3M of these columns, as `statistics` defines them; 0 for those that too few rows have."""
     columns = [cohort.numbers[name].for_model(cohort.num_rows) for name in names]
-    sums_M3 = np.array([[each.count_G[0], each.sum_G[0], each.squares_G[0]] for each in columns]).reshape(
-        -1, 3
-    )
+    sums_M3 = np.zeros((len(columns), 3))
+    for sums_3, column in zip(sums_M3, columns, strict=True):
+        count, total, origin = column.count_G[0], column.sum_G[0], column.origin
+        sums_3[:] = count, total + count * origin, column.squares_G[0] + (2 * total + count * origin) * origin
     moments_3M: Array = np.where(np.isfinite(sums_M3).all(axis=1), sums_M3.T, 0) / max(1, cohort.num_rows)
     return moments_3M
 

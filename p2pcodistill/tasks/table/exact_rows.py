@@ -14,7 +14,7 @@ import numpy as np
 from p2pcodistill.config.table_format import simplified
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.errors import DataError
-from p2pcodistill.regression.cohort import GAP, Coded, Columns
+from p2pcodistill.regression.cohort import Coded, Columns
 from p2pcodistill.regression.study import Question
 from p2pcodistill.regression.summing import Array
 from p2pcodistill.tasks.table.categories import listed_categories
@@ -40,6 +40,8 @@ class ExactRows:
     held_out: Columns | None
     num_left_out: int = 0
     """The rows that a gap keeps out of the fit."""
+    num_people_left_out: int = 0
+    """The people whose rows these are."""
 
     @classmethod
     def of(cls, config: TableConfig, features: Features, site: SiteRows | None = None) -> ExactRows:
@@ -53,6 +55,7 @@ class ExactRows:
         # Rows that are left out belong to no shard. They are dealt in turn, so that all shards together count each once.
         left_out = range(site.left_out.num_unlabelled + site.left_out.num_incomplete)
         shards = config.shards or range(config.num_shards)
+        num_left_out = sum(len(left_out[shard :: config.num_shards]) for shard in shards)
         added = labelled_columns(rows, features, site.categories, config, source)
         if (groups_N := site.all_groups if uses_all else site.groups) is not None:
             added = replace(added, groups_N=np.unique(groups_N, return_inverse=True)[1])
@@ -64,8 +67,13 @@ class ExactRows:
             None
             if uses_all
             else labelled_columns(site.held_out, features, site.categories, config, "task.held_out"),
-            num_left_out=sum(len(left_out[shard :: config.num_shards]) for shard in shards),
+            num_left_out,
+            min(num_left_out, site.left_out.num_people),
         )
+
+    def name_of(self, column: str) -> str:
+        """What the site's file calls a column of `rows`."""
+        return {LABEL: self.config.label_column, TIME: self.config.follow_up_column}.get(column) or column
 
     def question(self, *, is_shared: bool) -> Question:
         """What the site's file asks for. The first category that it lists for a column is the reference."""
@@ -85,16 +93,6 @@ class ExactRows:
             config.site_intercepts,
             is_shared,
         )
-
-    @property
-    def num_filled(self) -> int:
-        """How many of the `rows` have a gap."""
-        has_gap_N = np.zeros(len(self.rows), bool)
-        for values_N in self.rows.numbers.values():
-            has_gap_N |= np.isnan(values_N)
-        for coded in self.rows.categories.values():
-            has_gap_N |= np.array([name == GAP for name in coded.names], bool)[coded.index_N]
-        return int(has_gap_N.sum())
 
     @property
     def settings(self) -> list[str]:

@@ -14,6 +14,7 @@ from p2pcodistill.tasks.data_summary import noted_warnings
 from p2pcodistill.tasks.table.data import load_site_rows
 from p2pcodistill.tasks.table.exact_rows import ExactRows
 from p2pcodistill.tasks.table.features import find_features
+from p2pcodistill.tasks.table.review import gaps_of
 
 
 def rehearse(site: NodeConfig, task: TableConfig) -> list[str]:
@@ -65,7 +66,7 @@ def _describe_rows(rows: ExactRows, site: NodeConfig) -> Iterator[str]:
     held_out = "" if rows.held_out is None else f", {len(rows.held_out):,} held out"
     left_out = f", {rows.num_left_out:,} left out for their gaps" if rows.num_left_out else ""
     yield f"{len(own):,} rows to fit{counts}{held_out}{left_out}"
-    if num_filled := rows.num_filled:
+    if num_filled := int(gaps_of(own).any(axis=1).sum()):
         yield f"{num_filled:,} of them have gaps, which are filled in; task.complete_cases = true leaves such rows out"
     has_company = bool(site.peers or site.consortium)
     if has_company and site.sums is not None and len(own) < site.sums.min_rows:

@@ -30,6 +30,13 @@ class LeftOut:
     num_incomplete: int = 0
     gaps_by_column: Counter[str] = field(default_factory=Counter)
     """Of the incomplete rows."""
+    groups: set[int] = field(default_factory=set)
+    """The keys of the incomplete rows in any `group_column`."""
+
+    @property
+    def num_people(self) -> int:
+        """A row without a label need not say whose it is, and counts as a person."""
+        return self.num_unlabelled + (len(self.groups) or self.num_incomplete)
 
     @property
     def columns_in_words(self) -> str:

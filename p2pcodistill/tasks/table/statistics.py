@@ -99,18 +99,8 @@ def differences(own: Statistics, theirs: Statistics, features: Features, member:
     here, there = ([Moments.of(*column) for column in each.moments_3M.T.tolist()] for each in (own, theirs))
     names = [*(f"the column {name!r}" for name in features.numbers), "the label"]
     for name, one, other in zip(names, here, there, strict=False):
-        if not (one.share and other.share):
-            continue
-        if codes := other_codes(one, other):
-            yield (
-                f"{name} has the codes {codes[0]} here, but {codes[1]} at {member}: one of the two sites has to map them "
-                "in task.format.values"
-            )
-        elif _seem_other_units(one, other):
-            yield (
-                f"{name} is {one} here, but {other} at {member}: check that both sites use the same unit, and no number "
-                "for a missing value"
-            )
+        if one.share and other.share and (warning := difference_of(name, one, other, member)):
+            yield warning
     for name, ours, others in zip(
         features.categories, own.frequent_CF.tolist(), theirs.frequent_CF.tolist(), strict=True
     ):
@@ -119,6 +109,21 @@ def differences(own: Statistics, theirs: Statistics, features: Features, member:
                 f"the column {name!r} has other categories here than at {member}: check that both sites spell them alike, "
                 "map them in task.format.values, or leave it out with task.ignored_columns"
             )
+
+
+def difference_of(name: str, one: Moments, other: Moments, member: str) -> str | None:
+    """A warning if the column that is called `name` seems to mean something else at `member`, where it is like `other`."""
+    if codes := other_codes(one, other):
+        return (
+            f"{name} has the codes {codes[0]} here, but {codes[1]} at {member}: one of the two sites has to map them "
+            "in task.format.values"
+        )
+    if _seem_other_units(one, other):
+        return (
+            f"{name} is {one} here, but {other} at {member}: check that both sites use the same unit, and no number "
+            "for a missing value"
+        )
+    return None
 
 
 def changes_since(then: Statistics, now: Statistics, features: Features) -> Iterator[str]:

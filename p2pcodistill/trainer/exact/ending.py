@@ -25,6 +25,7 @@ from p2pcodistill.tasks.table.exact_model import (
     summary_of,
 )
 from p2pcodistill.tasks.table.exact_rows import ExactRows
+from p2pcodistill.tasks.table.review import Review
 from p2pcodistill.telemetry.sum_events import RegressionFitted
 from p2pcodistill.telemetry.training_events import Evaluated, ModelsCompared, TaskDescribed, WorkerWarned
 from p2pcodistill.trainer.ending import describe_summed_model, finished_by_sums
@@ -44,14 +45,15 @@ class ExactEnding:
         self,
         training: Training,
         rows: ExactRows,
-        summed: Summed[tuple[Cohort, Study]],
+        summed: Summed[tuple[Cohort, Review, Study]],
         left_out: dict[str, str],
         labels: Labels,
     ) -> None:
         self._training, self._spec, self._rows = training, training.learner.spec, rows
         self._summed = summed
-        self._cohort, self._study = summed.result
-        self._summary = summary_of(self._study, self._cohort, rows.config)
+        self._cohort, review, self._study = summed.result
+        self._summary = summary_of(self._study, self._cohort, rows.config, review.gaps)
+        self._cautions = [*cautions_of(self._study), *review.cautions]
         self._lines = printed_lines(
             coefficients_of(self._study), self._study.design.family, labels, rows.config.classes
         )
@@ -67,7 +69,7 @@ class ExactEnding:
         places = f"model/{COEFFICIENTS_FILE}, model/{FOREST_FILE}, {TABLE_ONE_FILE} and {TABLE_ONE_PAGE}"
         report(TaskDescribed([f"has fitted a {self._summary}", f"its run folder has {places}"]))
         report(self._fitted())
-        for caution in cautions_of(found):
+        for caution in self._cautions:
             report(WorkerWarned(caution))
         if spec.global_model is not None:
             report(self._finished)
@@ -98,7 +100,7 @@ class ExactEnding:
         )
 
     def _write(self, folder: Path) -> None:
-        save_regression(self._study, self._cohort, self._summary, self._lines, folder)
+        save_regression(self._study, self._cohort, self._summary, self._cautions, self._lines, folder)
         if self._spec.global_model is not None:
             describe_summed_model(folder, self._finished, self._cohort.num_rows)
 

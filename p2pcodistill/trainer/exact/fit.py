@@ -4,26 +4,22 @@ describes the pooled cohort and fits its regression exactly. Only sums leave the
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
-
-import torch
 
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.sums import is_exact
 from p2pcodistill.data.writing import write_table
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.regression.cohort import GAP, OTHER, Cohort, Columns, describe_cohort, describe_site
+from p2pcodistill.regression.cohort import Cohort, Columns, describe_cohort, describe_site
 from p2pcodistill.regression.labels import Labels
 from p2pcodistill.regression.paper_table import TABLE_ONE_FILE, TABLE_ONE_PAGE, write_table_one_page
 from p2pcodistill.regression.study import Study, study
 from p2pcodistill.regression.summing import Summing
 from p2pcodistill.regression.table_one import table_one, without
 from p2pcodistill.sums.summing import Steps
-from p2pcodistill.tasks.table.exact_model import moments_of
-from p2pcodistill.tasks.table.exact_rows import LABEL, ExactRows
 from p2pcodistill.tasks.table.labels import labels_of
-from p2pcodistill.tasks.table.statistics import Statistics, differences
+from p2pcodistill.tasks.table.review import Review, doubts_of, review
 from p2pcodistill.tasks.table.task import TableTask
 from p2pcodistill.telemetry.sum_events import RowsLacking
 from p2pcodistill.telemetry.training_events import (
@@ -41,7 +37,6 @@ if TYPE_CHECKING:
 
 _POLL_S = 0.05
 """A fit has few sums, so it need not look for their totals often."""
-_REST = "the other sites"
 
 
 class ExactFit:
@@ -77,10 +72,10 @@ class ExactFit:
             return False
         question = rows.question(is_shared=len(self._members) > 1)
 
-        def work(own: Columns, secret: bytes) -> Summing[tuple[Cohort, Study]]:
-            cohort = yield from self._describe(own, secret)
+        def work(own: Columns, secret: bytes) -> Summing[tuple[Cohort, Review, Study]]:
+            cohort, reviewed = yield from self._describe(own, secret)
             self._tell_of(cohort, has_added=len(own) > 0)
-            return cohort, (yield from study(own, cohort, question))
+            return cohort, reviewed, (yield from study(own, cohort, question))
 
         self._report_start("fits the regression exactly, from sums")
         try:
@@ -110,7 +105,11 @@ class ExactFit:
         """Only write Table 1. Returns True. Raises UserError like `fit`."""
         self._report_start("describes the pooled cohort, and trains nothing")
         summed = yield from self._series("cohort", heeds_privacy=False).run(self._describe, is_repeated=True)
-        self._tell_of(summed.result, has_added=summed.has_added)
+        cohort, reviewed = summed.result
+        self._tell_of(cohort, has_added=summed.has_added)
+        self._training.report(TaskDescribed([f"the cohort has {cohort.num_rows:,} rows; {reviewed.gaps}"]))
+        for caution in reviewed.cautions:
+            self._training.report(WorkerWarned(caution))
         self._warn_of_rows(summed)
         self._has_finished = True
         return True
@@ -125,11 +124,12 @@ class ExactFit:
         sums = self._training.codistiller.sums
         return Series(sums, self._spec, self._members, self._rows, purpose, heeds_privacy=heeds_privacy)
 
-    def _describe(self, own: Columns, secret: bytes) -> Summing[Cohort]:
+    def _describe(self, own: Columns, secret: bytes) -> Summing[tuple[Cohort, Review]]:
         min_rows = self._spec.sums.min_rows if self._spec.sums else 1
         if len(self._members) == 1:  # nothing is disclosed, so the smallest site has a model, too
             min_rows = max(1, min(min_rows, own.num_people // 4))
-        return describe_cohort(own, self._rows.settings, min_rows, secret)
+        cohort = yield from describe_cohort(own, self._rows.settings, min_rows, secret)
+        return cohort, (yield from review(own, self._rows, cohort))
 
     def _report_start(self, what: str) -> None:
         rows = self._rows
@@ -179,7 +179,7 @@ class ExactFit:
         folder, cells = self._spec.model_path.parent, zip(*table[1:], strict=True)
         write_table(folder / TABLE_ONE_FILE, [dict(zip(table[0], cells, strict=True))])
         write_table_one_page(table, folder / TABLE_ONE_PAGE)
-        for warning in _differences(own, rest, rows):
+        for warning in doubts_of(own, rest, rows).values():
             self._training.report(WorkerWarned(warning))
 
 
@@ -213,25 +213,3 @@ def _mixed_privacy(private: str, exact: str) -> ConfigError:
         "steps, with unmasked weights, remove [sums] at all sites, or have the lead remove it from the run's file, which "
         f"all then accept anew. To fit without {private}, list it under `retired`, or have the lead revoke it"
     )
-
-
-def _differences(own: Cohort, rest: Cohort, rows: ExactRows) -> Iterator[str]:
-    names = [*rows.features.numbers, *[LABEL] * (LABEL in own.numbers)]
-
-    def statistics_of(cohort: Cohort) -> Statistics:
-        is_told = [not cohort.numbers[name].is_thin(rest.min_rows) for name in names]
-        frequent_CF = torch.zeros(len(cohort.categories), 0, dtype=torch.int32)
-        return Statistics(torch.from_numpy(moments_of(cohort, names) * is_told), frequent_CF)
-
-    yield from differences(statistics_of(own), statistics_of(rest), rows.features, _REST)
-    for name in own.categories:
-        here, there = (
-            {level for level, count_G in of.categories[name].items() if count_G[0] >= rest.min_rows}
-            - {GAP, OTHER}
-            for of in (own, rest)
-        )
-        if here and there and len(here & there) <= min(len(here), len(there)) / 2:
-            yield (
-                f"the column {name!r} has other categories here than at {_REST}: check that all spell them alike, map them "
-                "in task.format.values, or leave it out with task.ignored_columns"
-            )
