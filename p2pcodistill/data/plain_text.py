@@ -9,6 +9,7 @@ import codecs
 import json
 import re
 import sysconfig
+from enum import StrEnum
 from pathlib import Path
 
 from p2pcodistill.config.table_format import TableFormat
@@ -38,8 +39,12 @@ _NOTE_NAME = re.compile(
     r"|.*\.(ya?ml|md5|sha\d+)"
 )
 
-IS_TABLE = "rows of a table; list tables alone to use"
-NOT_UTF8 = "not UTF-8; save as UTF-8 to use"
+
+class NotText(StrEnum):
+    """The reasons against a file that callers act on. Each prints as its words for the user."""
+
+    TABLE = "rows of a table; list tables alone to use"
+    NOT_UTF8 = "not UTF-8; save as UTF-8 to use"
 
 
 def why_not_text(path: Path) -> str | None:
@@ -49,21 +54,25 @@ def why_not_text(path: Path) -> str | None:
         sample = file.read(_SAMPLE_BYTES)
     mark, encoding = declared_encoding(sample)
     if not mark and (packed := packed_as(sample)):
-        return IS_TABLE if suffix_of(path) in (".xlsx", ".xlsm") else packed
+        return NotText.TABLE if suffix_of(path) in (".xlsx", ".xlsm") else packed
     if suffix_of(path) in MAYBE_DELIMITED and has_columns(path):
-        return IS_TABLE
+        return NotText.TABLE
     if not mark and b"\0" in sample:
-        return IS_TABLE if is_table(path) else "not text"
+        return NotText.TABLE if is_table(path) else "not text"
     try:
         # Not final, because the sample may end within a character.
         text = codecs.getincrementaldecoder(encoding)().decode(sample[len(mark) :], final=False)
     except UnicodeDecodeError:
-        return NOT_UTF8
+        return NotText.NOT_UTF8
     if not text.strip():
         return "empty"
     if is_table(path) and (suffix_of(path) != ".json" or _WRAPPED.match(text)):
-        return IS_TABLE
-    return IS_TABLE if _FRAME.match(text) or _has_objects(text, is_cut=len(sample) == _SAMPLE_BYTES) else None
+        return NotText.TABLE
+    return (
+        NotText.TABLE
+        if _FRAME.match(text) or _has_objects(text, is_cut=len(sample) == _SAMPLE_BYTES)
+        else None
+    )
 
 
 def holds_rows(path: Path, format: TableFormat | None = None, *, is_named: bool = False) -> bool:
@@ -76,7 +85,7 @@ def holds_rows(path: Path, format: TableFormat | None = None, *, is_named: bool 
     if is_named and (suffix in (".json", ".zip") or has_cells):
         return True
     if suffix in (".json", *MAYBE_DELIMITED) and path.exists():
-        return why_not_text(path) == IS_TABLE
+        return why_not_text(path) is NotText.TABLE
     return is_table(path) if is_named else is_export(path)
 
 
@@ -144,12 +153,12 @@ def text_size(path: Path) -> int:
 def require_text(path: Path) -> None:
     """Check the whole of a file that was listed by its name, in little memory. Raises DataError, which says what to do."""
     why = why_not_text(path)
-    if why == IS_TABLE:
+    if why is NotText.TABLE:
         raise DataError(
             f"{path} holds rows of a table, not plain text: list it without other files (as .jsonl or .csv), or its folder "
             "as hf:FOLDER, and set task.text_column to the column with the text"
         )
-    if why not in (None, NOT_UTF8):
+    if why is not None and why is not NotText.NOT_UTF8:
         raise DataError(f"{path} is {why}: save it as plain text (UTF-8), or remove it from the data")
     try:
         with opened(path) as file:

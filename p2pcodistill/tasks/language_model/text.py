@@ -23,7 +23,7 @@ from typing import Literal, TypeAlias
 
 from p2pcodistill.data.folders import files_in, portable_parts
 from p2pcodistill.data.left_out import describe_left_out, warn_of_left_out
-from p2pcodistill.data.plain_text import NOT_UTF8, is_note, read_text, require_text, text_size, why_not_text
+from p2pcodistill.data.plain_text import NotText, is_note, read_text, require_text, text_size, why_not_text
 from p2pcodistill.data.unpacking import PACKED_SUFFIXES, unpacked_name
 from p2pcodistill.errors import DataError, NotTextError
 
@@ -213,7 +213,7 @@ def _read(path: Path, left_out: dict[Path, str] | None = None) -> bytes:
     except NotTextError:
         if left_out is None:
             raise
-        left_out[path] = NOT_UTF8
+        left_out[path] = NotText.NOT_UTF8
         return b""
 
 

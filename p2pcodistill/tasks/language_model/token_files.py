@@ -11,7 +11,7 @@ from typing import Any
 from p2pcodistill.config.tasks import LanguageModelConfig, is_hub_source
 from p2pcodistill.data.folders import files_in, portable_name, unreadable
 from p2pcodistill.data.left_out import warn_of_left_out
-from p2pcodistill.data.plain_text import IS_TABLE, is_note, text_size, why_not_text
+from p2pcodistill.data.plain_text import NotText, is_note, text_size, why_not_text
 from p2pcodistill.errors import ConfigError, DataError
 
 PARQUET_SUFFIXES = (".parquet", ".pq")
@@ -78,7 +78,7 @@ def _shards_in(paths: Sequence[Path], column: str) -> dict[Path, frozenset[str]]
     if not shards:
         return {}
     unread = [file for file in others if file in named or not (is_note(file) or _belongs_to_shards(file))]
-    texts = [file for file in unread if file in named or why_not_text(file) in (None, IS_TABLE)]
+    texts = [file for file in unread if file in named or why_not_text(file) in (None, NotText.TABLE)]
     shard_bytes, text_bytes = sum(map(text_size, shards)), sum(map(text_size, texts))
     if text_bytes >= max(1, shard_bytes) and named.isdisjoint(shards):
         return {}  # the shards are left out like other files
