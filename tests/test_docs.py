@@ -193,6 +193,17 @@ def test_links_lead_to_files_and_headings_that_exist(page: Path) -> None:
     assert broken == []
 
 
+def test_each_promise_to_the_officer_names_tests_that_exist() -> None:
+    page = (ROOT / "docs/explanations/what-leaves-a-site.md").read_text()
+    promises = page.partition("| promise | test |\n|---|---|\n")[2].partition("\n\n")[0].splitlines()
+    assert promises
+    for promise in promises:
+        named = re.findall(r"`(tests/[\w/]+\.py)::(\w+)`", promise)
+        assert named, promise
+        for path, name in named:
+            assert f"def {name}(" in (ROOT / path).read_text(), f"{path} has no {name}"
+
+
 def test_the_readme_leads_to_every_page() -> None:
     """By itself, or by a page to which it leads."""
     reached, ahead = set[Path](), [ROOT / "README.md"]

@@ -36,7 +36,10 @@ class SumsConfig(StrictModel):
     this many different rows for each number in an embedding. More makes it harder to tell whether a text is among them."""
     min_members: Annotated[int, Field(ge=2, le=MAX_MEMBERS)] = 2
     """The site only adds its part to a sum of at least this many members. Masks hide nothing from the other one of two, so
-    raise this if there are more."""
+    `p2pcodistill new` writes 3."""
+    allows_pair: bool = False
+    """If only two members of the run train, the site adds its part all the same, which the other member then learns.
+    `new --lead` writes this beside its `min_members`. It lapses for a site that has its own `min_members`."""
 
 
 def takes_head(task: DataSource) -> bool:

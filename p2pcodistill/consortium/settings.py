@@ -33,7 +33,7 @@ _OWN = {
     },
     "codistillation": {"teacher_precision", "gate_margin", "final_average_wait_s"},
     "global_model": {"weight", "wait_s", "corrects_label_shift", "own_model_share"},
-    "sums": {"min_rows", "min_rows_per_feature", "min_members"},
+    "sums": {"min_rows", "min_rows_per_feature", "min_members", "allows_pair"},
     "frames": {"device"},
 }
 """What a site may set whatever the run's file says: it depends on its machine, or on what it is willing to tell."""
@@ -137,6 +137,10 @@ def merge_settings(
             for key in value:
                 if not _is_open(settings, task, name, key) and value[key] != settings.get(name, {}).get(key):
                     raise _not_own(f"{name}.{key}", source, run_source)
+            if (
+                name == "sums" and "min_members" in value
+            ):  # a site's own minimum has no exception of the lead's
+                value = {"allows_pair": False} | value
             if value or name in settings:
                 merged[name] = _overlaid(settings.get(name, {}), value)
         elif name in ("run", "topology") and value != settings.get(name):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.sums import has_head, is_of_use, is_regression, takes_head
+from p2pcodistill.config.sums import SumsConfig, has_head, is_of_use, is_regression, takes_head
 
 
 def what_is_summed(config: NodeConfig) -> Iterator[str]:
@@ -26,11 +26,13 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
     elif config.task.name == "table":
         only = "" if is_regression(config.task) else "if it runs `node --describe`, "
         yield (
-            f"{only}the counts, means and deviations of its columns, in all and by class, and its categories: rare ones "
-            "as hashes"
+            f"{only}the counts, means and deviations of its columns, in all and by class, and the categories that enough "
+            "people have; how many rows have gaps, and which codes it uses"
         )
         if is_regression(config.task):
             yield "the loss, gradient and Hessian of a regression, also under priors on how far sites differ"
+            if config.task.group_column:
+                yield "for each coefficient, the squared influence of its people, which clustered standard errors need"
     if config.uses_task and config.training.num_steps:
         by_steps = "if it trains by steps, " * is_regression(config.task)
         yield f"{by_steps}its number of training rows, and how many a step reads"
@@ -43,14 +45,44 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
             yield f"{by_steps}how often each class occurs, if its task has classes"
     if config.uses_task:
         yield "if it runs `node --evaluate`, a model's scores on its rows, and each class's rows, predictions and hits"
+    yield f"masked, from at least {sums.min_rows} rows, and {among_whom(sums)}"
     yield (
-        f"masked, and only from at least {sums.min_rows} rows and among at least {sums.min_members} members; every member "
-        "sees the totals"
+        "every member sees the totals; masks do not hide a part from all others together, nor a class that only this site "
+        "has, nor the difference between two totals, as after a revocation"
     )
+
+
+def among_whom(sums: SumsConfig) -> str:
+    """How many members a sum needs, and what two would learn of each other."""
+    pair = "learns the other's part, such as its counts and means, by subtracting its own from the total"
+    if sums.min_members == 2:
+        return f"among at least 2 members; of two, each {pair}, which sums.min_members = 3 prevents"
+    if sums.allows_pair:
+        return (
+            f"among at least {sums.min_members} members, unless the run has only two: then each {pair}, which "
+            "sums.allows_pair = false refuses"
+        )
+    return f"among at least {sums.min_members} members, since of two, each {pair}"
+
+
+def what_is_defended(config: NodeConfig) -> Iterator[str]:
+    """What thresholds defend against, and what only differential privacy can; nothing for a site that adds to no sum."""
+    sums = config.sums
+    if sums is None or config.only_relays or config.privacy is not None:
+        return
+    if config.uses_task:
+        yield (
+            "Thresholds keep a member from reading a person out of the totals of a table, a classifier's head or an "
+            f"evaluation: no cell of fewer than {sums.min_rows} people is summed, nor rows again of which only so few have "
+            "changed."
+        )
+    else:
+        yield f"Nothing is summed over fewer than {sums.min_rows} rows, but no threshold looks into what its own code sums."
     yield (
-        "masks do not hide a part from the other one of two members, or from all others together; nor a class that only "
-        "this site has; nor the difference between two totals, as after a revocation"
+        "Thresholds do not stop members that work together or cheat, do not hide whether a record that a member already "
+        "knows is here, and do not cover weights."
     )
+    yield "Only differential privacy, the table [privacy], limits all that others can learn of one person."
 
 
 def how_long(config: NodeConfig) -> str | None:

@@ -12,7 +12,7 @@ from p2pcodistill.config.sums import is_exact
 from p2pcodistill.config.tasks.common_keys import pretrained_of
 from p2pcodistill.consortium.members import fingerprint
 from p2pcodistill.consortium.run_file import RunFile
-from p2pcodistill.consortium.sum_terms import what_is_summed
+from p2pcodistill.consortium.sum_terms import what_is_defended, what_is_summed
 from p2pcodistill.runfolder import flatten
 
 
@@ -61,6 +61,7 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
         yield "runs", "its own training code, and none of the lead's"
     yield from _under("sends", _what_leaves(config))
     yield from _under("sums", what_is_summed(config))
+    yield from _under("defence", what_is_defended(config))
     yield from _under("card", _on_its_card(config))
     yield (
         "to",
@@ -126,6 +127,8 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
         yield "hashes of the frequent categories in its other columns, unless task.categories lists them"
     if (global_model := config.global_model) is not None:
         yield "its number of training rows, rounded" if global_model.weight is None else "global_model.weight"
+        if global_model.num_tokens is not None or global_model.outer_optimizer != "none":
+            yield "how many tokens it has trained on, in all and in its last interval, and the steps of that interval"
         if global_model.uses_importance:
             yield "roughly how large its gradient for each weight is"
         if global_model.corrects_label_shift:

@@ -55,7 +55,7 @@ class OwnParts:
         """Publish the site's entry. Its numbers may change until it has published a part, and then never."""
         own, held = tally.own, tally.entries.get(self.name)
         adds = bool(asked.data) and self.name in self._among(asked)
-        min_members = self.rules.min_members
+        min_members = self._min_members
         if asked.patience == FOR_ALL:
             min_members = max(min_members, len(asked.among.split()))
         terms = asked.form, min_members if adds else 0, asked.is_private
@@ -218,7 +218,7 @@ class OwnParts:
         if last is not None and last.proposal == proposal and self.bodies.has(last.body):
             return False
         is_in = own.says.seat in proposal.seats and bool(own.numbers)
-        is_enough = len(proposal.seats) >= self.rules.min_members
+        is_enough = len(proposal.seats) >= self._min_members
         if not (is_in and is_enough and tally.is_signed(proposal, asked.form)):
             return False
         if asked.awaits_contributors:
@@ -243,6 +243,11 @@ class OwnParts:
             self.bodies.put(pieces),
             tuple(sorted(self.members)),
         )
+
+    @property
+    def _min_members(self) -> int:
+        """A member that is only absent still counts, so two never sum by themselves while the run has a third."""
+        return 2 if self.rules.allows_pair and len(self.members) == 2 else self.rules.min_members
 
     def _among(self, asked: SumAsked) -> set[str]:
         return self.members.intersection(asked.among.split()) if asked.among else set(self.members)

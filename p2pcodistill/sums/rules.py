@@ -24,6 +24,7 @@ class Rules:
     wait_s: float
     stage: int
     withdrawals: Sequence[str] = ()
+    allows_pair: bool = False
 
     @classmethod
     def of(
@@ -35,7 +36,9 @@ class Rules:
     ) -> Rules:
         """The rules of a site with these tables."""
         run = global_model or GlobalModelConfig()
-        return cls(members, sums.min_members, max(MIN_WAIT_S, run.wait_s), run.stage, withdrawals)
+        return cls(
+            members, sums.min_members, max(MIN_WAIT_S, run.wait_s), run.stage, withdrawals, sums.allows_pair
+        )
 
 
 def scope_of(stage: int, withdrawals: Sequence[str]) -> str:

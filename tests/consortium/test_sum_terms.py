@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tomllib
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ from consortium.standings import config_of
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.consortium.sum_terms import what_is_missed, what_is_summed
+from p2pcodistill.consortium.terms import _what_leaves
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.plan import SitePlan
@@ -28,11 +30,34 @@ def test_a_new_run_has_sums_and_a_site_is_told_so_with_its_own_thresholds(desks:
     said = " ".join(desks.do("tokyo", command).err.split())
     for words in (
         "the sum of their embeddings",
-        "at least 5 rows and among at least 3 members",
+        "at least 5 rows",
+        "at least 3 members",
         "masks do not hide",
+        "Thresholds",
+        "[privacy]",
     ):
         assert words in said
-    assert [config_of(desks, name).sums.min_members for name in ("berlin", "tokyo")] == [2, 3]
+    assert "allows_pair" not in said.partition(" until ")[2]
+    berlin, tokyo = (config_of(desks, name).sums for name in ("berlin", "tokyo"))
+    assert (berlin.min_members, berlin.allows_pair) == (3, True)
+    assert (tokyo.min_members, tokyo.allows_pair) == (3, False), "the site's own minimum has no exception"
+
+
+@pytest.mark.parametrize(("names", "expected"), [("a b", 2), ("a b c", 3), ("a b c d", 3)])
+def test_new_asks_for_three_members_if_there_are_and_says_what_two_would_learn(
+    desks: Any, names: str, expected: int
+) -> None:
+    done = desks.do("berlin", f"new sites --sites {names}")
+    assert "the other's part" in " ".join(done.err.split())
+    text = (desks.folder("berlin") / "sites/a.toml").read_text()
+    assert tomllib.loads(text)["sums"] == {"min_members": expected}
+
+
+def test_a_site_is_told_if_it_tells_its_tokens() -> None:
+    def sends(**keys: Any) -> str:
+        return " ".join(_what_leaves(site(task={}, global_model=keys)))
+
+    assert "tokens" in sends(outer_optimizer="nesterov") and "tokens" not in sends()
 
 
 def test_a_network_on_a_table_is_told_of_its_own_sums_and_not_of_a_regressions() -> None:
@@ -42,6 +67,10 @@ def test_a_network_on_a_table_is_told_of_its_own_sums_and_not_of_a_regressions()
     )
     assert "Hessian" in regression and "--describe" not in regression
     assert "Hessian" not in network and "--describe`, the counts" in network and "validation rows" in network
+
+
+def test_a_site_with_sums_lets_no_relay_read() -> None:
+    assert site().lets_relays_read and not site(sums={}, relays_may_read=True).lets_relays_read
 
 
 def test_a_file_without_the_table_is_told_what_it_misses() -> None:

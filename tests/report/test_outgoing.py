@@ -11,7 +11,7 @@ import torch
 from sums.parties import Parties
 
 from p2pcodistill.errors import RunFolderError
-from p2pcodistill.report.outgoing import OUTGOING_FILE, Kind, items_of
+from p2pcodistill.report.outgoing import OUTGOING_FILE, Kind, Outgoing, items_of
 from p2pcodistill.simulation.reporting import report_runs
 from p2pcodistill.sums.records import Part, decode
 from p2pcodistill.telemetry.log import EventTail
@@ -80,6 +80,12 @@ def test_a_sum_is_recorded_once_and_only_if_the_site_has_added_to_it():
 def test_a_log_of_an_earlier_release_shows_its_sums_without_their_rows():
     [item] = items(STARTED, SumTaken("mean", 0, ["berlin", "lima"], [], 16))
     assert (item.num_rows, item.summed_with, item.recipients) == (None, ("lima",), (*OTHERS,))
+
+
+def test_a_stored_record_is_read():
+    part, frame = Outgoing.read(Path(__file__).with_name("stored-outgoing.jsonl")).items
+    assert (part.kind, part.title, part.num_rows, part.recipients) == (Kind.PART, "mean #0", 60, (*OTHERS,))
+    assert (frame.kind, frame.num_rows, frame.num_bytes) == (Kind.FRAME, 70, 100)
 
 
 def run_folder(path, records):

@@ -18,8 +18,11 @@ WAIT_S = 60.0
 class Parties:
     """`links` are pairs of names, by default all. Nodes that are no `members` only relay."""
 
-    def __init__(self, members, links=None, *, seed=0, min_members=None, shelf=lambda _name: {}):
+    def __init__(
+        self, members, links=None, *, seed=0, min_members=None, allows_pair=False, shelf=lambda _name: {}
+    ):
         self.members, self.min_members = tuple(members), min_members or {}
+        self.allows_pair = allows_pair
         self.links = links or [(a, b) for a in members for b in members if a < b]
         names = sorted({*members, *(name for link in self.links for name in link)})
         self.identities = {name: seeded_identity(0, name) for name in names}
@@ -34,7 +37,9 @@ class Parties:
     def start(self, *names, stage=1, withdrawals=()):
         keys = {name: identity.public for name, identity in self.identities.items()}
         for name in names or self.identities:
-            rules = Rules(self.members, self.min_members.get(name, 2), WAIT_S, stage, withdrawals)
+            rules = Rules(
+                self.members, self.min_members.get(name, 2), WAIT_S, stage, withdrawals, self.allows_pair
+            )
             self.up[name] = Party(name, "run", self.identities[name], keys, rules, self.shelves[name])
             self.answers[name].clear()
         self.connect()

@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+import torch
 from sums.parties import WAIT_S, Parties
 from sums.test_party import PARTS, asked, records_of, totals
 
@@ -145,3 +146,18 @@ def test_long_outages_and_lost_disks_in_a_series_of_sums_give_no_total_of_fewer_
         net.run(2 * WAIT_S)
         assert totals(net, "abcd", number=number) == [([1111], "abcd")] * 4
     assert completed(net) == {"abcd"}
+
+
+@pytest.mark.parametrize("allows_pair", [False, True])
+def test_two_never_sum_while_a_third_is_a_member_and_else_only_if_they_allow_it(allows_pair):
+    net = Parties("abc", min_members=dict.fromkeys("abc", 3), allows_pair=allows_pair)
+    net.start("a", "b")
+    for name in "ab":
+        net.ask(name, torch.ones(1))
+    net.run(3 * WAIT_S)
+    assert not net.published and net.total("a", torch.ones(1)) is None
+    for name in "ab":
+        net.up[name].trust("c", False)
+        net.ask(name, torch.ones(1), "later")
+    net.run(WAIT_S)
+    assert net.total("a", torch.ones(1), "later") == (([2.0], "ab") if allows_pair else ([0.0], ""))

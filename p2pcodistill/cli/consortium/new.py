@@ -23,7 +23,7 @@ from p2pcodistill.cli.consortium.signed_commit import commit_to_sign
 from p2pcodistill.cli.output import tell
 from p2pcodistill.config.site import NodeConfig, identity_file_of
 from p2pcodistill.config.strict import override, parse_model
-from p2pcodistill.config.sums import is_of_use
+from p2pcodistill.config.sums import SumsConfig, is_of_use
 from p2pcodistill.config.tasks import TASKS
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.consortium.last_day import require_not_over
@@ -31,6 +31,7 @@ from p2pcodistill.consortium.members import MemberList, fingerprint, short_diges
 from p2pcodistill.consortium.run_file import SUFFIX, RunFile
 from p2pcodistill.consortium.settings import check_settings, split_settings
 from p2pcodistill.consortium.site_file import write_site_file
+from p2pcodistill.consortium.sum_terms import among_whom
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.identity import Identity, check_site_name, is_site_name
 from p2pcodistill.topology.build import default_members
@@ -83,6 +84,10 @@ script = "train.py"                 # yours, with p2pcodistill.join: docs/how-to
 num_ranks = 1                       # for GPUs: their number, and device = "cuda"
 """,
 }
+_MIN_MEMBERS = 3
+_MEMBERS_OF_A_SUM = """\
+min_members = {count}                     # in a sum of only two, each learns the other's part by subtracting its own
+"""
 KINDS = tuple(_KINDS)
 """What the sites of a new run can train."""
 
@@ -101,10 +106,11 @@ def new(options: argparse.Namespace) -> None:
         return
     if given := [flag_of(key) for key in _WITH_A_LEAD if getattr(options, key)]:
         raise ConfigError(f"{given[0]} is for a run with a lead: add --lead NAME, with the name of this site")
-    for file in write_sites(
-        options.folder, options.sites or ["north", "south"], options.kind or "classifier"
-    ):
+    names, kind = options.sites or ["north", "south"], options.kind or "classifier"
+    for file in write_sites(options.folder, names, kind):
         print(file)
+    if "[sums]" in _KINDS[kind]:
+        tell(f"Sums are made {among_whom(SumsConfig(min_members=min(len(names), _MIN_MEMBERS)))}.")
     tell("Give each site its file. It says what to fill in, and what to type next.")
 
 
@@ -128,6 +134,8 @@ def _write_run(options: argparse.Namespace) -> None:
         table.setdefault("global_model", {})
         if is_of_use(config.task):
             table.setdefault("sums", {})
+    if "sums" in table and "min_members" not in table["sums"]:
+        table["sums"] = {"min_members": _MIN_MEMBERS, "allows_pair": True} | table["sums"]
     default_members(config.topology)  # which refuses a name that no topology has
     settings, own = split_settings(table, config.task)
     settings = tomllib.loads(tomli_w.dumps(settings))
@@ -150,6 +158,8 @@ def _write_run(options: argparse.Namespace) -> None:
     tell(
         f"Wrote the run's file, and also {path} and the secret key {os.path.relpath(key_path)}, which stay on this machine."
     )
+    if "sums" in settings:
+        tell(f"Sums are made {among_whom(parse_model(SumsConfig, settings['sums'], source=source))}.")
     tell(
         f"Send the run's file to the other sites. They can check that the key of {config.name} is "
         f"{fingerprint(identity.public)}."
@@ -226,5 +236,8 @@ def write_sites(folder: Path, names: Sequence[str], kind: str) -> list[Path]:
         if len(names) > 2:
             text += _TOPOLOGY.format(topology="ring")
         text += "".join(_PEER.format(name=peer) for peer in names if peer != name)
-        file.write_text(text + _KINDS[kind], encoding="utf-8")
+        text += _KINDS[kind]
+        if "[sums]" in _KINDS[kind]:
+            text += _MEMBERS_OF_A_SUM.format(count=min(len(names), _MIN_MEMBERS))
+        file.write_text(text, encoding="utf-8")
     return list(files)
