@@ -78,6 +78,25 @@ data = ["letters/"]                 # stays at this site: text files, or tables 
 
 [sums]                              # consent to masked sums, which give the run its length
 """,
+    "pretraining": """
+[task]
+model = "hugging-face"              # from scratch; all but `data` is the same at all sites
+architecture = "llama"              # or the path of a config.json
+architecture_options = { num_hidden_layers = 8, hidden_size = 512, intermediate_size = 1536, num_attention_heads = 8 }
+tokenizer = "openai-community/gpt2" # or a folder with a copy; for token ids, the tokenizer that wrote them
+window_tokens = 512
+data = ["shards/"]                  # stays at this site: token ids (.bin, .npy, Parquet), or text such as .jsonl.zst
+
+[training]
+batch_size = 16                     # per rank; sites may differ in it
+learning_rate = 1e-3
+learning_rate_schedule = "wsd"
+warmup_steps = 100
+
+[global_model]
+outer_optimizer = "orthogonal"
+num_tokens = 1_000_000_000          # for all sites together
+""",
     "script": """
 [group]
 script = "train.py"                 # yours, with p2pcodistill.join: docs/how-to/training-loop.md, examples/
@@ -91,7 +110,7 @@ min_members = {count}                     # in a sum of only two, each learns th
 KINDS = tuple(_KINDS)
 """What the sites of a new run can train."""
 
-
+_OF_PRETRAINING = {"outer_optimizer": "orthogonal"}
 _WITH_A_LEAD = ("task", "classes", "steps", "topology", "last_day", "no_global_model", "address", *OWN_FLAGS)
 
 
@@ -123,6 +142,8 @@ def _write_run(options: argparse.Namespace) -> None:
         raise ConfigError(f"{existing[0]} exists already: give another folder, or remove the file")
     table = _whole_table(options, run)
     told = table.pop("consortium", {})
+    if _is_pretraining(table) and not options.no_global_model:
+        table["global_model"] = _OF_PRETRAINING | table.get("global_model", {})
     # Keys of a table, such as `penalty`, may need the sums that are only added below.
     is_table = isinstance(table.get("task"), dict) and table["task"].get("name") == "table"
     config = parse_model(NodeConfig, ({"sums": {}} if is_table else {}) | table, source=source)
@@ -165,6 +186,14 @@ def _write_run(options: argparse.Namespace) -> None:
         f"{fingerprint(identity.public)}."
     )
     tell(f"Each sends back one line: p2pcodistill admit {shlex.quote(str(path))} LINE")
+
+
+def _is_pretraining(table: dict[str, Any]) -> bool:
+    """Whether a site's `table` trains a language model from scratch. It cannot be parsed yet, since keys such as
+    `global_model.num_tokens` need the outer optimizer."""
+    task = table.get("task")
+    is_new = isinstance(task, dict) and task.get("name") == "language-model" and "pretrained" not in task
+    return is_new and isinstance(table.get("global_model", {}), dict)
 
 
 def _whole_table(options: argparse.Namespace, run: str) -> dict[str, Any]:
