@@ -14,7 +14,7 @@ MAX_MEMBERS = 64
 MAX_WEIGHT = 1e15
 MAX_STAGE = 1000
 MAX_BUDGET_TOKENS = 10**17
-_OUTER_SETTINGS = {"none": (1.0, 0.0), "nesterov": (1.0, 0.6), "orthogonal": (1.5, 0.6)}
+_OUTER_SETTINGS = {"none": (1.0, 0.0), "nesterov": (0.7, 0.5), "orthogonal": (1.5, 0.6)}
 """The default rate and momentum of each outer optimizer."""
 
 
@@ -32,9 +32,9 @@ class GlobalModelConfig(StrictModel):
     training from scratch, `nesterov` is DiLoCo, and `none` is for fine-tuning. With an outer optimizer, shares go by the
     tokens of an interval, which the site tells the others, and not by `weight` and importance."""
     outer_rate: Annotated[float, Field(gt=0, le=10)] | None = None
-    """The learning rate of the outer optimizer; none: 1.5 for `orthogonal`, and 1 for `nesterov`."""
+    """The learning rate of the outer optimizer; none: 1.5 for `orthogonal`, and 0.7 for `nesterov`."""
     outer_momentum: Annotated[float, Field(ge=0, le=0.99)] | None = None
-    """The Nesterov momentum of the outer optimizer; none: 0.6."""
+    """The Nesterov momentum of the outer optimizer; none: 0.6 for `orthogonal`, and 0.5 for `nesterov`."""
     num_tokens: Annotated[int, Field(gt=0, le=MAX_BUDGET_TOKENS)] | None = None
     """The tokens that all members together train on; the same at all sites. It needs an outer optimizer. Nobody then waits
     for a slow or absent site, and the share of this budget that is spent drives the learning rate and the end. none: each

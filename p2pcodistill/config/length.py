@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any, TypeVar
 
+from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.strict import StrictModel, with_defaults
 from p2pcodistill.config.tasks import DataSource
 from p2pcodistill.config.tasks.common_keys import pretrained_of
@@ -31,12 +32,23 @@ def usual_passes(task: DataSource) -> float:
     return _PASSES_OF_NEW_NETWORKS if is_network else 0.0
 
 
+def budget_of(table: GlobalModelConfig | None) -> int:
+    """The tokens after which a run with this `[global_model]` ends; 0 if its length is given in steps."""
+    return (table and table.num_tokens) or 0
+
+
 def choose_passes(tables: _Tables) -> _Tables:
     """A validator for a site's file and a scenario: set `training.num_passes` to what counts. Raises ConfigError."""
     found: dict[str, Any] = tables.__dict__
     training: TrainingConfig = found["training"]
     if found.get("privacy") is not None:  # its noise and its ledger are made for `num_steps`
         found["training"] = training.model_copy(update={"num_passes": 0.0})
+    elif budget_of(found.get("global_model")):
+        if training.num_passes or not training.num_steps:
+            key = "num_passes" if training.num_passes else "num_steps = 0"
+            raise ConfigError(
+                f"global_model.num_tokens is the length of the run: remove it, or training.{key}"
+            )
     elif training.num_passes and found["sums"] is None:
         raise ConfigError(
             "training.num_passes needs the number of rows of all members: add the table [sums] at all sites, or give "

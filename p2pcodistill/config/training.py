@@ -24,7 +24,8 @@ class TrainingConfig(StrictModel):
     """The reference training loop."""
 
     num_steps: NonNegativeInt = 2000
-    """Length of the run in optimizer steps. With 0 and `[sums]`, a pretrained classifier only gets its head from sums."""
+    """Length of the run in optimizer steps. With 0 and `[sums]`, a pretrained classifier only gets its head from sums.
+    `global_model.num_tokens` replaces this key."""
     num_passes: Annotated[float, Field(ge=0, le=MAX_PASSES)] = 0.0
     """With `[sums]`: make as many steps as the members need to read all their training rows this often, but at least
     `num_steps`; 0: exactly `num_steps`, as always with `[privacy]`. If `num_steps` is not given, the default with `[sums]`

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from p2pcodistill.config.length import budget_of
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.sums import SumsConfig, has_head, is_of_use, is_regression, takes_head
 
@@ -88,6 +89,10 @@ def what_is_defended(config: NodeConfig) -> Iterator[str]:
 def how_long(config: NodeConfig) -> str | None:
     """How the length of the site's run is found; None if its file gives that."""
     training = config.training
+    if budget := budget_of(config.global_model):
+        is_overruled = config.uses_task and "num_steps" in training.model_fields_set
+        unused = "; training.num_steps is not used" if is_overruled else ""
+        return f"length: {budget:,} tokens of all members together, and nobody waits for a slow or absent site{unused}"
     if not config.uses_task or not training.num_passes:
         return None
     return (
@@ -109,7 +114,9 @@ def what_is_missed(config: NodeConfig) -> str | None:
         gain = "the classifier's last layer starts at random, and takes many more steps to become good"
     elif is_regression(config.task):
         gain = "a regression is trained by steps, and has neither exact coefficients nor standard errors"
-    elif "num_steps" in config.training.model_fields_set or not config.peers:
+    elif (
+        "num_steps" in config.training.model_fields_set or budget_of(config.global_model) or not config.peers
+    ):
         return None
     else:
         gain = f"the run has {config.training.num_steps} steps, however many rows the members have"

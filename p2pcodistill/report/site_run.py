@@ -69,7 +69,9 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
         )
     is_exact = described.task.name == "table" and history.state.num_steps is None  # its steps are sums
     num_steps = history.num_steps if described.group.script or is_exact else described.training.num_steps
-    if described.training.num_passes:
+    if history.state.budget.spent is not None:
+        num_steps = history.num_steps
+    elif described.training.num_passes:
         num_steps = history.state.num_steps or num_steps
     told = f"{described.name}: not finished, at step {step_in_words(history.num_steps, num_steps)}"
     if history.state.is_exact:

@@ -35,7 +35,8 @@ class RowsCounted(Event):
 @dataclass(frozen=True, slots=True)
 class TrainingStarted(Event):
     """Rank 0 is about to take its first step. `num_parameters` counts elements. `start_step` is above 0 after a resume, or
-    if training starts from a teacher's checkpoint. `num_steps` is 0 for a user's own script, which does not tell."""
+    if training starts from a teacher's checkpoint. `num_steps` is 0 for a user's own script, which does not tell, and
+    in a run with a budget of tokens."""
 
     name: ClassVar[str] = "training-started"
     start_step: int
@@ -233,6 +234,17 @@ class GlobalModelJoined(Event):
     members: list[str]
     weight: float
     tells_class_frequencies: bool
+
+
+@dataclass(frozen=True, slots=True)
+class BudgetSpent(Event):
+    """As far as this site knows, all members together have trained on this `share` of the run's `budget_tokens`, and the
+    site itself on `own_tokens`. The site tells so when it joins, and at each exchange."""
+
+    name: ClassVar[str] = "budget-spent"
+    share: float
+    budget_tokens: int
+    own_tokens: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.ema import MovingAverage
-from p2pcodistill.config.length import of_length
+from p2pcodistill.config.length import budget_of, of_length
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.sums import takes_head
 from p2pcodistill.config.tasks import CustomTaskConfig
@@ -62,7 +62,7 @@ from p2pcodistill.trainer.kept_weights import kept_state, restore_weights
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.learner import Learner
 from p2pcodistill.trainer.meter import Meter
-from p2pcodistill.trainer.optimizer import learning_rate, make_optimizer, set_step
+from p2pcodistill.trainer.optimizer import make_optimizer, set_step
 from p2pcodistill.trainer.private import make_private
 from p2pcodistill.trainer.rng import random_states, restore_random_states, seed_random_states
 
@@ -114,6 +114,9 @@ class Training:
         self._state: State = None
         self._measures_diversity = spec.codistillation.measures_diversity
         self._step = 0
+        self._has_budget = budget_of(spec.global_model) > 0
+        self._progress = 0.0 if self._has_budget else None  # before the next update
+        self._rate = 0.0
         self._saved_step = 0
         self._may_diverge = may_diverge
         self._earlier_s = 0.0
@@ -247,8 +250,20 @@ class Training:
     @property
     def is_under_way(self) -> bool:
         """Whether `advance` has more to do: training has not ended, and the ranks have not agreed to stop."""
-        is_over = self._step >= self._config.num_steps and not (self.seeks_mean or self.seeks_members)
+        is_over = self._is_trained and not (self.seeks_mean or self.seeks_members)
         return (self.seeks_sums or not is_over) and not self._codistiller.stop_requested
+
+    @property
+    def _is_trained(self) -> bool:
+        """Whether the last update has been made: that of the site's steps, or of the run's budget of tokens."""
+        return self._step >= self._config.num_steps if self._progress is None else self._progress >= 1
+
+    def _follow_budget(self) -> None:
+        """Once the budget is spent, the length is known that the site's own model and its baseline go by."""
+        if self._has_budget:
+            self._progress = self._codistiller.progress
+            if self._is_trained:
+                self._take_length(max(1, self._step))
 
     def begin(self) -> None:
         """Do what comes before the first update. `run` is this, then `advance` while training `is_under_way`, then `end`."""
@@ -259,7 +274,7 @@ class Training:
         if (self.seeks_sums and not self.seeks_start) or self.seeks_members:
             self._report_start()
             return
-        if self._step >= self._config.num_steps:
+        if self._is_trained:
             self._codistiller.publish()
             self._evaluate()
             # They may be missing, for example if only the checkpoints were restored from a backup.
@@ -366,9 +381,12 @@ class Training:
         if self._codistiller.is_held or self._codistiller.stop_requested:
             return False
         self.seeks_members = False
-        self._step = min(self._codistiller.skip_published_steps(), self._config.num_steps)
+        self._step = self._codistiller.skip_published_steps()
+        if not self._has_budget:
+            self._step = min(self._step, self._config.num_steps)
+        self._follow_budget()
         self._meter = Meter(self._clock, self._codistiller.exchange_s)
-        self.seeks_mean = self._step == self._config.num_steps
+        self.seeks_mean = self._is_trained
         return True
 
     def _seek_start(self) -> None:
@@ -409,8 +427,10 @@ class Training:
 
     @functools.cached_property
     def _convergence(self) -> Convergence | None:
-        """Only with `[sums]`. It is first needed once the length is known."""
-        return None if self._codistiller.sums.config is None else Convergence(self.learner, self._codistiller)
+        """Only with `[sums]`, and if the steps are planned. It is first needed once the length is known."""
+        if self._codistiller.sums.config is None or self._has_budget:
+            return None
+        return Convergence(self.learner, self._codistiller)
 
     def note_replacement(self) -> None:
         """An arm has given the model other weights, which are no step of this training: its average begins anew."""
@@ -422,7 +442,7 @@ class Training:
         config = self._config
         if self._average is not None:
             self._average.update()  # also with what an arm has made of the model since the update
-        is_last = self._step == config.num_steps
+        is_last = self._is_trained
         if is_last:
             self._refuse_divergence()
             self._codistiller.publish()
@@ -458,7 +478,7 @@ class Training:
         """Do what comes after the last update of this process."""
         self._save_checkpoint()
         lacks_model = self._codistiller.has_global_model and (self.seeks_mean or self.seeks_members)
-        finished = self._step >= self._config.num_steps and not (lacks_model or self.seeks_sums)
+        finished = self._is_trained and not (lacks_model or self.seeks_sums)
         if finished and self.saves_model and self._fallback is not None:
             self._keep_better(self._fallback)
         exchange_s = self._codistiller.exchange_s
@@ -481,7 +501,7 @@ class Training:
         self.report(
             TrainingStarted(
                 self._step,
-                0 if self._config.num_passes else self._config.num_steps,
+                0 if self._config.num_passes or self._has_budget else self._config.num_steps,
                 num_parameters,
                 self._num_workers,
                 self._device.type,
@@ -526,16 +546,18 @@ class Training:
         """Update the parameters, using their present gradient."""
         if self._config.max_gradient_norm and self._private is None:
             nn.utils.clip_grad_norm_(self._model.parameters(), self._config.max_gradient_norm)
-        set_step(self._optimizer, self._config, self._step, num_workers=self._num_workers)
+        self._rate = set_step(
+            self._optimizer, self._config, self._step, num_workers=self._num_workers, progress=self._progress
+        )
         self._optimizer.step()
         self._codistiller.step(is_last=self._step + 1 == self._config.num_steps)
         self._step += 1
+        self._follow_budget()
 
     def _report_progress(self) -> None:
         if self._rank != 0:
             return
-        rate = learning_rate(self._config, self._step - 1, num_workers=self._num_workers)
-        self.report(self._meter.measure(self._step, rate, self._codistiller.exchange_s))
+        self.report(self._meter.measure(self._step, self._rate, self._codistiller.exchange_s))
 
     def _evaluate(self) -> None:
         """Evaluate on rank 0, while the other ranks go on to the next all-reduce."""

@@ -64,13 +64,14 @@ def set_step(
     *,
     num_workers: int = 1,
     progress: float | None = None,
-) -> None:
-    """Set the learning rate and weight decay for the update after `num_steps`; see `learning_rate`."""
+) -> float:
+    """Set the learning rate and weight decay for the update after `num_steps`, and return the `learning_rate`."""
     rate = learning_rate(config, num_steps, num_workers=num_workers, progress=progress)
     decay = weight_decay(config, num_steps)
     for group in optimizer.param_groups:
         group["lr"] = rate
         group["weight_decay"] = decay if group.get(_IS_DECAYED, True) else 0.0
+    return rate
 
 
 def learning_rate(

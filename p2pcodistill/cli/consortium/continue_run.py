@@ -70,6 +70,10 @@ def _changes(options: argparse.Namespace, config: NodeConfig, *, has_folder: boo
         raise ConfigError(f"{config.name} has been in stage {last} already: give a later --stage")
     if options.steps is None:
         return {"global_model.stage": stage}
+    if config.global_model.num_tokens:
+        raise ConfigError(
+            "each stage trains on global_model.num_tokens: change that key, and leave out --steps"
+        )
     if config.has_own_training:
         raise ConfigError("the script decides how many steps it makes: leave out --steps")
     if config.privacy is not None:

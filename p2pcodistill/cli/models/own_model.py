@@ -220,13 +220,13 @@ def _codistil(
     from p2pcodistill.config.global_model import GlobalModelConfig
     from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN
     from p2pcodistill.trainer.home.baseline import finished_baseline
-    from p2pcodistill.trainer.home.later import codistil_saved, with_its_length
+    from p2pcodistill.trainer.home.later import codistil_saved, has_open_length, with_its_length
     from p2pcodistill.trainer.home.verdict import announce, choose, measure
 
     folder, is_run = spec.model_path.parent, options.out is None
     if is_run and not any(key.startswith("training.num_steps") for key in options.set):
         spec = with_its_length(spec)
-        if spec.training.num_passes and not options.steps:
+        if has_open_length(spec) and not options.steps:
             raise ConfigError(
                 f"{spec.training_folder} has no checkpoint that tells how long the run was: say with --steps how long "
                 "to train, such as a third of that"

@@ -78,6 +78,8 @@ def describe(progress: SiteState) -> str:
         parts.append(f"step {progress.step}")
     if (lacking := progress.rows_lacking) is not None and progress.lacking_in_words:
         parts.append(printable(f"without the rows of {' and '.join([*lacking.members, *lacking.retired])}"))
+    if spent := progress.budget.in_words:
+        parts.append(spent)
     if progress.loss is not None:
         parts.append(f"loss {progress.loss:.3f}")
     if progress.val_loss is not None:

@@ -199,8 +199,8 @@ def _lay_out(sites: Sequence[tuple[str, SiteState]], num_columns: int) -> tuple[
     if room >= MIN_BAR_CHARACTERS:
         widths["state"] = max(widths["state"], min(room, MAX_BAR_CHARACTERS))
         for row, (_, progress) in zip(rows, sites, strict=True):
-            if progress.state in ("training", "simulating") and progress.num_steps:
-                row["state"] = _bar(progress.step / progress.num_steps, widths["state"])
+            if progress.state in ("training", "simulating") and progress.done_share is not None:
+                row["state"] = _bar(progress.done_share, widths["state"])
     headings = [
         _line({name: Text(words[name][index], style="dim") for name in widths}, widths, gap)
         for index in range(NUM_HEADING_LINES)

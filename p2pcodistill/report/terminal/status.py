@@ -111,6 +111,7 @@ class SiteStatus:
             "last_event_unix_s": state.time_s or None,
             "step": state.step,
             "num_steps": state.num_steps,
+            "done_share": state.done_share,
             "loss": state.loss,
             "val_loss": state.val_loss,
             "steps_per_s": state.steps_per_s,
@@ -175,6 +176,8 @@ class SiteStatus:
             yield "fit", printable(state.regression.summary, max_characters=1000)
             yield from (("", line) for line in estimate_lines(state.regression))
         of = "" if state.num_steps is None else f" of {state.num_steps}"
+        if spent := state.budget.in_words:
+            of = f", {spent}"
         speed = (
             f", {state.steps_per_s:.1f} steps/s" if state.steps_per_s and state.state == "training" else ""
         )

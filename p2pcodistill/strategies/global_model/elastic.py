@@ -6,10 +6,13 @@ frames, and goes on from there. The run ends at all sites when the tokens of all
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from torch import Tensor
+
+from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.errors import RefusedError
@@ -19,7 +22,7 @@ from p2pcodistill.strategies.global_model.member import Member, Origin
 from p2pcodistill.strategies.global_model.resuming import Saved
 from p2pcodistill.strategies.global_model.rounds import MAX_MISSED_ROUNDS, Rounds
 from p2pcodistill.strategies.global_model.work import Interval, Work
-from p2pcodistill.telemetry.training_events import WorkerWarned
+from p2pcodistill.telemetry.training_events import BudgetSpent, WorkerWarned
 
 if TYPE_CHECKING:
     from p2pcodistill.codistill.exchange import MemberExchange
@@ -51,6 +54,8 @@ class ElasticMember(Member):
         self._launched_s = self._exchanged_s = clock()
         self._round_s = 0.0
         self._heard_s: dict[str, float] = {}
+        self._first_versions: dict[str, Version] | None = None
+        self._has_company = False  # whether a member has announced anything since this launch began
         self._has_told_of_stretch = False
 
     # --- what arrives ------------------------------------------------------------------------------------------------
@@ -58,11 +63,14 @@ class ElasticMember(Member):
     def read_inbox(self) -> bool:
         has_work = super().read_inbox()
         trusted, refused = self.trusted, self.vetting.refused
-        self._rounds.announced = {
-            name: self._round_of(name, version.step)
-            for name, version in self.arrivals.newest.items()
-            if name in trusted and name not in refused
+        newest = {
+            name: of for name, of in self.arrivals.newest.items() if name in trusted and name not in refused
         }
+        rounds = {name: self._round_of(name, version.step) for name, version in newest.items()}
+        self._rounds.hear(rounds, self._interval.num_steps)
+        if self._first_versions is None:
+            self._first_versions = newest
+        self._has_company |= newest != self._first_versions
         return has_work
 
     def _round_of(self, name: str, frame_step: int) -> int:
@@ -110,10 +118,15 @@ class ElasticMember(Member):
         ]
 
     def _unheard(self) -> set[str]:
-        """Once the run is under way, only those whose frames are needed for its present model."""
+        """Once the run is under way, only those whose frames are needed for its present model. Until a member has been
+        heard from, the frames on this site's disk may be of any age."""
         rounds, unheard = self._rounds, super()._unheard()
         if any(note.step for note in self.others.values()):
             unheard = {name for name in unheard if self.arrivals.is_newer_coming(name)} | self._lost()
+            if not self._has_company:
+                unheard |= {
+                    name for name, note in self.others.items() if name in self.trusted and not note.is_final
+                }
         return unheard | {
             name
             for name, announced in rounds.announced.items()
@@ -142,6 +155,11 @@ class ElasticMember(Member):
             self.outer.skip(num_missed)
         rounds.join(rounds.newest)
         self._exchanged_s = self.clock()
+        self._report_progress()
+
+    def _report_progress(self) -> None:
+        own_tokens = self.own.note.work.num_tokens
+        self._exchange.report(BudgetSpent(self.progress(Interval()), self._budget_tokens, own_tokens))
 
     def far_ahead(self, before: Sequence[str]) -> list[str]:
         return []
@@ -150,6 +168,18 @@ class ElasticMember(Member):
 
     def is_exchange_due(self, interval: Interval) -> bool:
         return self._has_started and self._rounds.is_due(interval.num_steps) and self.progress(interval) < 1
+
+    def contribute(
+        self,
+        progress_N: Tensor,
+        interval: Interval,
+        buffers: Mapping[str, Tensor],
+        exponents_N: Tensor | None,
+        *,
+        is_final: bool,
+    ) -> None:
+        super().contribute(progress_N, interval, buffers, exponents_N, is_final=is_final)
+        self._report_progress()
 
     def _count(self, interval: Interval, *, is_final: bool) -> Work:
         is_spent = is_final and self.progress(interval) >= 1

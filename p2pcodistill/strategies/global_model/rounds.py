@@ -37,8 +37,9 @@ class Rounds:
         """For each other member, the round of the newest version that it has announced."""
         self._expected: set[str] = set()
         self._silent: set[str] = set()
-        self._ages_steps: dict[int, int] = {}  # of the site's last rounds, at its last exchange
-        self._lateness_steps: dict[int, int] = {}
+        self._earlier_steps = 0  # of all intervals before the present one
+        self._announced_steps: dict[str, int] = {}  # when each frame that is on its way was announced
+        self._lateness_steps: dict[int, int] = {}  # the worst of each of the site's last rounds
 
     @property
     def newest(self) -> int:
@@ -66,14 +67,25 @@ class Rounds:
         """Whether the member `name` has taken part in one of the last two rounds."""
         return name in self.taken and max(self.taken[name], self.announced.get(name, 0)) >= self.own - 1
 
+    def hear(self, announced: Mapping[str, int], num_steps: int) -> None:
+        """These are the rounds of the members' newest announcements."""
+        self.announced, now_steps = announced, self._earlier_steps + num_steps
+        self._announced_steps = {
+            name: self._announced_steps.get(name, now_steps)
+            for name, its_round in announced.items()
+            if its_round > self.taken.get(name, 0)
+        }
+
     def take(self, name: str, its_round: int, num_steps: int) -> None:
-        """A frame of `name` has arrived."""
-        is_new = its_round > self.taken.get(name, -1)
+        """A frame of `name` has arrived. It is as late as it was long on the way, whenever its sender began it."""
         self.taken[name] = its_round
         self._silent.discard(name)
-        if is_new and its_round in self._ages_steps:
-            lateness_steps = self._ages_steps[its_round] + num_steps
-            self._lateness_steps[its_round] = max(self._lateness_steps[its_round], lateness_steps)
+        if (announced_steps := self._announced_steps.pop(name, None)) is not None:
+            worst_steps = max(
+                self._earlier_steps + num_steps - announced_steps, self._lateness_steps.get(self.own, 0)
+            )
+            recent = self._lateness_steps | {self.own: worst_steps}
+            self._lateness_steps = dict([*recent.items()][-_NUM_REMEMBERED:])
 
     def is_due(self, num_steps: int) -> bool:
         """Whether the site exchanges now."""
@@ -88,11 +100,9 @@ class Rounds:
         self._silent.update(self.late)
         self._expected = {*present} - self._silent
         self.own = max(self.own + 1, self.newest)
-        ages_steps = {each: age + num_steps for each, age in self._ages_steps.items()} | {self.own: 0}
-        self._ages_steps = dict([*ages_steps.items()][-_NUM_REMEMBERED:])
-        self._lateness_steps = {each: self._lateness_steps.get(each, 0) for each in self._ages_steps}
+        self._earlier_steps += num_steps
 
     def join(self, present_round: int) -> None:
         """The site goes on from the model of this round, without having exchanged in it."""
         self.own = max(self.own, present_round)
-        self._expected, self._ages_steps, self._lateness_steps = set(), {}, {}
+        self._expected, self._announced_steps, self._lateness_steps = set(), {}, {}

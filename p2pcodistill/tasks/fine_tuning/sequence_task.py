@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.config.length import steps_in_words
+from p2pcodistill.config.length import budget_of, steps_in_words
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.tasks.fine_tuning import SequenceTaskConfig
 from p2pcodistill.data.examples import ExampleOrder, spread_evenly
@@ -58,7 +58,7 @@ class SequenceTask:
         num_passes = training.num_steps * training.step_batch_size * num_ranks / len(train)
         passes = f"{steps_in_words(training)} read each {num_passes:.1f} times"
         base = describe_base(spec.task.pretrained, spec.task.revision)
-        self.description_lines = (*description, passes, base)
+        self.description_lines = (*description, *([] if budget_of(spec.global_model) else [passes]), base)
 
     def next_batch(self) -> tuple[Inputs, Tensor]:
         """Return (inputs, targets_BW) on the task's device."""

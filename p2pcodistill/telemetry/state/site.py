@@ -40,6 +40,7 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import Record, from_record
 from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
+from p2pcodistill.telemetry.state.budget import BudgetState
 from p2pcodistill.telemetry.state.fetched import Fetched, fp16_ratio, note_fetched
 from p2pcodistill.telemetry.state.global_model import GLOBAL_MODEL_EVENTS, GlobalModelState
 from p2pcodistill.telemetry.state.refusals import Refusals
@@ -59,6 +60,7 @@ from p2pcodistill.telemetry.sum_events import (
 from p2pcodistill.telemetry.training_events import (
     BaselineAdvanced,
     BaselineCompared,
+    BudgetSpent,
     Evaluated,
     EvaluatingStarted,
     FinalMeanAwaited,
@@ -130,6 +132,7 @@ class SiteState:
     state: State = "waiting"
     step: int = 0
     num_steps: int | None = None
+    budget: BudgetState = field(default_factory=BudgetState)
     loss: float | None = None
     val_loss: float | None = None
     scores: ScoreState = field(default_factory=ScoreState)
@@ -381,10 +384,12 @@ class SiteState:
                 self.mean_awaited = event
             case FinalMeanTried():
                 self.final_mean, self.mean_awaited = event, None
+            case BudgetSpent():
+                self.budget.update(event, self.time_s)
             case PrivacySpent():
                 self.privacy = event
             case GlobalModelJoined():
-                self.global_model = GlobalModelState(event)
+                self.global_model, self.budget = GlobalModelState(event), BudgetState()
             case _ if self.global_model is not None and isinstance(event, GLOBAL_MODEL_EVENTS):
                 self.global_model.update(event)
                 if isinstance(event, GlobalModelFinished):  # frames that only confirm it are no steps
@@ -514,10 +519,17 @@ class SiteState:
         return fp16_ratio(self.num_fp16_bytes, self.fetched.values())
 
     @property
+    def done_share(self) -> float | None:
+        """How much of its steps, or of the run's budget of tokens, is done; None if neither is known."""
+        return self.step / self.num_steps if self.num_steps else self.budget.share
+
+    @property
     def time_left_s(self) -> float | None:
         """Seconds until the last step at the recent speed; None unless training."""
-        if self.state != "training" or self.num_steps is None or self._smooth_step_s is None:
+        if self.state != "training":
             return None
+        if self.num_steps is None or self._smooth_step_s is None:
+            return self.budget.time_left_s
         return max(0, self.num_steps - self.step) * self._smooth_step_s
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.own_training import Measured, make_own_model
 from p2pcodistill.codistill.recommendation import digest_in
-from p2pcodistill.config.length import of_length
+from p2pcodistill.config.length import budget_of, of_length
 from p2pcodistill.config.site import CodistillationConfig, GroupSpec
 from p2pcodistill.config.tasks import CustomTaskConfig
 from p2pcodistill.group.device import choose_device
@@ -20,14 +20,22 @@ from p2pcodistill.trainer.home.own_loop import OwnLoop, read_logit_shift
 from p2pcodistill.trainer.learner import Learner
 
 
+def has_open_length(spec: GroupSpec) -> bool:
+    """Whether only the run itself finds out how many steps it makes."""
+    return bool(spec.training.num_passes or budget_of(spec.global_model))
+
+
 def with_its_length(spec: GroupSpec) -> GroupSpec:
-    """`spec` with the steps that its run has derived from `training.num_passes`; unchanged if no checkpoint tells any."""
+    """`spec` with the steps that its run has derived from its passes or its budget; unchanged if no checkpoint tells any."""
     shared = (
-        TrainingCheckpoints(spec.training_folder, None).newest_shared() if spec.training.num_passes else None
+        TrainingCheckpoints(spec.training_folder, None).newest_shared() if has_open_length(spec) else None
     )
     if shared is None or "num_steps" not in shared:
         return spec
-    return spec.model_copy(update={"training": of_length(spec.training, shared["num_steps"])})
+    table = spec.global_model and spec.global_model.model_copy(update={"num_tokens": None})
+    return spec.model_copy(
+        update={"training": of_length(spec.training, shared["num_steps"]), "global_model": table}
+    )
 
 
 def codistil_saved(
