@@ -43,6 +43,7 @@ validation:
 nav:
   - Home: index.md
   - Tutorials:
+      - tutorials/pretraining.md
       - tutorials/consortium.md
       - gallery.md
   - How-to guides:

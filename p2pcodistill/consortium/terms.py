@@ -127,9 +127,9 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
         yield "hashes of the frequent categories in its other columns, unless task.categories lists them"
     if (global_model := config.global_model) is not None:
         yield "its number of training rows, rounded" if global_model.weight is None else "global_model.weight"
-        if global_model.num_tokens is not None or global_model.outer_optimizer != "none":
+        if global_model.has_outer_optimizer:
             yield "how many tokens it has trained on, in all and in its last interval, and the steps of that interval"
-        if global_model.uses_importance:
+        elif global_model.uses_importance:
             yield "roughly how large its gradient for each weight is"
         if global_model.corrects_label_shift:
             only = " if it is not in their sum below" * (config.sums is not None and config.uses_task)

@@ -1,4 +1,4 @@
-"""One global model without a server or rounds: asynchronous federated averaging with shares for each weight.
+"""One global model without a server: asynchronous federated averaging with shares for each weight.
 
     global model = start + the sum over all members j of contribution[j]
 
@@ -8,7 +8,10 @@ whoever holds the same versions holds the same model. At each exchange, site i d
     progress         = its weights - the global model as it knows it
     share            = size[i] * importance[i] / the sum over j of size[j] * importance[j]
     contribution[i] += share * progress
-    its weights      = the global model as it knows it now
+
+Its own progress stands in for that of the others until their frames are in. Its weights then become the global model plus
+what it has learnt meanwhile. For training from scratch, `outer` takes a step on the progress before it is added, and with
+`elastic`, the members share one budget of tokens instead of keeping pace.
 
 With equal timing and without importance, this is FedAvg (McMahan et al. 2017). Importance is the root of Adam's second
 moment, as in Fisher merging (Matena and Raffel 2022). Label shift is corrected by logit adjustment (Menon et al. 2021).

@@ -5,7 +5,8 @@ taken from them on its way in.
 
 An exchange turns all progress into excess, since the site's share of it then is in the global model. Whatever changes the
 global model changes the excess by as much in the other direction. Taking the excess from the weights leaves the progress
-that they have made meanwhile, so training need not wait for any of this.
+that they have made meanwhile, so training need not wait for any of this. While the excess stays in the weights, the site's
+own progress stands in for the frames that are still on their way.
 
 Weights in half precision cannot hold the global model. For them, it counts as they would round it.
 """

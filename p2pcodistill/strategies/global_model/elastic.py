@@ -54,6 +54,7 @@ class ElasticMember(Member):
         self._launched_s = self._exchanged_s = clock()
         self._round_s = 0.0
         self._heard_s: dict[str, float] = {}
+        self._needed_rounds: dict[str, int] = {}
         self._first_versions: dict[str, Version] | None = None
         self._has_company = False  # whether a member has announced anything since this launch began
         self._has_told_of_stretch = False
@@ -127,11 +128,13 @@ class ElasticMember(Member):
                 unheard |= {
                     name for name, note in self.others.items() if name in self.trusted and not note.is_final
                 }
-        return unheard | {
-            name
-            for name, announced in rounds.announced.items()
-            if announced > rounds.taken.get(name, 0) + MAX_MISSED_ROUNDS
-        }
+        for name, announced in rounds.announced.items():
+            taken = rounds.taken.get(name, 0)
+            if announced > taken:  # a busy link always has a newer frame, so only the first is insisted on
+                needed = max(self._needed_rounds.setdefault(name, announced), announced - MAX_MISSED_ROUNDS)
+                if taken < needed:
+                    unheard.add(name)
+        return unheard
 
     def must_wait(self, interval: Interval) -> bool:
         """Only until the site has the present model: at the start, and if the run has left it behind."""
@@ -154,6 +157,7 @@ class ElasticMember(Member):
         if self.outer is not None:
             self.outer.skip(num_missed)
         rounds.join(rounds.newest)
+        self._needed_rounds.clear()
         self._exchanged_s = self.clock()
         self._report_progress()
 

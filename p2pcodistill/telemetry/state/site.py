@@ -249,7 +249,8 @@ class SiteState:
                 self.links[event.peer] = replace(event, num_connection_losses=num_losses)
             case FramePublished():  # a user's own script may report nothing else
                 self.state = "training" if self.state == "starting" else self.state
-                if not self.has_finished:  # the last checkpoint may be numbered one past the last step
+                # The last checkpoint may be numbered one past the last step, and with a budget, rounds number them.
+                if not self.has_finished and self.budget.spent is None:
                     self.step = max(self.step, min(event.step, self.num_steps or event.step))
                 self.num_published += 1
                 self.published_s = self.time_s

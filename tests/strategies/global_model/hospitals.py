@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -13,7 +14,9 @@ from torch.nn import functional
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.scenario.faults import FaultConfig
+from p2pcodistill.simulation.virtual.run import Shapes
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.topology.build import build_topology
 
@@ -128,6 +131,12 @@ class Run:
         ]
 
 
+def late_links(names: Sequence[str], late_s: float) -> Shapes:
+    """Links between all sites, on which the announcement of a frame, the request and its chunks take `late_s` together."""
+    shape = LinkShape(latency_ms=1000 * late_s / 3)
+    return dict.fromkeys(itertools.combinations(names, 2), (shape, shape))
+
+
 def prepare(
     topology: str = "full",
     *,
@@ -136,6 +145,7 @@ def prepare(
     faults: Sequence[Mapping[str, Any]] = (),
     step_time_s: float | Mapping[str, float] = 0.1,
     interval_steps: int = INTERVAL_STEPS,
+    late_steps: float = 0,
     **table: Any,
 ) -> Run:
     def make_student(name: str, join: Any) -> Student:
@@ -148,6 +158,7 @@ def prepare(
         codistillation=CodistillationConfig(exchange_interval_steps=interval_steps),
         global_model=GlobalModelConfig(**{"wait_s": 30.0} | table),
         step_time_s=step_time_s,
+        shapes=late_links(names, 0.1 * late_steps) if late_steps else None,
         faults=[FaultConfig(**fault) for fault in faults],
         on_event=lambda time_s, name, event: run.events.append((time_s, name, event)),
     )
