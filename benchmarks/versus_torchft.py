@@ -11,7 +11,7 @@ counts. torchft also searches its outer settings. The nodes keep their defaults,
 
 Bytes are TCP payload. For the nodes, relays between them count all of it, with encryption and control messages. For torchft,
 the kernel counts what the sites receive from other processes, which leaves out what they send to the lighthouse.
-All arms take about 40 minutes of one core. With `--store`, arms that are run one by one add up in the summary.
+All arms take about 50 minutes of one core. With `--store`, arms that are run one by one add up in the summary.
 """
 
 from __future__ import annotations
@@ -67,11 +67,10 @@ def main(arguments: list[str]) -> None:
         why = "it needs torchft and a folder of texts: run make bench-peers TEXTS=FOLDER"
         print_figure("versus_torchft", None, "", why=why, on="nothing")
         return
-    lines = {name: line for run in summary.stored("versus_torchft") for name, line in run.figures.items()}
+    measured = {}
     with tempfile.TemporaryDirectory() as temporary:
         pieces = Path(temporary, "pieces.npy")
         text = write_pieces(Path(arguments[0]), pieces)
-        measured = {name.split()[-1]: line for name, line in lines.items() if line.get("text") == text}
         for name in names:
             first = Job(str(pieces), FIRST_RATE, SEEDS[0])
             arm = cache(ARMS[name])  # the search's best run is also that of the first seed
@@ -80,13 +79,24 @@ def main(arguments: list[str]) -> None:
             if name == "nodes":
                 weak = partial(run_nodes, settings={"max_upload_mbit": WEAK_LINK_MBIT})
                 measured["weak-link"] = _measure("weak-link", weak, job, text=text)
-    if {"nodes", "torchft"} & {*names} and {"nodes", "weak-link", "torchft"} <= measured.keys():
-        theirs, on = measured["torchft"], f"the text {text}; torchft 0.2.0 on loopback"
-        for name in ("nodes", "weak-link"):
-            difference = round(measured[name]["value"] - theirs["value"], 3)
-            ratio = round(measured[name]["bytes"] / theirs["bytes"], 3)
-            print_figure("loss_versus_torchft", difference, "nats a byte, ours - theirs", on=on, case=name)
-            print_figure("bytes_versus_torchft", ratio, "bytes, ours / theirs", on=on, case=name)
+    if {"nodes", "torchft"} & measured.keys():
+        _compare(measured, text)
+
+
+def _compare(measured: Mapping[str, Outcome], text: str) -> None:
+    """Print the nodes' figures against torchft's. Arms that have not just run come from the summary of the same text."""
+    stored = {name: line for run in summary.stored("versus_torchft") for name, line in run.figures.items()}
+    arms = {name.split()[-1]: line for name, line in stored.items() if line.get("text") == text} | {
+        **measured
+    }
+    if not {"nodes", "weak-link", "torchft"} <= arms.keys():
+        return
+    theirs, on = arms["torchft"], f"the text {text}; torchft 0.2.0 on loopback"
+    for name in ("nodes", "weak-link"):
+        difference = round(arms[name]["value"] - theirs["value"], 3)
+        ratio = round(arms[name]["bytes"] / theirs["bytes"], 3)
+        print_figure("loss_versus_torchft", difference, "nats a byte, ours - theirs", on=on, case=name)
+        print_figure("bytes_versus_torchft", ratio, "bytes, ours / theirs", on=on, case=name)
 
 
 def search(arm: Arm, first: Job, outer_settings: Sequence[Sequence[float]]) -> tuple[Job, list[Outcome]]:
