@@ -42,6 +42,7 @@ from p2pcodistill.codistill.exchanger import NO_STATE, Exchanger
 from p2pcodistill.codistill.progress import Progress
 from p2pcodistill.codistill.schedule import Schedule, follower_of
 from p2pcodistill.codistill.selection import Predictions, select_strategies
+from p2pcodistill.codistill.setup_checks import SetupChecks
 from p2pcodistill.codistill.training_log import Number, TrainingLog, to_float
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
@@ -161,6 +162,12 @@ class Codistiller:
         self._model = part.module if stand_in is None else stand_in.student
         if exchange is not None and has_shards(self._model):
             check_for_shards(config, has_predictions=stand_in is not None)
+        self._setup_checks = None
+        if exchange is not None and stand_in is None:
+            takes_weights = mixes_weights or self._exchanging is not None
+            self._setup_checks = SetupChecks(
+                part, self._agreement, self._optimizers if takes_weights else None
+            )
         self._config = config
         self._run, self._clock = run, clock
         self._exchange = exchange
@@ -473,6 +480,8 @@ class Codistiller:
         if not self._has_stepped:  # a script may wrap its model after it has joined
             refuse_opacus(self._model)
         self._num_steps, self._has_stepped = self._num_steps + 1, True
+        if self._setup_checks is not None:
+            self._setup_checks.after_update()
         start_s = time.perf_counter()
         num_tokens = self._progress.end_update(num_tokens, self._agreement)
         if self._exchanging is not None:
@@ -486,6 +495,8 @@ class Codistiller:
             self.exchange_s += time.perf_counter() - start_s
         if (stoppable := self._exchanger or self._exchanging) and self._stop_vote.is_carried(self._num_steps):
             stoppable.stop()
+        if self._setup_checks is not None:
+            self._setup_checks.before_update()
 
     def updates(
         self, schedule: Schedule | None = None, *, schedule_steps: int | None = None

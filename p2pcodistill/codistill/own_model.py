@@ -15,10 +15,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.strategies.base import Batch, Context, Strategy
+from p2pcodistill.strategies.distillation import distil_from
 from p2pcodistill.teachers.bank import Forward, State
 from p2pcodistill.teachers.outputs import OutputKind
 from p2pcodistill.teachers.part import ModelPart
@@ -124,13 +124,7 @@ class _Teacher(Strategy):
         self._context = context
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
-        context, outputs = self._context, self._context.gate.outputs
-        if outputs.kind == "none":
+        if self._context.gate.outputs.kind == "none":
             return None
-        with torch.no_grad():
-            theirs, self.state = context.forward(self.part.module, batch.inputs, self.state)
-        logits, theirs = batch.logits, whole(theirs)
-        mask = None if batch.mask is None else outputs.spread(batch.mask, logits)
-        if mask is not None:  # nothing there, not even NaN, may reach a gradient
-            logits, theirs = logits.masked_fill(~mask, 0.0), theirs.masked_fill(~mask, 0.0)
-        return TEACHER_WEIGHT * outputs.distillation_loss(logits, [theirs], [1.0], context.config, mask=mask)
+        psi, self.state = distil_from(self.part.module, self._context, batch, self.state)
+        return TEACHER_WEIGHT * psi

@@ -61,7 +61,8 @@ class GlobalModelConfig(StrictModel):
     that the model does not forget them. This multiplies that loss; 0: no distillation, as with any outer optimizer."""
     own_model_share: Annotated[float, Field(ge=0, le=10)] = 0.3
     """When the global model is done, the site codistils its own model from it, for this share of the run's steps. That needs
-    no peer, and sends nothing. 0: no own model, which is the default with an outer optimizer."""
+    no peer, and sends nothing. 0: no own model, which is the default with an outer optimizer, and with more than 500
+    million trained weights."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:

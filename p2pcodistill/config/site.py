@@ -150,7 +150,7 @@ class NodeConfig(StrictModel):
     """When this day has ended (UTC), such as `2027-03-31`, the node stops and does not start again; none: no limit. In a run
     with a lead, a site can only bring the run's own forward."""
     max_frame_bytes: PositiveInt = 4 << 30
-    """Refuse frames of teachers that are larger than this."""
+    """Refuse frames of teachers that are larger than this. A model whose frames could outgrow it is refused at the start."""
     max_upload_mbit: PositiveFloat | None = None
     """Upload cap for all peers together, in megabits per second, shared fairly; none: no cap."""
     linger_s: NonNegativeFloat = 600.0
@@ -403,6 +403,9 @@ class ExchangeSpec(StrictModel):
     global_model: GlobalModelConfig | None = None
     """If given, `teachers` names the other members of the global model."""
     former: FormerMembers = FormerMembers()
+    max_frame_bytes: PositiveInt = 4 << 30
+    asks_for_own_model: bool = False
+    """Whether the site's file sets `global_model.own_model_share` itself."""
 
 
 class Place(StrictModel):

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch import nn
 
 from p2pcodistill.codistill import preemption
-from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.codistill.codistiller import COLLECTIVE_TIMEOUT, Codistiller
 from p2pcodistill.codistill.progress import Progress
 from p2pcodistill.codistill.selection import add_global_model, roster_of
 from p2pcodistill.config.global_model import GlobalModelConfig
@@ -27,6 +27,7 @@ from p2pcodistill.config.privacy import PrivacySpec
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, CodistillationConfig, FormerMembers, GroupSpec
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import BeginAgainError, ConfigError, GroupError, UserError, may_pass
+from p2pcodistill.group.capacity import require_capacity
 from p2pcodistill.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
 from p2pcodistill.group.job.attach import attach, told_in_one_line
 from p2pcodistill.group.job.key import is_in_job, read_job
@@ -45,6 +46,8 @@ from p2pcodistill.teachers.outputs import OutputKind, Outputs
 from p2pcodistill.teachers.part import ModelPart, Published
 from p2pcodistill.telemetry.training_events import RowsCounted
 
+MAX_OWN_MODEL_WEIGHTS = 500_000_000
+"""With more trained weights, a site only makes an own model if its file asks for one: that adds hours on GPUs."""
 _FRAME_SLACK_BYTES = 16 << 20
 
 _logger = logging.getLogger("p2pcodistill")
@@ -189,6 +192,13 @@ def join(
     others = {name: part_of(other) for name, other in teacher_models.items()}
     exchange = connect(launch, part, others, is_lead=is_lead)
     spec = exchange.spec
+    has_ranks = dist.is_initialized() and dist.get_world_size() > 1
+    group = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT) if has_ranks else None
+    try:
+        require_capacity(part, spec, group)
+    except ConfigError:
+        exchange.close()
+        raise
     privacy = None if launch is None else launch.privacy
     run = spec.global_model, roster_of(spec.site, spec.teachers, spec.former)
     guarded = private_strategies(private, privacy, model, optimizer, strategies, *run)
@@ -200,13 +210,14 @@ def join(
         teachers=spec.teachers,
         num_students=spec.num_students,
         snapshots_on_device=spec.frames.device == "model",
+        process_group=group,
         run=spec.run,
         shared=predictions,
         teacher_models=others,
         progress=Progress(num_steps, num_tokens),
         sums=None if spec.sums is None else SumSetup(spec.sums, exchange.sums, privacy is not None, weight),
         **options,
-        own_model_share=spec.global_model.own_model_share if spec.global_model else 0.0,
+        own_model_share=_own_model_share(spec.global_model, part, is_asked_for=spec.asks_for_own_model),
     )
     preemption.listen()
     if (num_rows := counted_rows(weight)) is not None:
@@ -241,9 +252,22 @@ def make_codistiller(
     part = ModelPart.of(model, options.get("published", "all")).meaning(
         classes=classes, vocabulary=vocabulary
     )
-    own_model_share = global_model.own_model_share if global_model else 0.0
+    is_asked_for = global_model is not None and "own_model_share" in global_model.model_fields_set
+    own_model_share = _own_model_share(global_model, part, is_asked_for=is_asked_for)
     codistiller = Codistiller(part, config, own_model_share=own_model_share, **options)
     return codistiller if private is None else private.begin(codistiller)
+
+
+def _own_model_share(config: GlobalModelConfig | None, part: ModelPart, *, is_asked_for: bool) -> float:
+    if config is None or not config.own_model_share:
+        return 0.0
+    num_trained = sum(weight.numel() for weight in part.module.parameters() if weight.requires_grad)
+    if is_asked_for or num_trained <= MAX_OWN_MODEL_WEIGHTS:
+        return config.own_model_share
+    _logger.warning(
+        "a model of this size gets no own model, unless the site's file sets global_model.own_model_share"
+    )
+    return 0.0
 
 
 def check_options(options: Mapping[str, Any], caller: str) -> None:

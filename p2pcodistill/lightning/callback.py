@@ -92,6 +92,7 @@ class Codistillation(Callback):  # type: ignore[misc]
         if self._step > 0:
             # A checkpoint that was made without codistillation only tells the step.
             codistiller.load_state_dict({**self.state_dict(), "num_steps": self._step, **self._saved})
+            self._saved = {}  # several times as large as the model, on every rank
         self._updates = Updates(codistiller, min(self._step, codistiller.num_steps), num_steps)
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:

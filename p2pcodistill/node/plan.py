@@ -349,6 +349,9 @@ class SitePlan:
                 withdrawals=self.roster.withdrawn,
             ),
             sums=config.sums,
+            max_frame_bytes=config.max_frame_bytes,
+            asks_for_own_model=config.global_model is not None
+            and "own_model_share" in config.global_model.model_fields_set,
         )
 
     def group_spec(self, folder: RunPaths, *, link_address: str, link_token: str) -> GroupSpec:

@@ -11,14 +11,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 
+from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context, Teaching
 from p2pcodistill.strategies.checks.dry_run import dry_run
 from p2pcodistill.strategies.checks.inference import Inference
 from p2pcodistill.strategies.offers import TakesShare
-from p2pcodistill.teachers.bank import map_tensors
+from p2pcodistill.teachers.bank import State, map_tensors
 from p2pcodistill.teachers.batch_checks import keep_sound
 from p2pcodistill.teachers.outputs import Outputs
 from p2pcodistill.teachers.schedule import distillation_weight, teachers_due
@@ -50,6 +52,17 @@ def _has_rows(tensor: Tensor, num_rows: int) -> bool:
 def _blank_out(logits: Tensor, mask: Tensor) -> Tensor:
     """The logits, set to 0 outside of the mask, so that nothing there, not even NaN, affects a gradient."""
     return logits.masked_fill(~mask, 0.0)
+
+
+def distil_from(teacher: nn.Module, context: Context, batch: Batch, state: State) -> tuple[Tensor, State]:
+    """The psi of a batch for a single teacher that needs no gate, and the state that this teacher carries on."""
+    with torch.no_grad():
+        theirs, state = context.forward(teacher, batch.inputs, state)
+    outputs, logits, theirs = context.gate.outputs, batch.logits, whole(theirs)
+    mask = None if batch.mask is None else outputs.spread(batch.mask, logits)
+    if mask is not None:
+        logits, theirs = _blank_out(logits, mask), _blank_out(theirs, mask)
+    return outputs.distillation_loss(logits, [theirs], [1.0], context.config, mask=mask), state
 
 
 class _Batch(NamedTuple):

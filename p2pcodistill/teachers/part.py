@@ -125,6 +125,13 @@ class ModelPart:
         """
         return {name: own_part(tensor) for name, tensor in self._state(keep_vars=keep_vars).items()}
 
+    def parameters(self) -> dict[str, Tensor]:
+        """All parameters of the module, as its optimizer knows them. Not between the two passes of a sharded module."""
+        if self.is_sharded:
+            reshard(self.module)
+        own_name = own_names(self.module)
+        return {own_name(name): parameter for name, parameter in self.module.named_parameters()}
+
     def integers(self) -> dict[str, Tensor]:
         """Those of `state` that hold whole numbers. Unlike the others, one rank of FSDP2 may read these alone."""
         tensors = self.state().items() if not self.is_sharded else own_tensors(self.module)

@@ -50,9 +50,20 @@ def choose_checkpoint(folder: Path, asked: str | bool | None, site: str | None) 
 
 
 def load_state(checkpoint: Path) -> dict[str, Any]:
-    """What `STATE_FILE` holds."""
-    state: dict[str, Any] = torch.load(checkpoint / STATE_FILE, map_location="cpu", weights_only=True)
+    """What `STATE_FILE` holds. Its tensors are only mapped: they are several times as large as the model, and most are for
+    rank 0 alone."""
+    state: dict[str, Any] = torch.load(
+        checkpoint / STATE_FILE, map_location="cpu", weights_only=True, mmap=True
+    )
     return state
+
+
+def save_state(checkpoint: Path, state: dict[str, Any]) -> None:
+    """Write `STATE_FILE` as a new file, because the state that training has resumed from may be mapped from the old one."""
+    checkpoint.mkdir(parents=True, exist_ok=True)  # a sharded model is saved later
+    partial = checkpoint / f"{STATE_FILE}.part"
+    torch.save(state, partial)
+    partial.replace(checkpoint / STATE_FILE)
 
 
 def _is_complete(checkpoint: Path) -> bool:

@@ -23,9 +23,11 @@ from p2pcodistill.codistill.own_training import (
 from p2pcodistill.codistill.recommendation import forget, forget_unless_for
 from p2pcodistill.metrics.choice import OWN
 from p2pcodistill.runfolder import RECOMMENDATION_FILE
+from p2pcodistill.strategies.global_model.description import describe_global_model
+from p2pcodistill.telemetry.training_events import GlobalModelFinished
 from p2pcodistill.transformers.logits import fit_to_copy
 
-OWN_MODEL_FOLDER = "own-model"
+OWN_MODEL_FOLDER, GLOBAL_MODEL_FOLDER = "own-model", "global-model"
 
 
 def end_training(trainer: Any) -> None:
@@ -54,10 +56,13 @@ def _end_at_home(trainer: Any, global_loss: float) -> None:
     hidden = "_" * trainer.args.push_to_hub  # the trainer uploads all that is in its folder, but such names
     folder, file = output / f"{hidden}{OWN_MODEL_FOLDER}", output / f"{hidden}{RECOMMENDATION_FILE}"
     digest = codistiller.global_model.digest if codistiller.global_model else ""
+    global_folder = output / f"{hidden}{GLOBAL_MODEL_FOLDER}"
     if digest:
-        forget_unless_for(digest, file, folder)
+        forget_unless_for(digest, file, folder, global_folder)
     if not codistiller.own_model_share:
         return
+    # The script only saves the global model when `train` returns, which an error or the end of the job may prevent.
+    _save_as(trainer, global_folder, codistiller.global_model)
     own = make_own_model(
         codistiller,
         _OwnLoop(trainer, folder),
@@ -67,6 +72,17 @@ def _end_at_home(trainer: Any, global_loss: float) -> None:
     )
     if not is_told_to_stop(codistiller):
         recommend_one(codistiller, own, global_loss, file, {OWN: folder})
+
+
+def _save_as(trainer: Any, folder: Path, finished: GlobalModelFinished | None = None) -> None:
+    """Save the model as it is now, and describe it if it is the `finished` global one. `folder` is never half written."""
+    partial = folder.with_name(f"_{folder.name.lstrip('_')}.part")
+    trainer.save_weights(str(partial))
+    if trainer.args.should_save:
+        if finished is not None:
+            describe_global_model(partial, finished)
+        forget(folder)
+        partial.replace(folder)
 
 
 class _OwnLoop:
@@ -128,11 +144,7 @@ class _OwnLoop:
         pass
 
     def save(self) -> None:
-        partial = self._folder.with_name(f"_{OWN_MODEL_FOLDER}.part")
-        self._trainer.save_weights(str(partial))
-        if self._trainer.args.should_save:
-            forget(self._folder)
-            partial.replace(self._folder)
+        _save_as(self._trainer, self._folder)
 
     def measure(self) -> Measured:
         trainer = self._trainer

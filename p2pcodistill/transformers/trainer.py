@@ -31,7 +31,7 @@ from p2pcodistill.group.joining import check_options, find_site, join
 from p2pcodistill.strategies.global_model.description import describe_global_model
 from p2pcodistill.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.teachers.part import Published
-from p2pcodistill.transformers.checkpoints import STATE_FILE, choose_checkpoint, load_state, lock
+from p2pcodistill.transformers.checkpoints import STATE_FILE, choose_checkpoint, load_state, lock, save_state
 from p2pcodistill.transformers.comparison import Comparison, Step, answer
 from p2pcodistill.transformers.ending import end_training
 from p2pcodistill.transformers.head import TrainerHead
@@ -48,8 +48,9 @@ def codistil(
     """Let `trainer` learn from this site's teachers, and publish its model. Call it once, before `trainer.train()`.
 
     If the site's file has the table `[global_model]`, the model is the global one when `trainer.train()` returns. The
-    trainer counts its examples and their classes, and corrects a classifier's loss for label shift. It then codistils the
-    site's own model, which it saves as `own-model` in the `output_dir`, beside a `recommendation.json`.
+    trainer counts its examples and their classes, and corrects a classifier's loss for label shift. It then saves the
+    global model as `global-model` in the `output_dir`, and codistils the site's own, which it saves there as `own-model`,
+    beside a `recommendation.json`.
 
     Under a node, `trainer.train()` resumes by itself from the newest complete checkpoint that this site has written in this
     run. Without a node, it trains alone, as before. The trainer takes care of `trainer.codistiller`, which with
@@ -251,9 +252,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         if finished is not None and not _internal_call and self.args.should_save:
             describe_global_model(Path(output_dir or self.args.output_dir), finished)
         if _internal_call and output_dir is not None and self.args.should_save:
-            Path(output_dir).mkdir(parents=True, exist_ok=True)  # a sharded model is saved later
             state = {"site": self.codistillation_site, "codistiller": self.codistiller.state_dict()}
-            torch.save(state, Path(output_dir) / STATE_FILE)
+            save_state(Path(output_dir), state)
 
     def save_weights(self, folder: str) -> None:
         """Save the model as it is now, without anything of the run."""

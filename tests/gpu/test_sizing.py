@@ -86,7 +86,13 @@ CASES = {
     ),
     "frames made on the GPU": ({"tables": {"frames": {"device": "model"}}}, 4 + 2, 4 + 6, 5),
     "averaging": (distilling(averaging_share=0.5), 4 + 4, 4 + 4, 0),
-    "a global model": ({"tables": {"global_model": {"weight": 1, "wait_s": 0.0}}}, 0, 0, 0),
+    "a global model": ({"tables": {"global_model": {"weight": 1, "wait_s": 0.0}}}, 0, 4, 0),
+    "one that never distils": (
+        {"tables": {"global_model": {"weight": 1, "wait_s": 0.0, "distillation_weight": 0.0}}},
+        0,
+        0,
+        0,
+    ),
     "shared examples": (distilling() | {"options": on_shared_examples}, 0, 0, 0),
 }
 

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import signal
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
+import psutil
 import pytest
+import torch
 from transformers import TrainerCallback
 
+from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
+from p2pcodistill.transformers import ending
+from p2pcodistill.transformers.checkpoints import STATE_FILE, load_state, save_state
 from tests.codistill.test_preemption import sigterm_as_before as sigterm_as_before
-from tests.transformers.test_global_model import BERLIN, Members, make_trainer
+from tests.transformers.test_global_model import BERLIN, Members, are_equal, make_trainer
 from tests.transformers.test_global_model import members as members
 from tests.transformers.test_global_model import pytestmark as pytestmark
 
@@ -37,3 +44,25 @@ def test_sigterm_ends_with_a_checkpoint_of_that_step_and_is_not_published_as_fin
     trainer = make_trainer(tmp_path, BERLIN, max_steps=6)
     trainer.train(resume_from_checkpoint=True)
     assert (members.note_of("berlin").step, members.note_of("berlin").is_final) == (6, True)
+
+
+def test_the_global_model_is_saved_before_the_own_one_is_begun(
+    members: Members, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    members.start("berlin")
+    trainer = make_trainer(tmp_path, BERLIN)
+    monkeypatch.setattr(ending, "make_own_model", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        trainer.train()
+    saved = type(trainer.model).from_pretrained(tmp_path / "global-model")
+    assert are_equal(saved.state_dict(), trainer.model.state_dict())
+    described = json.loads((tmp_path / "global-model" / GLOBAL_MODEL_FILE).read_text())
+    assert described["digest"] == trainer.codistiller.global_model.digest
+
+
+def test_a_saved_state_is_mapped_and_outlasts_a_newer_one_in_its_place(tmp_path: Path) -> None:
+    save_state(tmp_path, {"start": torch.ones(1 << 16)})
+    state = load_state(tmp_path)
+    assert str(tmp_path / STATE_FILE) in [region.path for region in psutil.Process().memory_maps()]
+    save_state(tmp_path, {})
+    assert state["start"].all() and load_state(tmp_path) == {}

@@ -13,7 +13,6 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.cli.checking.host_memory import ModelSize, needed_bytes, require_memory
 from p2pcodistill.config.site import NodeConfig, PeerConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import parse_or_list
 from p2pcodistill.config.sums import fits_exactly
@@ -22,6 +21,7 @@ from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.standing import Standing, among_members
 from p2pcodistill.consortium.sum_terms import how_long, what_is_missed, what_is_summed
 from p2pcodistill.errors import AddressError, ConfigError, RunFolderError, UserError
+from p2pcodistill.group.host_memory import ModelSize, needed_bytes, require_memory
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.model_digest import UNKNOWN_MODEL
 from p2pcodistill.node.plan import SitePlan
@@ -269,9 +269,11 @@ def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> t
     """What there is to know of the data, and what the workers will train on. (Of the latter nothing while they are running,
     because finding out would take memory that they need.) Raises UserError if they could not start, or if the disk or
     the memory is too small."""
+    from p2pcodistill.group.capacity import require_frames_fit
     from p2pcodistill.group.device import choose_device, choose_precision
     from p2pcodistill.tasks.base import make_model
     from p2pcodistill.tasks.offers import Offers
+    from p2pcodistill.teachers.part import ModelPart
 
     is_exact = fits_exactly(config)
     task = _load_whole_task(config, plan) if config.task.starts_alike and not is_exact else None
@@ -294,6 +296,9 @@ def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> t
     if model is None:
         return data, f"trains on {where}"
     num_parameters = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
+    if num_parameters and config.training.num_steps and not plan.task.exchanges_predictions:
+        published = "trained" if task is None else Offers.of(task).published
+        require_frames_fit(ModelPart.of(model, published).read(), plan.exchange_spec())
     _require_space(config, plan, num_parameters)
     num_others = len(plan.teachers) * (not plan.task.exchanges_predictions)
     size = ModelSize.of(model)

@@ -16,8 +16,10 @@ from p2pcodistill.telemetry.training_events import GlobalModelFinished
 CONFIRMATION_WAIT_S = 30.0
 """The longest wait for the others to say that they have the same model, once most have, or if they have another one."""
 STORED_WAIT_S = 60.0
-"""The longest wait for the node to store this site's last frame. A full disk may have lost it, so it is then published again
-without compression, which leaves no doubt about what it decodes to."""
+"""The longest wait for the node to store this site's last frame. A full disk may have lost it, so what it decodes to is then
+published again without compression. The others hold the same bits, whichever of the two frames they get."""
+SLOW_WEIGHTS_PER_S = 1e6
+"""The wait for that frame to be encoded is longer by the weights at this rate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +38,7 @@ class Ending:
     def __init__(self, member: Member) -> None:
         self._member = member
         self._begun_s = member.clock()
-        self._has_sent = False
+        self._has_sent = self._is_sent_in_doubt = False
         self._result: Result | None = None
         self._flaw: str | None = None
         self._confirming_s = 0.0
@@ -93,8 +95,12 @@ class Ending:
         """Whether this site's contribution is what its frames decode to."""
         member = self._member
         if not (self._has_sent or member.take_sent()):
-            if member.roster.others and now_s - self._begun_s < STORED_WAIT_S:  # a lone site is told nothing
-                return False
+            if member.roster.others:  # a lone site is told nothing
+                overdue_s = now_s - self._begun_s - STORED_WAIT_S
+                is_encoded = overdue_s >= 0 and member.take_encoded()
+                if not is_encoded and overdue_s < member.origin.layout.num_weights / SLOW_WEIGHTS_PER_S:
+                    return False
+                self._is_sent_in_doubt = not is_encoded
             member.repeat()
             member.known.put(member.roster.site, member.own)
         self._has_sent = True
@@ -118,7 +124,12 @@ class Ending:
             for name, note in member.vetting.notes.items()
             if note.num_exchanges
         ]
-        return hashlib.sha256(repr((versions, member.config.max_share)).encode()).hexdigest()[:16]
+        made_of: tuple[object, ...] = (versions, member.config.max_share)
+        if (
+            self._is_sent_in_doubt
+        ):  # the others may hold two forms of this version, so only equal digests agree
+            made_of += (member.roster.site,)
+        return hashlib.sha256(repr(made_of).encode()).hexdigest()[:16]
 
     def _find_flaw(self) -> str | None:
         """Why the sum is no model, and what to do; None if it is one."""

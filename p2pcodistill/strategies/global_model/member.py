@@ -582,6 +582,10 @@ class Member:
         the others add. Returns whether it has."""
         if self._stored is None or self._stored.step != self._last_frame_step:
             return False
+        return self.take_encoded()
+
+    def take_encoded(self) -> bool:
+        """The same once that frame has been encoded, whether the node has it or not."""
         reference = self._exchange.last_sent()
         if reference is None or reference.step != self._last_frame_step:
             return False

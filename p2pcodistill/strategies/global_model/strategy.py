@@ -66,7 +66,6 @@ class GlobalModel(Exchanging):
         self._lead: Lead | None = None
         self._background: Background | None = None
         self._saved: Mapping[str, Any] | None = None
-        self._teacher: FrozenTeacher | None = None
         self._ending: Ending | None = None
         self._shift_K: Tensor | None = None
         self._is_start_pooled = False
@@ -101,6 +100,8 @@ class GlobalModel(Exchanging):
         self._inference = Inference(context, distils=self.distils)
         self._layout = Layout(self._part.read())
         self._weights = Weights(self._part, self._layout)
+        may_be_needed = self.distils and bool(self._roster.others)
+        self._teacher = FrozenTeacher(context, self._layout, may_be_needed=may_be_needed)
         self._read_start()
 
     def take_start(self) -> None:
@@ -165,15 +166,14 @@ class GlobalModel(Exchanging):
         return self._shift_K
 
     def running(self, step: int) -> Collection[str]:
-        return (self.name,) if self._orders.teaching_share else ()
+        return (self.name,) if self._teacher.runs(is_wanted=self._orders.teaching_share > 0) else ()
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
         self.last_loss, self._has_batches = None, True
         if self.distils:
             batch = self._inference.check(batch)
-        if self._teacher is None or not self._orders.teaching_share:
+        if (psi := self._teacher.loss(batch, is_wanted=self._orders.teaching_share > 0)) is None:
             return None
-        psi = self._teacher.loss(batch)
         self.last_loss = psi.detach()
         return self._config.distillation_weight * self._orders.teaching_share * psi
 
@@ -181,8 +181,7 @@ class GlobalModel(Exchanging):
         self._inference.after_update(step)
         if self._lead is not None:
             self._lead.has_batches = self._has_batches
-        if not self._has_batches:  # the script does not call `loss`
-            self._teacher = None
+        self._teacher.after_update(has_batches=self._has_batches)
         context, self._has_published_last = self._context, False
         self._interval = self._interval.after_update(self._num_update_tokens)
         if (
@@ -352,8 +351,7 @@ class GlobalModel(Exchanging):
         if lead is not None and (orders.replaces or orders.subtracts):
             lead.correction.clear()
         if orders.loads_teacher:
-            self._teacher = self._teacher or FrozenTeacher(self._context, self._layout)
-            self._teacher.load(self._global_model())
+            self._teacher.load(self._global_model)
         if orders.shifts_labels and self._class_counts is not None:
             shift_K = torch.empty(len(self._class_counts), dtype=torch.float32, device="cpu")
             if lead is not None and lead.shift_K is not None:

@@ -59,13 +59,25 @@ def needed_bytes(config: NodeConfig, size: ModelSize, *, num_others: int, is_on_
     num_copies = 2 + _NUM_MOMENTS[training.optimizer] + bool(training.momentum)
     if not training.num_steps:  # the model comes from sums alone
         per_parameter, num_copies = 0, 1
-    elif config.global_model is not None:
-        per_parameter = _GLOBAL_MODEL_BYTES + _MEMBER_BYTES * num_others
     else:
-        encodes_on_host = num_others > 0 and (is_on_cpu or config.frames.device != "model")
-        per_parameter = _PUBLISHING_BYTES * encodes_on_host + _REFERENCE_BYTES * num_others * num_ranks
+        per_parameter = exchange_bytes(
+            num_others=num_others,
+            num_ranks=num_ranks,
+            is_global=config.global_model is not None,
+            encodes_on_host=is_on_cpu or config.frames.device != "model",
+        )
     of_rank = size.frozen_bytes + num_copies * size.trained_bytes if is_on_cpu else 0
     return per_parameter * size.num_trained + num_ranks * of_rank
+
+
+def exchange_bytes(
+    *, num_others: int, num_ranks: int, is_global: bool, encodes_on_host: bool, has_lead: bool = True
+) -> int:
+    """What the exchange takes for each trained parameter, on a machine with `num_ranks`; with `has_lead`, rank 0 is one."""
+    if is_global:
+        return _GLOBAL_MODEL_BYTES + _MEMBER_BYTES * num_others if has_lead else 0
+    publishes = has_lead and encodes_on_host and num_others > 0
+    return (_PUBLISHING_BYTES if publishes else 0) + _REFERENCE_BYTES * num_others * num_ranks
 
 
 def require_memory(num_bytes: int, num_parameters: int) -> None:
@@ -81,7 +93,8 @@ def require_memory(num_bytes: int, num_parameters: int) -> None:
     if num_bytes > (limit := min([psutil.virtual_memory().total, *_cgroup_limits()])):
         raise ConfigError(
             f"training {num_parameters:,} parameters needs at least {num_bytes / 1e9:.3g} GB of host memory, and there are "
-            f"{limit / 1e9:.3g} GB here: train adapters (task.adapter_rank) or a smaller model, or give the site more memory"
+            f"{limit / 1e9:.3g} GB here: give the site more (with Slurm, --mem), or train adapters (task.adapter_rank) or a "
+            "smaller model"
         )
 
 
