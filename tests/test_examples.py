@@ -18,6 +18,7 @@ from torch import nn
 from transformers import AutoModelForSequenceClassification
 
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.teachers.part import ModelPart
@@ -108,6 +109,27 @@ def test_segmentation_is_distilled_over_the_classes(tmp_path: Path, monkeypatch:
     assert (tmp_path / "model.pt").exists()
 
 
+def test_a_script_in_the_style_of_nanogpt_trains_until_the_sites_budget_is_spent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    joined = []
+
+    def join(model: nn.Module, optimizer: Any, **options: Any) -> Codistiller:
+        table = GlobalModelConfig(wait_s=0.0, outer_optimizer="nesterov", num_tokens=8 * 256)
+        site = {"exchange": MemoryBoard().exchange("berlin", ["berlin"]), "teachers": [{"tokyo": 1.0}]}
+        config = EACH_STEP.model_copy(update={"exchange_interval_steps": 3})
+        options |= {"optimizer": optimizer, "site": "berlin", "global_model": table}
+        joined.append(make_codistiller(model, config, **site, **options))
+        return joined[0]
+
+    monkeypatch.setenv("P2PCODISTILL_RUN_FOLDER", str(tmp_path))
+    monkeypatch.setattr("p2pcodistill.join", join)
+    code = (EXAMPLES / "nanogpt.py").read_text().replace("600_000, 8,", "600_000, 2,")
+    exec(compile(code.replace("% 100 == 99", "== 4"), "nanogpt", "exec"), {})
+    assert joined[0].global_model.steps == {"berlin": 8} and (tmp_path / "latest.pt").exists()
+    assert float(capsys.readouterr().out.split()[-1]) < 4.5, "guessing has 5.5"
+
+
 def test_every_example_is_tested() -> None:
     elsewhere = {
         "ddp",
@@ -121,5 +143,5 @@ def test_every_example_is_tested() -> None:
     included = re.findall(
         r"<!-- examples/(\w+)\.py -->\n+```python", "".join(page.read_text() for page in pages)
     )
-    tested = {*LOADED, *elsewhere, *included, "branches", "docstrings", "fedprox", "segmentation"}
+    tested = {*LOADED, *elsewhere, *included, "branches", "docstrings", "fedprox", "nanogpt", "segmentation"}
     assert {path.stem for path in EXAMPLES.glob("*.py")} == tested

@@ -30,6 +30,7 @@ pytestmark = pytest.mark.filterwarnings(
     "ignore:.*last checkpoint available",
     "ignore:.*exists and is not empty",
     "ignore:.*resuming from a checkpoint",
+    "ignore:.*`srun` command is available",
 )
 
 

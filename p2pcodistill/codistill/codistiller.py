@@ -547,6 +547,9 @@ class Codistiller:
 
         Memory: on the host, each rank keeps its own weights, and rank 0 also the global model in float32.
 
+        Returns:
+            A context manager, within which `step`, `finish` and `state_dict` are refused.
+
         Examples:
             ```python
             with codistiller.global_weights():

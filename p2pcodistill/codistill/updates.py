@@ -23,13 +23,15 @@ class Updates:
 
     A site may have contributed steps to that model after its last training checkpoint. The loop then makes these again,
     which restores its optimizer and its place in the data, but what they do to the weights is dropped. The loop has made
-    `step` updates, of `num_steps` in all, if that is known.
+    `step` updates, of `num_steps` in all, if that is known. With a budget of tokens, it goes on at the present instead.
     """
 
     def __init__(self, codistiller: Codistiller, step: int, num_steps: int | None) -> None:
         self._codistiller, self._step = codistiller, step
         codistiller.wait()
         published = codistiller.skip_published_steps() if codistiller.has_global_model else 0
+        if codistiller.has_budget:
+            published = 0
         self._repeats_until: float = math.inf if num_steps and published >= num_steps else published
         self._is_repeating = self._step < self._repeats_until
         if published > self._step:
@@ -38,11 +40,11 @@ class Updates:
                 *(self._step + 1, published),
             )
 
-    def step(self, *, is_last: bool) -> None:
+    def step(self, *, is_last: bool, num_tokens: int | None = None) -> None:
         """In place of `Codistiller.step`."""
         self._step += 1
         if not self._is_repeating:
-            self._codistiller.step(is_last=is_last)
+            self._codistiller.step(is_last=is_last, num_tokens=num_tokens)
         elif self._step >= self._repeats_until:
             self._drop_progress()
         elif (exchanging := self._codistiller.exchanging) is not None:

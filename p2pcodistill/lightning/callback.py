@@ -14,6 +14,7 @@ from torch.utils.data import SubsetRandomSampler
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.updates import Updates, describe_site
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.joining import check_options, join
 from p2pcodistill.lightning.ending import (
     idle_codistiller,
@@ -21,7 +22,9 @@ from p2pcodistill.lightning.ending import (
     save_results,
     validate,
 )
+from p2pcodistill.lightning.other_callbacks import Bracket
 from p2pcodistill.teachers.part import Published
+from p2pcodistill.telemetry.training_events import WorkerWarned
 
 
 class Codistillation(Callback):  # type: ignore[misc]
@@ -30,6 +33,7 @@ class Codistillation(Callback):  # type: ignore[misc]
     If the site's file has the table `[global_model]`, the module is the global model when `fit` returns, and so is
     `last.ckpt`. To correct for label shift, pass `class_counts`, and compute the loss from `codistiller.correct(logits)`.
     The site's own model is then codistilled from it, and saved as `own-model.ckpt`, beside a `recommendation.json`.
+    A moving average of the weights does not replace the global model. A budget of tokens is refused.
 
     Asked to stop, the trainer writes `last.ckpt` and ends, from which `fit(ckpt_path="last")` resumes. The trial steps of
     Lightning's `Tuner` have no teachers.
@@ -58,6 +62,7 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._codistiller: Codistiller | None = None
         self._updates: Updates | None = None
         self._saved: Mapping[str, Any] = {}
+        self._bracket: Bracket | None = None
         self._step = 0
         self._hidden = _hide_single_rank()
 
@@ -70,6 +75,12 @@ class Codistillation(Callback):  # type: ignore[misc]
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         if stage == "fit":
             vars(pl_module).pop("codistiller", None)
+            self._remove_bracket()
+
+    def _remove_bracket(self) -> None:
+        if self._bracket is not None:
+            self._bracket.remove()
+        self._bracket = None
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         del pl_module.codistiller  # teachers are copies of the module
@@ -79,6 +90,11 @@ class Codistillation(Callback):  # type: ignore[misc]
         }  # the real one follows when training begins
         pl_module.codistiller = self._codistiller = join(pl_module, **options)
         self._codistiller.sums.num_rows = self._options.get("weight")
+        if self._codistiller.has_budget:
+            raise ConfigError(
+                "Lightning's loop cannot follow a budget of tokens: remove num_tokens at all sites and give each trainer "
+                "max_steps, or train with a loop of your own or the Trainer of transformers"
+            )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._begin(trainer, pl_module.codistiller)
@@ -89,6 +105,10 @@ class Codistillation(Callback):  # type: ignore[misc]
             known = _site_of(trainer)
             describe_site(codistiller, known, self._options)
             num_steps = known["num_steps"]
+            module = trainer.lightning_module
+            self._bracket = Bracket(
+                trainer, lambda: self._finish_validating(trainer, module), lambda: self._save(trainer, module)
+            )
         if self._step > 0:
             # A checkpoint that was made without codistillation only tells the step.
             codistiller.load_state_dict({**self.state_dict(), "num_steps": self._step, **self._saved})
@@ -127,6 +147,11 @@ class Codistillation(Callback):  # type: ignore[misc]
             self._codistiller.log(val_loss=metrics.pop("loss"), **metrics)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if self._bracket is None:
+            self._finish_validating(trainer, pl_module)
+            self._save(trainer, pl_module)
+
+    def _finish_validating(self, trainer: Trainer, pl_module: LightningModule) -> None:
         # All ranks have to validate or none, also if only rank 0 logs the loss.
         has_loss = trainer.enable_validation and "val_loss" in trainer.callback_metrics
         self._finish(trainer, pl_module, can_validate=trainer.strategy.broadcast(has_loss))
@@ -137,6 +162,9 @@ class Codistillation(Callback):  # type: ignore[misc]
         ):  # resumed from the last step, Lightning skips training and its hooks
             self._begin(trainer, self._codistiller)
             self._finish(trainer, pl_module, can_validate=False)
+            self._save(trainer, pl_module)
+        elif self._bracket is not None:  # the module's own hook comes after all callbacks
+            self._bracket.restore(self._warn)
 
     def _finish(self, trainer: Trainer, pl_module: LightningModule, *, can_validate: bool) -> None:
         codistiller = pl_module.codistiller
@@ -145,10 +173,21 @@ class Codistillation(Callback):  # type: ignore[misc]
         is_fair = can_validate and codistiller.logit_shift is None
         self._updates.finish((lambda: validate(trainer)) if is_fair else None)
         self._saved = codistiller.state_dict()  # for checkpoints that are written after the end
+        if self._bracket is not None and not codistiller.stop_requested:
+            self._bracket.keep(codistiller.context.teachers.student, self._warn)
+
+    def _save(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if self._bracket is not None:
+            self._bracket.restore(self._warn)
         save_results(trainer, pl_module)
         self._end(pl_module)
 
+    def _warn(self, why: str) -> None:
+        if self._codistiller is not None:
+            self._codistiller.report(WorkerWarned(why))
+
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
+        self._remove_bracket()
         if self._codistiller is not None:
             self._end(pl_module)
 

@@ -31,6 +31,7 @@ from p2pcodistill.group.joining import check_options, find_site, join
 from p2pcodistill.strategies.global_model.description import describe_global_model
 from p2pcodistill.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.teachers.part import Published
+from p2pcodistill.transformers.budget import ENDLESS, Budget, TokenCount
 from p2pcodistill.transformers.checkpoints import STATE_FILE, choose_checkpoint, load_state, lock, save_state
 from p2pcodistill.transformers.comparison import Comparison, Step, answer
 from p2pcodistill.transformers.ending import end_training
@@ -51,6 +52,9 @@ def codistil(
     trainer counts its examples and their classes, and corrects a classifier's loss for label shift. It then saves the
     global model as `global-model` in the `output_dir`, and codistils the site's own, which it saves there as `own-model`,
     beside a `recommendation.json`.
+
+    With a budget of tokens (`global_model.num_tokens`, or `num_tokens=`), the trainer trains until that is spent. Its
+    schedule of learning rates is then spread over the run, however many steps this site makes.
 
     Under a node, `trainer.train()` resumes by itself from the newest complete checkpoint that this site has written in this
     run. Without a node, it trains alone, as before. The trainer takes care of `trainer.codistiller`, which with
@@ -147,6 +151,9 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         """While the site's own model is made, after the global one."""
         self._divides: bool | None = None  # the label loss by the number of labels in the update
         self._distillation_losses: list[Tensor] = []
+        self._tokens = TokenCount()
+        self._budget: Budget | None = None
+        self._num_planned_epochs = 0
         self.add_callback(_Steps(self))
 
     @property
@@ -179,9 +186,41 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             output = super().train(checkpoint, *args, **kwargs)
             end_training(self)
         finally:
+            if self._budget is not None:
+                self._budget.release()
             if self._codistiller is not None:
                 self._codistiller.close()
         return output
+
+    def set_initial_training_values(self, *args: Any, **kwargs: Any) -> Any:
+        """Only a budget ends the epochs of a run that has one. With FSDP2, it is not yet known whether it has."""
+        self._num_planned_epochs, *others = super().set_initial_training_values(*args, **kwargs)
+        is_open = self._codistiller is None or self._codistiller.has_budget
+        return ENDLESS if is_open else self._num_planned_epochs, *others
+
+    def _run_epoch(self, **keywords: Any) -> None:
+        budget = self._budget
+        if keywords["epoch"] >= self._num_planned_epochs if budget is None else budget.is_spent:
+            self.control.should_training_stop = True
+        else:
+            super()._run_epoch(**(keywords if budget is None else budget.epoch_keywords(keywords)))
+
+    def get_batch_samples(self, *args: Any, **kwargs: Any) -> Any:
+        """With a budget, the epoch of a stream lasts until that has ended."""
+        batches, num_items = super().get_batch_samples(*args, **kwargs)
+        if self._budget is not None and not batches:
+            self.control.should_epoch_stop = True
+        return batches, num_items
+
+    def training_step(self, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        """Count the batch's tokens, too."""
+        if self._counts_tokens:
+            self._tokens.add(inputs)
+        return super().training_step(model, inputs, *args, **kwargs)
+
+    @property
+    def _counts_tokens(self) -> bool:
+        return self.codistiller.has_global_model or self.codistiller.has_budget
 
     def get_train_dataloader(self) -> Any:
         """The trainer's loader, whose workers outlast a scheduler's SIGTERM."""
@@ -292,6 +331,20 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self._restore_codistiller()
         with fit_to_copy(self.model):
             self.codistilled_updates = Updates(self.codistiller, self.state.global_step, self.state.max_steps)
+        self._tokens = TokenCount()
+        if self.codistiller.has_budget:
+            self._budget = Budget(self, self.codistiller)
+        else:
+            self.state.num_train_epochs = self._num_planned_epochs
+
+    def end_update(self) -> None:
+        """Tell the codistiller of an update, and follow the progress of a run with a budget."""
+        is_last = self.state.global_step >= self.state.max_steps and not self.args.load_best_model_at_end
+        num_tokens = self._tokens.take(self.codistiller) if self._counts_tokens else None
+        with fit_to_copy(self.model):
+            self.codistilled_updates.step(is_last=is_last, num_tokens=num_tokens)
+        if self._budget is not None:
+            self._budget.follow()
 
     def _describe_site(self) -> None:
         """Tell the global model what the trainer only knows by now, unless the script has said it."""
@@ -418,9 +471,7 @@ class _Steps(TrainerCallback):  # type: ignore[misc]
         self._trainer.begin_updates()
 
     def on_step_end(self, args: Any, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        is_last = state.global_step >= state.max_steps and not args.load_best_model_at_end
-        with fit_to_copy(self._trainer.model):
-            self._trainer.codistilled_updates.step(is_last=is_last)
+        self._trainer.end_update()
         if self._codistiller.stop_requested:
             control.should_save = control.should_training_stop = True
             control.should_evaluate = False  # there is little time

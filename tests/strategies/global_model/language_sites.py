@@ -47,7 +47,10 @@ def adam(model: Model) -> list[torch.optim.Optimizer]:
 def sgd_and_adam(model: Model) -> list[torch.optim.Optimizer]:
     """Like Muon, the first keeps no second moments."""
     matrices = [model.embedding.weight, model.hidden.weight]
-    return [torch.optim.SGD(matrices, lr=0.1), torch.optim.Adam([model.hidden.bias, model.head.weight], lr=0.003)]
+    return [
+        torch.optim.SGD(matrices, lr=0.1),
+        torch.optim.Adam([model.hidden.bias, model.head.weight], lr=0.003),
+    ]
 
 
 @dataclass
@@ -64,7 +67,9 @@ class Script:
 
 
 class Site:
-    def __init__(self, name: str, names: Sequence[str], board: MemoryBoard, script: Script, **table: Any) -> None:
+    def __init__(
+        self, name: str, names: Sequence[str], board: MemoryBoard, script: Script, **table: Any
+    ) -> None:
         self._name, self._board, self._script, self.model = name, board, script, Model()
         self.optimizers = script.make_optimizers(self.model)
         self._order = torch.Generator().manual_seed(script.seed)

@@ -100,7 +100,9 @@ def test_sites_that_come_late_are_not_taken_for_copies_of_each_other() -> None:
     assert [site.warnings for site in (berlin, *late)] == [[], [], []]
 
 
-@pytest.mark.parametrize(("table", "batch_tokens"), [({}, 128), ({"weight": 1.0}, 0), ({"uses_importance": False}, 0)])
+@pytest.mark.parametrize(
+    ("table", "batch_tokens"), [({}, 128), ({"weight": 1.0}, 0), ({"uses_importance": False}, 0)]
+)
 def test_a_site_that_hides_its_size_or_its_gradients_hides_its_batches(
     table: dict[str, Any], batch_tokens: int
 ) -> None:
