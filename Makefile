@@ -12,7 +12,7 @@ DEMO_READY := $(VENV)/.ready-for-demo
 READY := $(VENV)/.ready
 INSTALL = $(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt $(PIP_ARGS)
 COMPILE := PYTHONDONTWRITEBYTECODE= $(BIN)/python -c
-# For the benchmarks against hivemind, which needs an older numpy, and Flower.
+# For the benchmarks against hivemind, which needs an older numpy, Flower and torchft.
 PEERS := .venv-peers
 PEERS_READY := $(PEERS)/.ready
 ARGS ?=
@@ -63,8 +63,9 @@ site: $(READY) ## the manual as a web site with search, in build/site; a broken 
 bench: $(READY) ## the benchmarks; prints one JSON object per line (ARGS="--store idle" runs one, and records it for make docs)
 	$(BIN)/python -m benchmarks $(ARGS)
 
-bench-peers: $(READY) $(PEERS_READY) ## against Flower (with BANKING77=FOLDER, which has train.csv and test.csv) and hivemind
+bench-peers: $(READY) $(PEERS_READY) ## against Flower (with BANKING77=FOLDER, which has train.csv and test.csv), torchft (with TEXTS=FOLDER of .txt files) and hivemind
 	$(BIN)/python -m benchmarks $(ARGS) versus_flower $(BANKING77)
+	$(BIN)/python -m benchmarks $(ARGS) versus_torchft $(TEXTS)
 	$(BIN)/python -m benchmarks $(ARGS) exchange_vs_hivemind
 
 gpu-check: $(READY) ## does it work on this machine's GPU, and how fast? At most 8 minutes (ARGS="step_times" for one check)
@@ -100,8 +101,11 @@ $(READY) $(DEMO_READY): pyproject.toml constraints.txt
 	@$(COMPILE) 'import p2pcodistill.trainer.main, torch._dynamo, matplotlib.figure'
 	@touch $@ $(DEMO_READY)
 
-$(PEERS_READY): constraints.txt
+$(PEERS_READY): constraints.txt Makefile
 	$(PYTHON) -m venv $(PEERS)
 	$(PEERS)/bin/pip install --quiet $(PIP_ARGS) 'hivemind==1.1.12' 'numpy<2.3' "$$(grep '^torch==' constraints.txt)"
 	$(PEERS)/bin/pip install --quiet --target $(PEERS)/flower 'flwr==1.42.0'
+	@# torchft runs with the PyTorch of .venv, and with the version of opentelemetry that it names.
+	$(PEERS)/bin/pip install --quiet --target $(PEERS)/torchft --no-deps 'torchft==0.2.0'
+	$(PEERS)/bin/pip install --quiet --target $(PEERS)/torchft 'opentelemetry-sdk==1.39.*' 'opentelemetry-exporter-otlp-proto-http==1.39.*'
 	@touch $@

@@ -7,7 +7,8 @@
 The arms are `alone`, `adamw` and `muon` (both data-parallel), `torchft` and `nodes`; `pretraining_job.py` has what they
 train. Each arm searches its learning rate on validation text with the first of three seeds. The loss on test text
 counts. torchft also searches its outer settings. The nodes keep their defaults, and run once more with
-2 Mbit/s at the rate that was best on loopback.
+2 Mbit/s at the rate that was best on loopback. Run them on an idle machine: the slower a step is, the fewer
+steps late a frame comes.
 
 Bytes are TCP payload. For the nodes, relays between them count all of it, with encryption and control messages. For torchft,
 the kernel counts what the sites receive from other processes, which leaves out what they send to the lighthouse.
@@ -140,7 +141,8 @@ def _measure(name: str, arm: Arm, job: Job, **details: Any) -> Outcome:
         "outer": job.outer,
         "runs": [{key: value for key, value in run.items() if key != "digest"} for run in runs],
     }
-    fields |= {key: [run[key] for run in runs] for key in ("bits", "late_steps") if key in runs[0]}
+    if "bits" in runs[0]:
+        fields["bits"] = max(run["bits"] for run in runs)
     on = f"{job.num_steps} steps, seeds {[*SEEDS]}"
     print_figure("pretraining", unit="nats a byte of test text", on=on, case=name, **fields, **details)
     return fields
@@ -208,20 +210,16 @@ async def _run_through_relays(folder: Path) -> Outcome:
             file.write_text(tomli_w.dumps(table))
         with running_nodes(folder, SITES) as nodes:
             outcomes = await asyncio.to_thread(_outcomes, nodes, folder)
-    return outcomes[0] | {"bytes": sum(link.num_bytes_forwarded for link in links)} | _of_frames(folder)
+    return outcomes[0] | {"bytes": sum(link.num_bytes_forwarded for link in links), "bits": _bits(folder)}
 
 
-def _of_frames(folder: Path) -> Outcome:
-    """The bits of a site's frames for each weight and exchange, and the steps by which the frames of others come late."""
+def _bits(folder: Path) -> float:
+    """The bits of a site's frames for each weight and exchange."""
     events = [event for site in SITES for event in EventTail(folder / site / "events.jsonl").read()]
     num_bytes = sum(event["num_bytes"] for event in events if event["event"] == "frame-published")
-    late = [event["step"] - event["teacher_step"] for event in events if event["event"] == "teacher-swapped"]
     num_exchanges = len(SITES) * Job.read(folder).num_steps / INTERVAL_STEPS
     num_weights = sum(weights.numel() for weights in Transformer().parameters())
-    return {
-        "bits": round(8 * num_bytes / num_weights / num_exchanges, 2),
-        "late_steps": round(statistics.fmean(max(0, steps) for steps in late), 1),
-    }
+    return round(8 * num_bytes / num_weights / num_exchanges, 2)
 
 
 def _outcomes(processes: Mapping[str, subprocess.Popen[bytes]], folder: Path) -> list[Outcome]:

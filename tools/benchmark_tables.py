@@ -3,7 +3,7 @@
 `python -m benchmarks --store NAME` stores a summary in `benchmarks/summaries/`. `benchmarks/rows.toml` has the words and the
 bound of each row, and no result. The page asks for what stands between two comments:
 
-    <!-- benchmarks: frames -->    a table of rows.toml, `headline`, `flower-runs`, or `origins`
+    <!-- benchmarks: frames -->    a table of rows.toml, `headline`, `flower-runs`, `pretraining-runs`, or `origins`
     <!-- end of benchmarks -->
 """
 
@@ -17,7 +17,8 @@ from typing import TypeAlias
 
 from benchmarks import rows, summary
 from benchmarks.__main__ import BENCHMARKS
-from tools import blocks
+from tools import blocks, pretraining
+from tools.results import digest_in
 
 PAGE = Path(__file__).parent.parent / "benchmarks/RESULTS.md"
 
@@ -31,7 +32,10 @@ def stored() -> Summaries:
 
 def with_benchmarks(text: str, summaries: Summaries) -> str:
     """The text of the page, with the figures of these summaries."""
-    worded, special = rows.tables(), {"origins": _origins, "flower-runs": _flower_runs}
+    worded, special = (
+        rows.tables(),
+        {"origins": _origins, "flower-runs": _flower_runs, "pretraining-runs": _pretraining_runs},
+    )
     worded["headline"] = [
         replace(row, what=row.headline) for of in worded.values() for row in of if row.headline
     ]
@@ -93,6 +97,10 @@ def _flower_runs(summaries: Summaries) -> Iterator[list[str]]:
         ]
 
 
+def _pretraining_runs(summaries: Summaries) -> Iterator[list[str]]:
+    return pretraining.table(pretraining.arms_of(summaries["versus_torchft"]))
+
+
 def _origins(summaries: Summaries) -> Iterator[list[str]]:
     yield ["benchmark", "commit", "hardware", "note"]
     for run in (run for runs in summaries.values() for run in runs):
@@ -107,3 +115,7 @@ def _origins(summaries: Summaries) -> Iterator[list[str]]:
 if __name__ == "__main__":
     PAGE.write_text(with_benchmarks(PAGE.read_text(encoding="utf-8"), stored()), encoding="utf-8")
     print(f"wrote {PAGE}", file=sys.stderr)
+    arms = pretraining.arms_of(summary.stored("versus_torchft"))
+    if digest_in(pretraining.PICTURE) != pretraining.digest(arms):
+        pretraining.draw(arms)
+        print(f"wrote {pretraining.PICTURE}", file=sys.stderr)

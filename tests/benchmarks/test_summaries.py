@@ -18,7 +18,7 @@ from tools import benchmark_tables as page
 from tools import results
 
 ROWS = [row for table in rows.tables().values() for row in table]
-NO_BENCHMARKS = {"__main__", "codec_memory", "flower_peer", "hivemind_peer", "topologies"}
+NO_BENCHMARKS = {"__main__", "codec_memory", "flower_peer", "hivemind_peer", "topologies", "torchft_peer"}
 """Programs that benchmarks start, and one that draws a picture."""
 
 
@@ -28,7 +28,7 @@ def shown() -> str:
 
 def test_the_page_shows_the_summaries() -> None:
     assert page.PAGE.read_text() == shown(), "run `make docs`"
-    names = (*rows.tables(), "headline", "flower-runs", "origins")
+    names = (*rows.tables(), "headline", "flower-runs", "pretraining-runs", "origins")
     assert [name for name in names if f"<!-- benchmarks: {name} -->" not in page.PAGE.read_text()] == []
 
 
