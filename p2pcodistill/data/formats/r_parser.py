@@ -62,12 +62,14 @@ class _Parser(ParserXDR):  # type: ignore[misc]
     def parse_R_object(
         self, reference_list: Any = None, bytecode_rep_list: Any = None, info_int: int | None = None
     ) -> Any:
-        if info_int not in _OF_BYTE_CODE:
-            [flags] = struct.unpack(">I", self.file.read(4))
-            if flags & 0xFF in _LACKING:
-                return self._skip(flags, [] if reference_list is None else reference_list)
-            self.file.seek(-4, io.SEEK_CUR)
-        return super().parse_R_object(reference_list, bytecode_rep_list, info_int)
+        if info_int in _OF_BYTE_CODE:
+            return super().parse_R_object(reference_list, bytecode_rep_list, info_int)
+        [flags] = struct.unpack(">I", self.file.read(4))
+        if flags & 0xFF in _LACKING:
+            return self._skip(flags, [] if reference_list is None else reference_list)
+        self.file.seek(-4, io.SEEK_CUR)
+        # Within byte code, the library would read the parts of a function as if they were byte code, too.
+        return super().parse_R_object(reference_list)
 
     def _skip(self, flags: int, references: list[Any]) -> Any:
         """Read over an object of a kind that holds no cells, and return R's NULL in its place."""

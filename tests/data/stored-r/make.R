@@ -17,4 +17,5 @@ loop <- new.env()
 loop$self <- loop
 key <- as.raw(1:3)
 of_base <- nlevels
-save(bmi, model, loop, key, of_base, d, file = "workspace.RData", compress = "xz")
+nested <- compiler::cmpfun(eval(bquote(function(x) .(function(y) y + 1)(x))))  # as in reference classes
+save(bmi, model, loop, key, of_base, nested, d, file = "workspace.RData", compress = "xz")
