@@ -16,7 +16,7 @@ from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.data.entries import have_overlap
 from p2pcodistill.data.folders import linked_folders
 from p2pcodistill.errors import DataError
-from p2pcodistill.runfolder import blame_machine_if_trained
+from p2pcodistill.runfolder import RunPaths, blame_machine_if_trained
 from p2pcodistill.tasks.folder import check_module
 
 
@@ -37,14 +37,14 @@ def require_own_data(config: NodeConfig, base_folder: Path) -> None:
             refuse_guesses(task, [path for path in task.data if not is_hub_source(path)])
 
 
-def rehearse(config: NodeConfig, task: TaskConfig) -> list[str]:
+def rehearse(config: NodeConfig, task: TaskConfig, run_folder: Path) -> list[str]:
     """For the commands that prepare a site: read all rows of a table as its workers will, and say what they will fit; no
     lines for other tasks. `task` is the site's, with absolute paths. Raises DataError for what the workers would refuse."""
     if not isinstance(task, TableConfig):
         return []
     from p2pcodistill.tasks.table import rehearsal  # late: it needs numpy and torch, which nodes do without
 
-    return rehearsal.rehearse(config, task)
+    return rehearsal.rehearse(config, task, RunPaths(run_folder).training)
 
 
 def require_data(

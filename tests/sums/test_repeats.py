@@ -19,10 +19,10 @@ from p2pcodistill.errors import DataError
 from p2pcodistill.sums import numbers
 from p2pcodistill.sums.added_rows import AddedRows, keys_of
 from p2pcodistill.sums.party import Party
+from p2pcodistill.tasks.table.changes import differs_in_few, views_of
 from p2pcodistill.telemetry.state.ending import ending_of
 from p2pcodistill.telemetry.state.site import SiteState
 from p2pcodistill.telemetry.sum_events import RowsLacking
-from p2pcodistill.trainer.exact.changes import differs_in_few, views_of
 from p2pcodistill.trainer.exact.fit import ExactFit
 
 

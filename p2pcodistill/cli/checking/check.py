@@ -278,7 +278,7 @@ def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> t
     is_exact = fits_exactly(config)
     task = _load_whole_task(config, plan) if config.task.starts_alike and not is_exact else None
     if is_exact:
-        data = rehearse(config, plan.task)
+        data = rehearse(config, plan.task, plan.run_folder)
     elif task is None:
         sizes = {"batch_size": config.training.batch_size, "num_ranks": config.group.num_ranks}
         data = summarise_data(plan.task, **sizes)

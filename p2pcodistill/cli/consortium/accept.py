@@ -107,7 +107,8 @@ def check_new_site(
         require_own_data(config, folder)
         task = config.task.located_in(folder)
         columns = overview_of(task)
-        for line in (*columns.lines, *columns.warnings, *(rehearse(config, task) if task.data else ())):
+        fit = rehearse(config, task, run_folder_of(config, folder)) if task.data else []
+        for line in (*columns.lines, *columns.warnings, *fit):
             tell(line)
     return config
 

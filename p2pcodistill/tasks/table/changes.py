@@ -6,9 +6,12 @@ from collections.abc import Iterable, Mapping
 
 import numpy as np
 
+from p2pcodistill.errors import DataError
 from p2pcodistill.regression.cohort import Columns
 from p2pcodistill.sums.added_rows import Keys, by_person, keys_of, mixed
 
+PURPOSE = "table"
+"""That of a table's `AddedRows`."""
 _ROWS = "(Rows)"
 """The view of whole rows. The others are columns, each with the class."""
 _VALUES_PER_PERSON = 4
@@ -42,6 +45,14 @@ def differs_in_few(rows: Columns, changes: Iterable[Mapping[str, int]], min_rows
         if any(_num_values(rows, name) >= _VALUES_PER_PERSON * min_rows for name in few):
             return True
     return False
+
+
+def refusal_of_changes(min_rows: int) -> DataError:
+    """What a site whose rows differ in a few people tells its user."""
+    return DataError(
+        f"this site's rows have changed in fewer than {min_rows} people (sums.min_rows) since it added them, and the "
+        "difference of two totals would give these away: restore the rows, or wait until more have changed"
+    )
 
 
 def _num_values(rows: Columns, column: str) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.sums import fits_exactly
@@ -10,14 +11,16 @@ from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.data.columns import listed
 from p2pcodistill.regression.cohort import describe_cohort
 from p2pcodistill.regression.estimates import MODEL_NAMES
+from p2pcodistill.sums.added_rows import AddedRows
 from p2pcodistill.tasks.data_summary import noted_warnings
+from p2pcodistill.tasks.table.changes import PURPOSE, differs_in_few, refusal_of_changes, views_of
 from p2pcodistill.tasks.table.data import load_site_rows
 from p2pcodistill.tasks.table.exact_rows import ExactRows
 from p2pcodistill.tasks.table.features import find_features
 from p2pcodistill.tasks.table.review import gaps_of
 
 
-def rehearse(site: NodeConfig, task: TableConfig) -> list[str]:
+def rehearse(site: NodeConfig, task: TableConfig, training_folder: Path) -> list[str]:
     """Lines on the exact fit of the site's `task`, if it makes one, and the warnings about its rows. Paths must be
     absolute. Raises DataError for all that the workers would refuse of this site's rows."""
     lines = []
@@ -27,6 +30,9 @@ def rehearse(site: NodeConfig, task: TableConfig) -> list[str]:
             assert site.sums is not None
             rows = ExactRows.of(task, features)
             next(describe_cohort(rows.rows, rows.settings, site.sums.min_rows))  # the part of the first sum
+            changes = AddedRows(training_folder, PURPOSE).changes(views_of(rows.rows))
+            if differs_in_few(rows.rows, changes, site.sums.min_rows):
+                raise refusal_of_changes(site.sums.min_rows)
             lines = [*_describe_model(rows), *_describe_rows(rows, site)]
         else:
             load_site_rows(task, features)

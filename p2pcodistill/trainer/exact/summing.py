@@ -32,7 +32,7 @@ from p2pcodistill.regression.summing import Part, SumAnewError, Summing, alone
 from p2pcodistill.sums.added_rows import AddedRows
 from p2pcodistill.sums.asking import FOR_ALL, UNTIL_ENOUGH, UNTIL_OVERDUE
 from p2pcodistill.sums.summing import Steps, SumResult, Sums, attendance_of
-from p2pcodistill.trainer.exact.changes import differs_in_few, views_of
+from p2pcodistill.tasks.table.changes import PURPOSE, differs_in_few, refusal_of_changes, views_of
 
 NOTES_FILE = "attempts.json"
 """In the training folder: for each attempt, a digest of the rows that the site has added, or how it has ended."""
@@ -94,7 +94,7 @@ class Series:
         purpose: str,
         *,
         heeds_privacy: bool,
-        kind: str = "table",
+        kind: str = PURPOSE,
     ) -> None:
         # With other members, as when one was admitted, these are other sums.
         self._name = f"{purpose}-{hashlib.sha256(' '.join(sorted(members)).encode()).hexdigest()[:8]}"
@@ -248,10 +248,7 @@ class Series:
 
     def _refusal(self, members: Sequence[str]) -> DataError:
         if self._site in members and self._refuses:
-            return DataError(
-                f"this site's rows have changed in fewer than {self._min_rows} people (sums.min_rows) since it added them, "
-                "and the difference of two totals would give these away: restore the rows, or wait until more have changed"
-            )
+            return refusal_of_changes(self._min_rows)
         return DataError(
             f"nothing is summed, since only a few rows have changed at {', '.join(members)}, which the difference of two "
             "totals would give away: run this again once they are restored there, or more have changed"
