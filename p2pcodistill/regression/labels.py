@@ -10,6 +10,8 @@ from p2pcodistill.regression.cohort import GAP, OTHER
 from p2pcodistill.regression.design import JOINER, shown
 
 _NUMBER = re.compile(r"((?:^-)?\d{1,30}(?:\.\d{1,30})?)")
+_TRUTHS = {"false": "No", "true": "Yes"}
+"""For the cells of a logical column, which have no spelling of their own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +35,12 @@ class Labels:
     def category(self, column: str, name: str) -> str:
         """A category that only other sites have gets the capitals that all of this site's have."""
         if JOINER in name:
-            return " or ".join(self.category(column, each) for each in name.split(JOINER))
+            return " or ".join(
+                self.category(column, each) for each in self.ordered_categories(column, name.split(JOINER))
+            )
         own = self.categories.get(column, {})
+        if name in _TRUTHS and own.get(name, name) == name and not self.orders.get(column):
+            return _TRUTHS[name]
         if name in (GAP, OTHER, shown(GAP)) or name in own:
             return own.get(name) or shown(name)
         cased = [text for text in own.values() if text.lower() != text.upper()]
@@ -49,12 +55,21 @@ class Labels:
         return sorted(names, key=lambda name: (places.get(name, len(places)), name))
 
     def ordered_categories(self, column: str, names: Iterable[str]) -> list[str]:
-        """`names` in the declared order, or else by alphabet with 2 before 10. Rare categories and gaps come last."""
+        """`names` in the declared order, or else by alphabet with 2 before 10. Rare categories and gaps come last. A
+        joint category stands where its first member would."""
         places = self.orders.get(column, {})
 
-        def key(name: str) -> tuple[object, ...]:
+        def key(name: str) -> tuple[bool, bool, int, list[float | str]]:
+            if JOINER in name:
+                return min(map(key, name.split(JOINER)))
             parts = _NUMBER.split(self.category(column, name).casefold())
             natural = [float(part) if index % 2 else part for index, part in enumerate(parts)]
-            return name == GAP, name == OTHER, places.get(name, len(places)), natural
+            is_unnamed = name != name.lower()  # the names of the data are in lower case
+            return (
+                is_unnamed or name == GAP,
+                name in (GAP, shown(GAP)),
+                places.get(name, len(places)),
+                natural,
+            )
 
         return sorted(names, key=key)

@@ -14,6 +14,8 @@ from p2pcodistill.errors import escaped
 TABLE_ONE_FILE, TABLE_ONE_PAGE = "table1.csv", "table1.html"
 MEAN, COUNT = "mean (SD)", "n (%)"
 """The kinds of rows, with which the cells in the column `figure` end. A count follows its category and a colon."""
+PEOPLE = "people"
+"""The name of a row of the kind `n` below that of the rows, if people have several."""
 WITHHELD, MERGED = "*", "†"
 """The first mark stands in place of a figure, and the second after the kind of a row."""
 _FOOTNOTES = {
@@ -72,6 +74,9 @@ def table_one_html(rows: Rows, *, compares_site: bool = False) -> str:
     places = [2, *range(last, len(rows[0]))] if compares_site else range(2, last)
     chosen = [[row[0], row[1], *(row[place] for place in places)] for row in rows]
     names, counts, *body = chosen
+    notes = _footnotes_of(chosen)
+    if body and body[0][:2] == [PEOPLE, "n"]:
+        notes.insert(0, f"The figures are of {counts[2]} records from {body.pop(0)[2]} people.")
     headings = [
         escape(name if 3 <= place < last else name[0].upper() + name[1:])
         + (f"<br>(n&nbsp;=&nbsp;{escape(count)})" if count else "")
@@ -89,7 +94,7 @@ def table_one_html(rows: Rows, *, compares_site: bool = False) -> str:
     lines += [
         f'<tr><td colspan="{1 + len(places)}" style="font-size:85%;text-align:left;white-space:normal;border:0;'
         f'padding:2px 8px">{escape(note)}</td></tr>'
-        for note in _footnotes_of(chosen)
+        for note in notes
     ]
     return '<table style="border-collapse:collapse;width:auto">\n' + "\n".join(lines) + "\n</table>"
 

@@ -14,6 +14,7 @@ from p2pcodistill.regression.paper_table import (
     COUNT,
     MEAN,
     MERGED,
+    PEOPLE,
     WITHHELD,
 )
 from p2pcodistill.regression.summing import Array
@@ -56,6 +57,8 @@ def table_one(
         for count, is_shown in zip(cohort.count_G, shown_G, strict=True)
     ]
     table.append(["rows", "n", *counts, f"{own.num_rows:,}", ""])
+    if cohort.num_people < cohort.num_rows:
+        table.append([PEOPLE, "n", f"{cohort.num_people:,}", *[""] * len(classes), f"{own.num_people:,}", ""])
     for name in labels.ordered_columns([*cohort.numbers, *cohort.categories]):
         table += [[labels.column(name), *row] for row in _of_column(name, cohort, own, rest, shown_G, labels)]
     return table

@@ -72,7 +72,7 @@ class RowsLacking(Event):
 class RegressionFitted(Event):
     """The site has the exact regression that the `summary` describes. Its estimates are of this `measure`, such as odds
     ratios, and have this kind of `interval`. The four lists have an entry for each line as it is printed; `num_more` lines
-    are left out."""
+    are left out. The `cautions` are what a reader of the estimates has to know."""
 
     name: ClassVar[str] = "regression-fitted"
     summary: str
@@ -83,6 +83,7 @@ class RegressionFitted(Event):
     estimates: list[str]
     p_values: list[str]
     num_more: int
+    cautions: list[str]
 
     @property
     def rows(self) -> list[tuple[int, str, str, str]]:

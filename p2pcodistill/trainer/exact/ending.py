@@ -97,6 +97,7 @@ class ExactEnding:
             [line.estimate for line in lines],
             [line.p_value for line in lines],
             len(self._lines) - len(lines),
+            self._cautions,
         )
 
     def _write(self, folder: Path) -> None:

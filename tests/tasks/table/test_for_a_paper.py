@@ -20,6 +20,9 @@ from p2pcodistill import load_model, load_table_model
 from p2pcodistill.cli.commands import main
 from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.regression.labels import Labels
+from p2pcodistill.sums.added_rows import AddedRows
+from p2pcodistill.tasks.table.changes import PURPOSE, views_of
 from p2pcodistill.tasks.table.exact_rows import ExactRows
 from p2pcodistill.tasks.table.features import find_features
 
@@ -98,6 +101,18 @@ def test_each_site_predicts_with_its_own_intercept(tmp_path: Path, caplog: pytes
     assert load_table_model(copy).predict_proba(lima)[:, 1].mean() < lima["died"].mean() - 0.1
     assert "intercept" in caplog.text
     assert "intercept" in load_model(copy).evaluate(lima).scores.notes[-1]
+
+
+def test_stored_site_intercepts_are_used(tmp_path: Path) -> None:
+    folder = shutil.copytree(Path(__file__).with_name("stored-regression"), tmp_path / "model")
+    card, row = folder / "p2pcodistill.json", {"age": [70], "ward": ["East"]}
+    before = load_table_model(folder).predict_proba(row)[0]
+    card.write_text(card.read_text().replace('"site_intercepts": false', '"site_intercepts": true'))
+    (folder / "global-model.json").write_text("{}")
+    stored = '{"version": 1, "model": "c9868d331f3371d6", "intercepts": [0.48516384]}'  # 1 above the model's
+    (tmp_path / "site-intercepts.json").write_text(stored)
+    after = load_table_model(folder).predict_proba(row)[0]
+    assert after[1] / after[0] == pytest.approx(np.e * before[1] / before[0])
 
 
 def with_gaps(frame: pd.DataFrame) -> pd.DataFrame:
@@ -226,6 +241,21 @@ def test_new_asks_for_complete_cases_without_a_penalty_and_all_describe_the_fit(
     assert ("complete_cases = true" in Path("t/t.run.toml").read_text()) == is_complete
 
 
+def test_the_check_refuses_rows_of_which_only_a_few_have_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    frame, training = patients({"a": 60}), Path("t/runs/t-a/training")
+    added = rows_of(tmp_path / "a.csv", frame, **LOGISTIC)
+    assert main(f"{NEW} --label-column died --classes 0 1".split()) == 0
+    training.mkdir(parents=True)
+    AddedRows(training, PURPOSE).note(views_of(added.rows))
+    for num_rows, status in ((60, 0), (40, 0), (58, 2)):
+        frame[:num_rows].to_csv("a.csv", index=False)
+        assert main(["node", "t/a.toml", "--check"]) == status
+    assert "sums.min_rows" in capsys.readouterr().err
+
+
 def test_a_site_without_a_complete_case_is_told_the_column(tmp_path: Path) -> None:
     frame = patients({"a": 30}).assign(age=None)
     with pytest.raises(DataError, match="'age' 30"):
@@ -277,6 +307,7 @@ def test_every_member_is_told_of_columns_that_sites_code_differently(tmp_path: P
             name
         )
     assert {*cautions} <= {event.why for site, event in events["worker-warned"] if site == "berlin"}
+    assert dict(events["regression-fitted"])["berlin"].cautions == cautions
     assert not any(site in caution for caution in cautions for site in ("lima", "oslo", "tokyo"))
 
 
@@ -320,6 +351,7 @@ def test_standard_errors_allow_for_clusters(task: dict[str, Any], model: Any, tm
 
     assert expected.bse["age"] > 1.05 * pooled.fit(**options).bse["age"]
     assert_like(tmp_path / "lima/model", expected, {"age": "age", "dose": "dose"})
+    assert "270 people" in (tmp_path / "lima/table1.html").read_text()
     assert "270 clusters" in described(tmp_path / "lima/model")["summary"]
 
 
@@ -358,3 +390,11 @@ def test_the_sandwich_of_cox_is_that_of_each_patients_influence(tmp_path: Path) 
 def test_intervals_that_disregard_the_clusters_say_so(tmp_path: Path) -> None:
     fit(tmp_path, visits_of_patients(), CLUSTERED | {"label_column": "died", "classes": [0, 1], "penalty": 1})
     assert any("task.group_column" in caution for caution in described(tmp_path / "lima/model")["cautions"])
+
+
+def test_joint_categories_keep_the_declared_order_and_truths_are_words() -> None:
+    stages = {"i": "I", "ii": "II", "iii": "III", "iv": "IV"}
+    labels = Labels(categories={"stage": stages}, orders={"stage": dict(zip(stages, range(4), strict=True))})
+    ordered = labels.ordered_categories("stage", ["iv", "iii OR (Missing)", "ii OR i"])
+    assert [labels.category("stage", name) for name in ordered] == ["I or II", "III or (Missing)", "IV"]
+    assert [labels.category("smokes", name) for name in ("false", "true")] == ["No", "Yes"]
