@@ -116,3 +116,12 @@ def test_a_site_that_hides_its_size_or_its_gradients_hides_its_batches(
 def test_first_updates_that_cannot_be_read_are_refused(first: FirstUpdates) -> None:
     with pytest.raises(MalformedError):
         Work.decode(Work(first=first).encode())
+
+
+def test_first_updates_read_as_they_were_first_stored() -> None:
+    stored = (
+        b'{"first":{"num_steps":4,"direction":"'
+        + b"7f" * 31
+        + b'","token_levels":"GxsA","batch_tokens":256}}'
+    )
+    assert Work.decode(stored) == Work(first=FirstUpdates(4, "7f" * 31, "GxsA", 256))
