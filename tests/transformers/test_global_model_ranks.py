@@ -113,6 +113,27 @@ def train_two_sites(
     return weights
 
 
+def spend_a_budget(folder: Path, *, is_sharded: bool) -> dict[str, Tensor]:
+    """The budget lasts longer than the trainer's own steps. Returns the global model as it is saved after three of them."""
+
+    class SaveGlobalModel(TrainerCallback):
+        def on_save(self, _: Any, state: Any, *__: Any, **___: Any) -> None:
+            with trainer.codistiller.global_weights():
+                trainer.save_model(str(folder / f"global-{state.global_step}"))
+
+    Members(pytest.MonkeyPatch()).start("berlin", outer_optimizer="nesterov", num_tokens=7 * 4)
+    given = arguments(folder, **OPTIONS | {"max_steps": 2})
+    trainer = Trainer(classifier(), given, train_dataset=labelled(BERLIN), callbacks=[SaveGlobalModel()])
+    if is_sharded:
+        turn_on_fsdp2(trainer)
+        trainer.accelerator.state.fsdp_plugin.transformer_cls_names_to_wrap = ["BertLayer"]
+    integration.codistil(trainer)
+    trainer.train()
+    assert trainer.state.global_step == 7
+    torch.distributed.barrier()
+    return load_file(folder / "global-3" / "model.safetensors")
+
+
 class Reticent(Adaptive):
     """Only rank 0 logs the validation loss."""
 
@@ -136,10 +157,13 @@ def rank_main(rank: int, folder: Path) -> None:
     expected = {
         name: train_two_sites(folder / "ddp" / name, *kind, saves_as=None) for name, kind in kinds.items()
     }
+    during_run = spend_a_budget(folder / "ddp" / "budget", is_sharded=False)
     pytest.MonkeyPatch().setattr(Accelerator, "is_fsdp2", True)  # on CPUs, it forgets that before it saves
     for name, kind in kinds.items():
         found = train_two_sites(folder / "fsdp" / name, *kind, saves_as=name)
         torch.testing.assert_close(found, expected[name], rtol=0, atol=2e-3)
+    found = spend_a_budget(folder / "fsdp" / "budget", is_sharded=True)
+    torch.testing.assert_close(found, during_run, rtol=0, atol=2e-3)
     members = Members(pytest.MonkeyPatch())
     for label, site in enumerate(("berlin", "tokyo")):
         members.start(site, corrects_label_shift=False)

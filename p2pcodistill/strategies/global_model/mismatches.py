@@ -200,7 +200,7 @@ def _direction_of(progress_N: Tensor) -> str:
 
 def _unit(direction: str) -> Tensor:
     sums_K = torch.tensor([*bytes.fromhex(direction)], dtype=torch.float64, device="cpu") - 127
-    return sums_K / sums_K.norm()
+    return sums_K.div_(sums_K.norm())
 
 
 def _is_random(start_VD: Tensor) -> bool:
