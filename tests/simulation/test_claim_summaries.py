@@ -49,7 +49,7 @@ def test_every_claim_with_a_bound_has_a_row_whatever_its_verdict() -> None:
         keys = {reproduce.claim_key(claim): claim for claim in scenario(name)["claims"]}
         assert len(keys) == len(scenario(name)["claims"]), f"two claims of {name} have the same key"
         judged = {key for key, claim in keys.items() if {"at_most", "at_least"} & claim.keys()}
-        assert judged <= rows[name].keys(), name
+        assert judged <= rows.get(name, {}).keys(), name
 
 
 def test_every_row_is_a_sentence_with_a_figure() -> None:
