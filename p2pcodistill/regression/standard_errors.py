@@ -55,7 +55,7 @@ def clustered_errors(
     )
     num_clusters = round(float(count))
     if sample.family != "cox":
-        num_estimated = np.count_nonzero(fit.covariance_PP.diagonal())
+        num_estimated = int(np.count_nonzero(fit.covariance_PP.diagonal()))
         if problem.has_site_intercepts:
             num_estimated += problem.num_sites * sample.num_outputs
         ratios_P *= num_clusters / max(1, num_clusters - 1)

@@ -116,7 +116,7 @@ def test_from_an_empty_folder_to_a_prediction(
     capsys.readouterr()
     reader.follow("See all sites")
     seen = capsys.readouterr().out
-    assert seen.count("finished, step") == 3 and seen.count("  gain  ") == 3
+    assert seen.count(": finished\n") == 3 and seen.count("  gain  ") == 3
     assert "Ended with the same global model" in seen
 
     reader.follow("Evaluate and predict")

@@ -109,7 +109,7 @@ def _judge_gaps(own: Columns, rows: ExactRows, thresholds: Thresholds) -> Summin
     is_gap_NM = gaps_of(own)
     num_left_out, people_left_out = (rows.num_left_out, rows.num_people_left_out) if len(own) else (0, 0)
     people_M = np.array([_num_people(is_gap_N, own) for is_gap_N in is_gap_NM.T])
-    people = np.array([people_left_out, _num_people(is_gap_NM.any(axis=1), own), *people_M])
+    people = np.array([people_left_out, _num_people(is_gap_NM.sum(axis=1) > 0, own), *people_M])
     verdict = yield from thresholds.judge("gaps", people, subtracts_C=np.arange(len(people)) >= 2)
     is_few_M, has_few_overlaps = verdict.is_few_C[2:], False
     num_gaps_N = is_gap_NM[:, ~is_few_M | (people_M >= thresholds.min_rows)].sum(axis=1)

@@ -26,7 +26,7 @@ from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.regression.columns import Columns
 from p2pcodistill.regression.summing import Array
 from p2pcodistill.sums.added_rows import keys_of
-from p2pcodistill.trainer.exact.changes import views_of
+from p2pcodistill.tasks.table.changes import views_of
 
 
 @dataclass(frozen=True, slots=True)
