@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from p2pcodistill.config.length import budget_of
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.sums import SumsConfig, has_head, is_of_use, is_regression, takes_head
+from p2pcodistill.config.tasks.common_keys import ReadsTables
 
 
 def what_is_summed(config: NodeConfig) -> Iterator[str]:
@@ -32,7 +33,7 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
         )
         if is_regression(config.task):
             yield "the loss, gradient and Hessian of a regression, also under priors on how far sites differ"
-            if config.task.group_column:
+            if isinstance(config.task, ReadsTables) and config.task.group_column:
                 yield "for each coefficient, the squared influence of its people, which clustered standard errors need"
     if config.uses_task and config.training.num_steps:
         by_steps = "if it trains by steps, " * is_regression(config.task)

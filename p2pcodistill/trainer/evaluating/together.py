@@ -12,6 +12,7 @@ import numpy as np
 from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.sums import EVALUATION_FILE
+from p2pcodistill.config.tasks.common_keys import HasLabels, ReadsTables
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.group.device import choose_device
@@ -53,7 +54,9 @@ def evaluate_together(spec: GroupSpec, model: Path, data: list[Path]) -> None:
         )
         scores, digest = saved.evaluate(data, lambda _num_rows: _go_on(sums)), _digest_of(path)
         layout = Layout(
-            getattr(config, "format", None), getattr(config, "label_column", None), spec.task.group_column
+            config.format if isinstance(config, ReadsTables) else None,
+            config.label_column if isinstance(config, HasLabels) else None,
+            spec.task.group_column if isinstance(spec.task, ReadsTables) else None,
         )
         rows = read_rows(data, layout, scores, lambda: _go_on(sums))
         if layout.group_column and rows.rows.groups_N is None:
