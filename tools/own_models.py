@@ -104,7 +104,9 @@ def overview() -> Iterator[Sequence[str]]:
             str(sum(fmean(bool(ends) and ends[1] < 0 for ends in of_site) > 0.5 for of_site in told)),
         ]
 
-    for name, title in DATA.items():
+    sites = [site for name in REGRESSIONS for site in sites_of(name)]
+    yield "[the exact regressions](regression.md#what-it-reaches)", str(len(sites)), *[""] * 4, *counts(sites)
+    for name, title in NETWORKS.items():
         sites = sites_of(name)
         losses = (mean_of(sites, model) for model in ("lone", "global", "own", "recommended"))
         yield title, str(len(sites)), *losses, *counts(sites)
@@ -137,14 +139,14 @@ def losers() -> Iterator[Sequence[str]]:
 def regressions() -> Iterator[Sequence[str]]:
     yield (
         *("data", "sites", "alone", "alone, with scikit-learn", "global", "own"),
-        *("own beats these two at", "own against alone, at worst"),
+        *("own beats scikit-learn at", "own against alone, at worst"),
     )
     for name, title in REGRESSIONS.items():
         sites = sites_of(name)
         losses = (mean_of(sites, model) for model in ("lone", "scikit-learn", "global", "own"))
-        wins = (sum(site.change("own", other) < 0 for site in sites) for other in ("lone", "scikit-learn"))
+        num_wins = sum(site.change("own", "scikit-learn") < 0 for site in sites)
         worst = max(site.change("own") for site in sites)
-        yield title, str(len(sites)), *losses, " and ".join(map(str, wins)), percent(worst)
+        yield title, str(len(sites)), *losses, str(num_wins), percent(worst)
 
 
 def entities() -> Iterator[Sequence[str]]:

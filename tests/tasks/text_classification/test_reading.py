@@ -2,6 +2,8 @@
 
 import functools
 import json
+import tarfile
+from pathlib import Path
 
 import pandas as pd
 import pytest
@@ -129,6 +131,14 @@ def test_other_poolings_do_not_depend_on_padding(tmp_path, declared, pooling):
     model, rows_B = learner.model.eval(), torch.arange(8)
     alone = [model(*learner.task.read_batch(row_1)[0]) for row_1 in rows_B[:, None]]
     torch.testing.assert_close(model(*learner.task.read_batch(rows_B)[0]), torch.cat(alone))
+
+
+def test_a_stored_folder_with_an_encoder_and_a_head_predicts_as_it_did(tmp_path):
+    with tarfile.open(Path(__file__).with_name("stored") / "pooled.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    expected = pd.read_csv(tmp_path / "expected.csv")
+    predicted_NK = p2pcodistill.load_model(tmp_path / "model").predict_proba(expected[["text"]])
+    assert predicted_NK[:, 1] == pytest.approx(expected["probability_y"].to_numpy(), abs=1e-4)
 
 
 def test_a_run_of_an_earlier_release_keeps_its_pooling_and_its_length(tmp_path):
