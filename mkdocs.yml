@@ -1,6 +1,6 @@
 # The manual as a web site: `make site` writes it to build/site.
 site_name: p2pcodistill
-site_description: Peer-to-peer federated learning for PyTorch and Hugging Face
+site_description: Peer-to-peer codistillation and federated learning for PyTorch and Hugging Face
 site_dir: build/site
 hooks: [tools/site_hooks.py]
 
