@@ -9,11 +9,12 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from p2pcodistill.checkpoint.shards import cut_like, own_part, whole
+from p2pcodistill.checkpoint.shards import cut_like, is_sharded, own_part, whole
 from p2pcodistill.checkpoint.snapshot import own_names
 from p2pcodistill.strategies.base import Ranks
 from p2pcodistill.strategies.global_model import vectors
@@ -96,7 +97,7 @@ class Weights:
                 into[name].zero_()
         with self._copying():
             for name, (found, correction) in moments.items():
-                values = whole(found).reshape(-1)
+                values = whole(_dequantized(found)).reshape(-1)
                 if name not in into:
                     continue
                 size = vectors.PIECE if values.is_cpu else _BATCH
@@ -234,4 +235,19 @@ def forget_moments(optimizer: torch.optim.Optimizer | Optimizers) -> None:
         keys = _MOMENTS if _SECOND_MOMENT in state else ("momentum_buffer",)
         for key in keys:
             if isinstance(state.get(key), Tensor):
-                state[key].zero_()
+                own = own_part(state[key])
+                if type(own) is Tensor:
+                    own.zero_()
+                else:  # quantised moments can only be copied into
+                    own.copy_(torch.zeros(own.shape, device=own.device))
+
+
+def _dequantized(moment: Any) -> Any:
+    """An optimizer's state as plain numbers, sharded as it is. The optimizers of torchao keep theirs in 4 or 8 bits."""
+    own = own_part(moment)
+    if type(own) is Tensor:
+        return moment
+    if not is_sharded(moment):
+        return own.dequantize()
+    layout = {"shape": moment.shape, "stride": moment.stride()}
+    return type(moment).from_local(own.dequantize(), moment.device_mesh, moment.placements, **layout)
