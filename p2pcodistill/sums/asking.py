@@ -8,8 +8,9 @@ from dataclasses import dataclass, replace
 from typing import Generic, TypeVar
 
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.sums.records import MAX_PART_BYTES
 
+MAX_PART_BYTES = 128 << 20
+"""The most that one site adds to one sum."""
 SLICE_BYTES = 512 << 10
 UNTIL_ENOUGH, UNTIL_OVERDUE, BRIEFLY, NO_WAIT, FOR_ALL = PATIENCES = "", "overdue", "brief", "none", "all"
 """How long the ranks wait if too few members are there for a total: without limit; as long as for a missing member; the

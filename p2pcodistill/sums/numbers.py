@@ -16,7 +16,8 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.sums.records import MAX_PART_BYTES, MAX_TEXT_CHARS
+from p2pcodistill.sums.asking import MAX_PART_BYTES
+from p2pcodistill.sums.records import MAX_TEXT_CHARS
 
 _OFFSET = 1 << 56
 _UNIT_32 = 2.0**-24

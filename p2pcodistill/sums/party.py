@@ -19,11 +19,10 @@ from blake3 import blake3
 from p2pcodistill.errors import OversizedError, RefusedError, SignatureError
 from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.sums import masks
-from p2pcodistill.sums.asking import NO_WAIT, SumAnswered, SumAsked
+from p2pcodistill.sums.asking import MAX_PART_BYTES, NO_WAIT, SumAnswered, SumAsked
 from p2pcodistill.sums.contributors import Contributors
 from p2pcodistill.sums.own_parts import QUIET_S, OwnParts, changed_form, other_form
 from p2pcodistill.sums.records import (
-    MAX_PART_BYTES,
     Body,
     Entry,
     Part,

@@ -25,8 +25,8 @@ from blake3 import blake3
 from p2pcodistill.config.global_model import MAX_MEMBERS
 from p2pcodistill.errors import MalformedError, OversizedError
 from p2pcodistill.identity import KEY_BYTES, SIGNATURE_BYTES, PublicIdentity
+from p2pcodistill.sums.asking import MAX_PART_BYTES
 
-MAX_PART_BYTES = 128 << 20
 PIECE_BYTES = 256 << 10
 MAX_TEXT_CHARS = 100
 """Of a sum's name, its scope and its form."""
