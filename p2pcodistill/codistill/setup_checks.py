@@ -42,6 +42,7 @@ class SetupChecks:
         self._before: Tensor | None = None
         if self._compares_ranks:
             self._require_same_tensors()
+            self._joined_with = self._sample()
         self._refuse_masters()
 
     def after_update(self) -> None:
@@ -85,7 +86,7 @@ class SetupChecks:
         return rows
 
     def _have_moved_alike(self) -> bool:
-        """Whether that is certain by now. Raises ConfigError if a weight differs between ranks."""
+        """Whether the ranks are known by now to move alike. Raises ConfigError if a weight that has moved differs."""
         own = self._sample()
         if not len(own):
             return True
@@ -94,7 +95,8 @@ class SetupChecks:
         now, before = of_lead
         moved = (now - before).norm(dim=1)
         rounding = _FIRST_DRIFT if self._before is None else _ROUNDING
-        differs = ((own - now).norm(dim=1) > _MAX_DRIFT * moved + rounding * now.norm(dim=1)).long()
+        is_apart = (own - now).norm(dim=1) > _MAX_DRIFT * moved + rounding * now.norm(dim=1)
+        differs = (is_apart & self._has_left_start(own)).long()
         self._ranks.add_up(differs)
         if differs.any():
             name = [*self._plain_weights()][int(differs.nonzero()[0])]
@@ -102,6 +104,12 @@ class SetupChecks:
                 f"after an update, the ranks hold different values of {name!r}: {_USE_DTENSORS}"
             )
         return bool(moved.any())
+
+    def _has_left_start(self, sample: Tensor) -> Tensor:
+        """For each weight, whether it has changed since `join`. A script may freeze or thaw weights meanwhile."""
+        if sample.shape != self._joined_with.shape:
+            return torch.ones(len(sample), dtype=torch.bool, device="cpu")
+        return (sample != self._joined_with).any(dim=1)
 
     # --- optimizers --------------------------------------------------------------------------------------------------
 
