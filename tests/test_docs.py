@@ -85,8 +85,8 @@ def scripts(*names: str) -> list[Any]:
     ]
 
 
-TESTED_ELSEWHERE = {"consortium", "differential-privacy", "notebooks"}
-"""Pages whose Python needs a node or other files. The folders `consortium`, `privacy` and `notebook` run it."""
+TESTED_ELSEWHERE = {"consortium", "differential-privacy", "notebooks", "pretraining"}
+"""Pages whose Python needs a node or other files. The tests of tutorials, privacy and notebooks run it."""
 Run = Callable[[Path], tuple[int, str]]
 """Runs `train.py` in a folder, as a single rank; its exit status and output."""
 ALONE = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}

@@ -39,6 +39,7 @@ from p2pcodistill.tasks.language_model.recurrent import LSTMModel
 from p2pcodistill.tasks.language_model.task import LanguageModelTask
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
+    RowsCounted,
     SnapshotSkipped,
     StartTaken,
     StepMeasured,
@@ -128,10 +129,11 @@ def assert_same_model(one: dict[str, Tensor], other: dict[str, Tensor]) -> None:
 def test_a_run_reports_its_events_and_leaves_a_model(spec: GroupSpec, run: Any, stub_node) -> None:
     model_tensors = run(spec)
     events = stub_node.events
-    assert isinstance(events[0], TrainingStarted)
-    assert (events[0].start_step, events[0].num_steps, events[0].num_ranks) == (0, 12, 1)
-    assert events[0].num_parameters == sum(tensor.numel() for tensor in model_tensors.values())
-    assert (events[0].device, events[0].precision) == ("cpu", "float32")
+    counted, started = events[:2]
+    assert isinstance(counted, RowsCounted) and isinstance(started, TrainingStarted)
+    assert (started.start_step, started.num_steps, started.num_ranks) == (0, 12, 1)
+    assert started.num_parameters == sum(tensor.numel() for tensor in model_tensors.values())
+    assert (started.device, started.precision) == ("cpu", "float32")
     assert [event.step for event in events if isinstance(event, StepMeasured)] == [4, 8, 12]
     assert [event.step for event in events if isinstance(event, Evaluated)] == [5, 10, 12]
     assert [event.step for event in events if isinstance(event, TrainingCheckpointed)] == [6, 12]
@@ -292,8 +294,7 @@ def test_a_crashed_run_resumes_bit_for_bit(
             run(crashed)
     assert crashes == [13] and not crashed.model_path.exists()
     assert_same_model(run(crashed), straight)
-    started = stub_node.events[0]
-    assert isinstance(started, TrainingStarted) and started.start_step == 10
+    assert [event.start_step for event in stub_node.events if isinstance(event, TrainingStarted)] == [10]
     ended = stub_node.events[-1]
     assert isinstance(ended, TrainingEnded) and ended.finished
 
@@ -456,7 +457,7 @@ def test_a_finished_run_that_is_started_again_evaluates_and_publishes_once_more(
     val_loss = [event.val_loss for event in stub_node.events if isinstance(event, Evaluated)][-1]
     crashes = crash_at(monkeypatch, 0)
     assert_same_model(run(spec), model_tensors)
-    evaluated, ended = stub_node.events
+    _counted, evaluated, ended = stub_node.events
     assert isinstance(evaluated, Evaluated) and (evaluated.step, evaluated.val_loss) == (12, val_loss)
     assert isinstance(ended, TrainingEnded) and ended.finished and ended.step == 12
     assert [frame.step for frame in stub_node.frames] == [12]
@@ -519,8 +520,7 @@ def test_two_ranks_train_as_one_group_and_resume(
         launch(spec)
         run_ranks(Path(__file__).parents[1] / "children" / "two_ranks.py", tmp_path)
         stub_node.wait_for_event(TrainingEnded)
-        started = stub_node.events[0]
-        assert isinstance(started, TrainingStarted)
+        (started,) = (event for event in stub_node.events if isinstance(event, TrainingStarted))
         return started, load_file(spec.model_path)
 
     started, straight = run_group()
@@ -722,7 +722,7 @@ def test_the_node_hears_that_the_gpu_cannot_be_used(
     monkeypatch.setenv("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # with it, a CUDA build takes the GPU for usable
     run(spec.model_copy(update={"group": GroupConfig(device="auto")}))
     assert "PYTORCH_NVML_BASED_CUDA_CHECK" not in os.environ
-    warned, started = stub_node.events[:2]
+    warned, started = (e for e in stub_node.events if isinstance(e, WorkerWarned | TrainingStarted))
     assert warned == WorkerWarned(
         "training on the CPU, because this PyTorch cannot use the GPU: the driver is too old"
     )

@@ -27,6 +27,7 @@ from p2pcodistill.strategies.global_model.arrivals import Arrivals
 from p2pcodistill.strategies.global_model.contribution import Contribution
 from p2pcodistill.strategies.global_model.guards.harm import without_absent_classes
 from p2pcodistill.strategies.global_model.guards.vetting import REPAIR_WAIT_S
+from p2pcodistill.strategies.global_model.training.frozen_teacher import TRIAL_UPDATE
 from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.training_events import (
     ContributionLeftOut,
@@ -161,9 +162,10 @@ def test_distillation_keeps_a_late_site_from_erasing_the_others() -> None:
     assert score(runs[0], "d") > score(runs[1], "d") + 0.02
 
 
-def test_no_teacher_runs_while_all_train_together() -> None:
+def test_no_teacher_runs_while_all_train_together_but_on_trial() -> None:
     def check(student: Student) -> None:
-        assert student.codistiller.num_running_teachers == 0
+        is_trial = student.num_updates + 1 == TRIAL_UPDATE
+        assert student.codistiller.num_running_teachers == int(is_trial)
 
     times_s = {"a": 0.1, "b": 0.15, "c": 0.1, "d": 0.3}
     run = train(sites=dict.fromkeys(NAMES, Site(before_step=check)), step_time_s=times_s)

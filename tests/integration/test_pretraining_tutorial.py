@@ -1,0 +1,36 @@
+"""The tutorial on pre-training, as it is printed, with real nodes and a tenth of its budget."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from pathlib import Path
+
+import pytest
+from patience import GENEROUS_S
+from tutorials import Reader
+
+PAGE = (Path(__file__).parents[2] / "docs/tutorials/pretraining.md").read_text()
+NUM_TOKENS, NUM_IDS = 150_000, 1024
+
+
+@pytest.mark.timeout(4 * GENEROUS_S)
+def test_from_shards_to_a_model_that_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("p2pcodistill.services.member_lists.DELIVERY_TIMEOUT_S", 0.1)  # no node runs yet
+    page = PAGE.replace("num_tokens=1500000", f"num_tokens={NUM_TOKENS}").replace('"*.py"', '"[a-c]*.py"')
+    with contextlib.closing(Reader(page, tmp_path, run="llama", lead="north")) as reader:
+        assert reader.follow("North begins the run", "South accepts", "Train") == 5
+        steps = reader.common_model("north", "south")
+
+    # The budget has ended the run, and both labs have a part in it.
+    num_tokens = 64 * (2 * 8 * steps["north"] + 4 * steps["south"])
+    assert min(steps.values()) > 0 and 0.9 * NUM_TOKENS <= num_tokens <= 1.3 * NUM_TOKENS
+    assert reader.events("south", "evaluated")[-1]["val_loss"] < math.log(NUM_IDS) - 1
+
+    capsys.readouterr()
+    with contextlib.chdir(tmp_path / "south"):
+        exec(reader.python[1], {})
+    prompt, _, written = capsys.readouterr().out.partition("\n")
+    assert prompt == "def __init__(self, name):" and written.strip()
