@@ -96,8 +96,8 @@ def worker() -> None:
     import torch
 
     from benchmarks.large_model import LargeModel
+    from p2pcodistill.assembly.joining import read_group_spec
     from p2pcodistill.group.exchange import GroupExchange
-    from p2pcodistill.group.joining import read_group_spec
 
     spec = read_group_spec()
     assert spec is not None

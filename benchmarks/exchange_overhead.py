@@ -54,8 +54,8 @@ def worker() -> None:
     from torch import Tensor
 
     import p2pcodistill
+    from p2pcodistill.assembly.joining import read_group_spec
     from p2pcodistill.group.device import choose_device, choose_precision
-    from p2pcodistill.group.joining import read_group_spec
     from p2pcodistill.tasks.base import load_task
     from p2pcodistill.teachers.bank import map_tensors
 

@@ -23,9 +23,9 @@ import torch
 from torch import nn
 
 from benchmarks.figure import print_figure
+from p2pcodistill.assembly.joining import Join
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig
-from p2pcodistill.group.joining import Join
 from p2pcodistill.simulation import copies as simulator
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.strategies.global_model.member import IMPORTANCE_INTERVALS

@@ -16,9 +16,9 @@ from torch.nn import functional
 
 from benchmarks.as_if_large import as_if_large
 from benchmarks.figure import print_figure
+from p2pcodistill.assembly.joining import Join
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig
-from p2pcodistill.group.joining import Join
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.topology.build import build_topology
 

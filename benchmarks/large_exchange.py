@@ -30,6 +30,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.figure import print_figure
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.checkpoint.codec.frames import RAW_CODES_VERSION
 from p2pcodistill.checkpoint.initial_weights import Start
@@ -37,7 +38,6 @@ from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig
 from p2pcodistill.group.exchange import RankExchange
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.group.link_messages import FrameOffered, FrameReady, FrameTaken
 from p2pcodistill.group.receiving import FrameReceiver
 from p2pcodistill.group.sending import FrameSender

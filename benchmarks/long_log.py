@@ -17,10 +17,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from benchmarks.figure import print_figure
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.telemetry.log import EventLog, EventTail
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.state.saving import saved
-from p2pcodistill.telemetry.state.site import SiteState
 
 STORED_RUN = Path(__file__).parent.parent / "tests/report/stored-run"
 LOG_BYTES = 100_000_000

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.figure import print_figure
+from p2pcodistill.assembly.joining import Join
 from p2pcodistill.config.sums import SumsConfig
-from p2pcodistill.group.joining import Join
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.topology.build import build_topology
 

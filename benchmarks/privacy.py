@@ -33,11 +33,11 @@ import torch
 
 from benchmarks.figure import print_figure
 from benchmarks.private_sites import prepare, train
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.config.site import GroupSpec, NodeConfig
 from p2pcodistill.config.strict import override, parse_model
 from p2pcodistill.data.tables import open_table
 from p2pcodistill.errors import DataError, UserError
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.tasks.folder import saved_module
 from p2pcodistill.trainer.loop import Training

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING
 from p2pcodistill._moved import MovedModules
 
 if TYPE_CHECKING:
+    from p2pcodistill.assembly.joining import join as join
     from p2pcodistill.codistill.codistiller import Codistiller as Codistiller
     from p2pcodistill.codistill.own_model import OwnModel as OwnModel
     from p2pcodistill.config.site import CodistillationConfig as CodistillationConfig
     from p2pcodistill.group.evaluating import evaluate_teachers as evaluate_teachers
-    from p2pcodistill.group.joining import join as join
     from p2pcodistill.notebook.comparison import compare as compare
     from p2pcodistill.notebook.model import load_model as load_model
     from p2pcodistill.notebook.site import run_site as run_site
@@ -45,7 +45,7 @@ _HOMES = {
     "Strategy": "p2pcodistill.strategies.base",
     "compare": "p2pcodistill.notebook.comparison",
     "evaluate_teachers": "p2pcodistill.group.evaluating",
-    "join": "p2pcodistill.group.joining",
+    "join": "p2pcodistill.assembly.joining",
     "load_model": "p2pcodistill.notebook.model",
     "load_table_model": "p2pcodistill.tasks.table.saved",
     "run_site": "p2pcodistill.notebook.site",

@@ -17,9 +17,9 @@ from codistill.scripted import EACH_STEP
 from torch import nn
 from transformers import AutoModelForSequenceClassification
 
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.teachers.part import ModelPart
 

@@ -15,10 +15,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader
 
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.lightning import callback as integration
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.teachers.part import ModelPart

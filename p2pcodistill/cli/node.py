@@ -127,7 +127,7 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.node.process import RESTARTING
         from p2pcodistill.report.convergence import convergence_in_words
         from p2pcodistill.report.terminal.view import make_view
-        from p2pcodistill.services import SERVICES
+        from p2pcodistill.services import FEATURES
         from p2pcodistill.tasks.data_summary import overview_of
         from p2pcodistill.tasks.preflight import require_own_data
         from p2pcodistill.telemetry.state.ending import tell_endings
@@ -151,7 +151,7 @@ def _node(options: argparse.Namespace) -> int:
             node = Node(
                 config,
                 base_folder=base_folder,
-                services=SERVICES,
+                features=FEATURES,
                 subscriber=lambda record: view.update(config.run, config.name, record),
                 reload=(lambda: _node_config(options)[0]) if options.file else None,
             )
@@ -231,9 +231,9 @@ def _write_job_key(config: NodeConfig, base_folder: Path, path: Path) -> int:
 
 
 def _check_node(options: argparse.Namespace) -> int:
+    from p2pcodistill.assembly.plan import SitePlan
     from p2pcodistill.cli.checking.check import check_site, require_all, what_must_agree
     from p2pcodistill.cli.checking.check_peers import try_peers
-    from p2pcodistill.node.plan import SitePlan
 
     table, base_folder, source = _node_table(options)
     config = require_all(table, base_folder, source=source)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.config.codistillation import CodistillationConfig
 from p2pcodistill.errors import ConfigError, GroupError
 
 

@@ -44,10 +44,11 @@ from p2pcodistill.codistill.schedule import Schedule, follower_of
 from p2pcodistill.codistill.selection import Predictions, select_strategies
 from p2pcodistill.codistill.setup_checks import SetupChecks
 from p2pcodistill.codistill.training_log import Number, TrainingLog, to_float
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.config.codistillation import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.privacy.wrapped import refuse_opacus
 from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, Strategy, Teaching, unmeasured
+from p2pcodistill.strategies.global_model.events import GlobalModelFinished
 from p2pcodistill.strategies.global_model.training.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.sums.summing import Sums, SumSetup
 from p2pcodistill.teachers.bank import Forward, TeacherBank, forward_stateless
@@ -59,7 +60,6 @@ from p2pcodistill.teachers.part import ModelPart, Published
 from p2pcodistill.teachers.sharding import has_shards
 from p2pcodistill.teachers.staleness import Limits
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import GlobalModelFinished
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
 """How long the other ranks wait while rank 0 evaluates. If a rank dies, torchrun notices immediately."""

@@ -20,7 +20,7 @@ from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.codistill.publishing import Publisher
 from p2pcodistill.codistill.sync import Sync
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.config.codistillation import CodistillationConfig
 from p2pcodistill.strategies.base import Strategy
 from p2pcodistill.teachers.bank import TeacherBank
 from p2pcodistill.teachers.gate import Gate

@@ -21,9 +21,10 @@ from p2pcodistill.codistill.own_model import OwnModel
 from p2pcodistill.codistill.recommendation import recommend
 from p2pcodistill.files.atomic import sync
 from p2pcodistill.metrics.choice import GLOBAL, OWN, RowLosses, compare_models
+from p2pcodistill.strategies.global_model.events import OwnModelAdvanced
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import OwnModelAdvanced, WorkerWarned
+from p2pcodistill.telemetry.training_events import WorkerWarned
 
 SAVING_INTERVAL_S = 30.0
 _MAX_SAVING_RATIO = 0.05

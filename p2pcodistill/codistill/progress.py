@@ -9,7 +9,7 @@ from torch import Tensor
 
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Ranks
-from p2pcodistill.strategies.global_model.training.local_training import UNCOUNTED_TOKENS, steps_of, tokens_of
+from p2pcodistill.strategies.counts import UNCOUNTED_TOKENS, steps_of, tokens_of
 
 
 class Progress:

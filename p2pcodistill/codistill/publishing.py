@@ -10,7 +10,7 @@ from torch import Tensor
 from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.codistill.ema import MovingAverage
 from p2pcodistill.codistill.exchange import Exchange
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.config.codistillation import CodistillationConfig
 from p2pcodistill.errors import SchemaMismatchError
 from p2pcodistill.teachers.copying import in_training_mode
 from p2pcodistill.teachers.part import ModelPart

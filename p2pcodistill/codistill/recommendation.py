@@ -12,9 +12,9 @@ from pathlib import Path
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.runfolder import GLOBAL_MODEL_FILE, RECOMMENDATION_FILE
+from p2pcodistill.strategies.global_model.events import ModelsCompared
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.telemetry.training_events import ModelsCompared
 
 _VERSION = 1
 

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import TypeAlias
 
-from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.site import CodistillationConfig, FormerMembers
+from p2pcodistill.config.codistillation import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.averaging.strategy import Averaging
 from p2pcodistill.strategies.base import Exchanging, Strategy
 from p2pcodistill.strategies.distillation import Distillation
-from p2pcodistill.strategies.global_model.member import Roster
-from p2pcodistill.strategies.global_model.strategy import GlobalModel, LocalTraining
 from p2pcodistill.strategies.shared_examples import SharedPredictions
 from p2pcodistill.strategies.shared_examples.strategy import SharedDistillation
 
@@ -55,19 +52,3 @@ def select_strategies(
             )
         strategies.append(strategy)
     return strategies
-
-
-def roster_of(site: str, schedule: Sequence[Mapping[str, float]], former: FormerMembers | None) -> Roster:
-    """The members of a global model as `site` sees them. Its `schedule` of teachers names the others."""
-    former = former or FormerMembers()
-    others = [name for table in schedule[:1] for name in table if name not in former.revoked]
-    return Roster(site, others, [name for name in others if name in former.retired], former.withdrawals)
-
-
-def add_global_model(
-    added: Sequence[Strategy], config: GlobalModelConfig | None, roster: Roster, local: LocalTraining
-) -> Sequence[Strategy]:
-    """The `added` strategies, after the global model if the site has that table. Raises ConfigError."""
-    if config is None or not isinstance(added, Sequence):
-        return added
-    return [GlobalModel(config, roster, local), *added]

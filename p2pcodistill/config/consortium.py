@@ -7,10 +7,10 @@ from typing import Annotated
 
 from pydantic import Field
 
+from p2pcodistill.config.core import PublicIdentityText
 from p2pcodistill.config.strict import SiteName, StrictModel, read_by
-from p2pcodistill.identity import PublicIdentity, tidy_address
+from p2pcodistill.identity import tidy_address
 
-PublicIdentityText = Annotated[str, read_by(lambda text: str(PublicIdentity.parse(text)))]
 Address = Annotated[str, read_by(tidy_address)]
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
 

@@ -14,7 +14,7 @@ import msgpack
 from pydantic import Field
 
 from p2pcodistill.checkpoint.manifest import MAX_COUNTER
-from p2pcodistill.config.consortium import PublicIdentityText
+from p2pcodistill.config.core import PublicIdentityText
 from p2pcodistill.config.strict import SiteName, StrictModel
 from p2pcodistill.errors import ConfigError, SignatureError
 from p2pcodistill.identity import Identity, PublicIdentity

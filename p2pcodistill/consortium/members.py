@@ -9,7 +9,8 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from p2pcodistill.config.consortium import Address, Digest, PublicIdentityText
+from p2pcodistill.config.consortium import Address, Digest
+from p2pcodistill.config.core import PublicIdentityText
 from p2pcodistill.config.roster import Departures
 from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.config.strict import SiteName, StrictModel, parse_model

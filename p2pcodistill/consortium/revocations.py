@@ -10,7 +10,7 @@ import json
 from pathlib import Path
 from typing import Literal
 
-from p2pcodistill.config.consortium import PublicIdentityText
+from p2pcodistill.config.core import PublicIdentityText
 from p2pcodistill.config.strict import StrictModel, parse_model
 from p2pcodistill.consortium.members import Member, MemberList, fingerprint
 from p2pcodistill.errors import ConfigError, ReplayedError

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.metrics.scores import few_rows_caveat, show
-from p2pcodistill.telemetry.state.site import SiteState, printable
-from p2pcodistill.telemetry.training_events import ModelsCompared
+from p2pcodistill.strategies.global_model.events import ModelsCompared
+from p2pcodistill.telemetry.state.site import printable
 
 _ORDER = ("own", "global", "lone")
 _TINY = 0.0005

@@ -11,14 +11,15 @@ from typing import Annotated, Any, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.config.cards import FIELDS, FIGURES, CardsConfig
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.gossip.messages import Statement
 from p2pcodistill.gossip.statements import Topic
 from p2pcodistill.metrics.scores import paired_difference
-from p2pcodistill.telemetry.state.scores import LOSS, MAX_CURVE_POINTS, ScoreState, figures_of
-from p2pcodistill.telemetry.state.site import SiteState
-from p2pcodistill.telemetry.training_events import ModelsCompared
+from p2pcodistill.strategies.global_model.events import ModelsCompared
+from p2pcodistill.telemetry.state.scores import LOSS, MAX_CURVE_POINTS, figures_of
+from p2pcodistill.trainer.status import ComparedScores
 
 TOPIC_NAME = "card"
 MAX_CARD_BYTES = 16 << 10
@@ -191,7 +192,7 @@ def gain_of(compared: ModelsCompared) -> Gain | None:
         return None
 
 
-def _earlier_gain_of(scores: ScoreState, metric: str) -> dict[str, Any] | None:
+def _earlier_gain_of(scores: ComparedScores, metric: str) -> dict[str, Any] | None:
     """From the log of an earlier release."""
     baseline = scores.baseline
     alone = baseline and figures_of(baseline.loss, baseline.metrics).get(metric)

@@ -6,14 +6,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.federation.advice import Advice, difference_in_words
 from p2pcodistill.federation.card import Card, Gain, Scores, full_card
 from p2pcodistill.metrics.scores import Estimate, few_rows_caveat, proportion, show
 from p2pcodistill.telemetry.state.ending import ending_of
 from p2pcodistill.telemetry.state.global_model import wait_in_words
 from p2pcodistill.telemetry.state.scores import MAIN_METRICS
-from p2pcodistill.telemetry.state.site import SiteState, printable
-from p2pcodistill.telemetry.training_events import BaselineAdvanced
+from p2pcodistill.telemetry.state.site import printable
+from p2pcodistill.trainer.events import BaselineAdvanced
 
 OLD_CARD_S = 180.0
 """A site that runs renews its card more often than this, so that its age is only shown from then on."""

@@ -13,25 +13,22 @@ from p2pcodistill.checkpoint.manifest import MAX_FRAME_BYTES
 from p2pcodistill.checkpoint.shards import own_part
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.codistill.consensus import Agreement
-from p2pcodistill.config.site import ExchangeSpec
+from p2pcodistill.config.core import CoreSpec
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.group.host_memory import exchange_bytes, require_memory
 from p2pcodistill.teachers.device_memory import require_device_memory
 from p2pcodistill.teachers.part import ModelPart
 
-_IMPORTANCE_BYTES = 0.5
-"""For each weight of a contribution. Its exponent travels as a byte, of which the codec leaves about two bits."""
 _OVERHEAD = 1.01
 _GIB = 1 << 30
 
 
-def largest_frame_bytes(state: Snapshot, spec: ExchangeSpec) -> int:
+def largest_frame_bytes(state: Snapshot, spec: CoreSpec) -> int:
     """A bound on the keyframes of a model with this `state`. A site may have to send one at any exchange."""
     weights = [tensor for name, tensor in state.tensors.items() if name not in state.buffers]
     num_bytes: float = sum(state.tensors[name].nbytes for name in state.buffers)
-    if spec.global_model is not None:
-        has_importance = spec.global_model.uses_importance and not spec.global_model.has_outer_optimizer
-        num_bytes += sum(map(torch.numel, weights)) * (2 + _IMPORTANCE_BYTES if has_importance else 2)
+    if spec.shares_model:
+        num_bytes += sum(map(torch.numel, weights)) * (2 + spec.extra_bytes_per_weight)
     else:
         # Weights that are averaged travel in float32 wherever fp16 would round their changes away.
         most_bytes = 4 if spec.frames.keyframe == "fp32" or spec.codistillation.averaging_share > 0 else 2
@@ -39,7 +36,7 @@ def largest_frame_bytes(state: Snapshot, spec: ExchangeSpec) -> int:
     return math.ceil(num_bytes * _OVERHEAD)
 
 
-def require_frames_fit(state: Snapshot, spec: ExchangeSpec) -> None:
+def require_frames_fit(state: Snapshot, spec: CoreSpec) -> None:
     """Raise ConfigError if sites with the settings of `spec` could come to refuse each other's frames of this model."""
     num_bytes = largest_frame_bytes(state, spec)
     if num_bytes <= min(spec.max_frame_bytes, MAX_FRAME_BYTES) or not (
@@ -57,7 +54,7 @@ def require_frames_fit(state: Snapshot, spec: ExchangeSpec) -> None:
     )
 
 
-def require_capacity(part: ModelPart, spec: ExchangeSpec, group: dist.ProcessGroup | None) -> None:
+def require_capacity(part: ModelPart, spec: CoreSpec, group: dist.ProcessGroup | None) -> None:
     """On all ranks of the gloo `group`: raise the same ConfigError if frames of `part`, or the memory that their exchange
     takes on any host or device, cannot fit."""
     state, ranks, refusal = part.read(), Agreement([], group, num_columns=0), ""
@@ -69,12 +66,12 @@ def require_capacity(part: ModelPart, spec: ExchangeSpec, group: dist.ProcessGro
         num_others=num_others,
         num_ranks=num_local_ranks,
         has_lead=ranks.place[0] == 0,
-        is_global=spec.global_model is not None,
+        shares_model=spec.shares_model,
         encodes_on_host=spec.frames.device != "model",
     )
     try:
         require_memory(per_weight * num_weights + num_local_ranks * _bytes_on_host(part.module), num_weights)
-        if spec.global_model is None:
+        if not spec.shares_model:
             require_device_memory(part, spec.codistillation.teacher_precision, num_others)
     except ConfigError as error:
         refusal = str(error)

@@ -8,7 +8,8 @@ from typing import Any
 
 import torch
 
-from p2pcodistill.config.site import GroupConfig, TrainingConfig
+from p2pcodistill.config.core import GroupConfig
+from p2pcodistill.config.site import TrainingConfig
 from p2pcodistill.errors import DeviceError, GroupError, MachineError
 from p2pcodistill.teachers.copying import to_device as to_device
 

@@ -18,11 +18,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from p2pcodistill.assembly.joining import read_group_spec
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.config.site import ExchangeSpec
 from p2pcodistill.errors import GroupError
 from p2pcodistill.group.job.key import is_in_job
-from p2pcodistill.group.joining import connect, prepare_launch, read_group_spec
+from p2pcodistill.group.joining import connect, prepare_launch
 from p2pcodistill.strategies.shared_examples import Shared, SharedPredictions
 from p2pcodistill.teachers.bank import Forward, forward_stateless
 from p2pcodistill.teachers.part import ModelPart, Published
@@ -74,7 +76,7 @@ def evaluate_teachers(
             )
     part = ModelPart.of(model, published)
     others = {name: ModelPart.of(other, published) for name, other in teacher_models.items()}
-    exchange = connect(launch, part, others, is_lead=True)
+    exchange = connect(launch, part, others, is_lead=True, spec_type=ExchangeSpec)
     spec = exchange.spec
     teachers = {name: 1.0 for table in spec.teachers for name in table}
     codistiller = Codistiller(

@@ -22,6 +22,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
+from typing import Protocol
 
 from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.manifest import Version, is_overtaken
@@ -29,7 +30,7 @@ from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.codistill import preemption
 from p2pcodistill.codistill.exchange import NO_VERSION, Inbox
-from p2pcodistill.config.site import ExchangeSpec, GroupSpec
+from p2pcodistill.config.core import CoreSpec, LaunchSpec
 from p2pcodistill.group.job.attach import Attachment
 from p2pcodistill.group.job.broadcast import FrameBroadcast
 from p2pcodistill.group.job.link import JobLink
@@ -41,6 +42,8 @@ from p2pcodistill.group.link_messages import (
     LinksMeasured,
     NodeOrder,
     OwnFramesRecovered,
+    ServiceAnswer,
+    ServiceRequest,
     Stepping,
     StopRequested,
     TeachersFinished,
@@ -50,7 +53,6 @@ from p2pcodistill.group.link_messages import (
 )
 from p2pcodistill.group.receiving import FrameReceiver
 from p2pcodistill.group.sending import FrameSender
-from p2pcodistill.sums.asking import SumAnswered, SumLink
 from p2pcodistill.telemetry.event import Event
 
 CONNECT_TIMEOUT_S = 30.0
@@ -69,6 +71,16 @@ def _failure(error: BaseException | None) -> str:
     first_line = str(error).strip().partition("\n")[0][:_MAX_FAILURE_CHARACTERS]
     told = f"has failed with {type(error).__name__}: {first_line}".removesuffix(": ")
     return told.encode(errors="replace").decode()  # names of files may not be Unicode
+
+
+class ServiceClient(Protocol):
+    """Rank 0's end of a service of the node. The link's thread calls it."""
+
+    def hear(self, answer: ServiceAnswer) -> None:
+        """Take a message of the service. Raises MalformedError."""
+
+    def ask_again(self) -> None:
+        """The node of a job is back, and has forgotten all requests."""
 
 
 class RankExchange:
@@ -93,8 +105,10 @@ class RankExchange:
         self._trusted_from: dict[str, Version] = {}
         self._finished: frozenset[str] = frozenset()
         self._stop_requested = self._has_recovered = False
-        self.sums: SumLink | None = None
-        """On rank 0: how it asks its node for sums."""
+        self.ask_service: Callable[[ServiceRequest], None] | None = None
+        """Sends a request to the node without waiting; None on ranks other than 0."""
+        self.service_client: ServiceClient | None = None
+        """Hears the answers. Whoever asks sets it first."""
 
     def publish(self, snapshot: Snapshot) -> None:
         """Encode `snapshot` on the sending thread and give the frame to the node."""
@@ -164,8 +178,8 @@ class RankExchange:
         match order:
             case FrameTaken():
                 self._sender.mark_taken(order)
-            case SumAnswered() if self.sums is not None:
-                self.sums.hear(order)
+            case ServiceAnswer() if self.service_client is not None:
+                self.service_client.hear(order)
             case LinksMeasured(rate_bytes_per_s):
                 self._sender.set_link_rate(rate_bytes_per_s)
             case KeyframeWanted():
@@ -215,7 +229,7 @@ class GroupExchange(RankExchange):
 
     def __init__(
         self,
-        node: GroupSpec | Attachment,
+        node: LaunchSpec | Attachment,
         *,
         is_lead: bool,
         max_frame_bytes: int,
@@ -223,23 +237,23 @@ class GroupExchange(RankExchange):
         schemas: Mapping[str, Schema] = MappingProxyType({}),
         pin_memory: bool = False,
     ) -> None:
-        self.spec: ExchangeSpec = node if isinstance(node, GroupSpec) else node.spec
+        self.spec: CoreSpec = node if isinstance(node, LaunchSpec) else node.spec
         """What the node has told the ranks."""
-        # For a global model, rank 0 alone decodes, checks the schema itself, and keeps everything on the host.
-        is_global = self.spec.global_model is not None
+        # For a shared model, rank 0 alone decodes, checks the schema itself, and keeps everything on the host.
+        shares_model = self.spec.shares_model
         self._pid = os.getpid()
         self._told_s = -math.inf
-        self._terminated_path = node.terminated_path if isinstance(node, GroupSpec) and is_lead else None
+        self._terminated_path = node.terminated_path if isinstance(node, LaunchSpec) and is_lead else None
         self._link: RankLink | JobLink | None = None
         self._frame_broadcast: FrameBroadcast | None = None
-        if isinstance(node, GroupSpec):
+        if isinstance(node, LaunchSpec):
             self._outbox = node.outbox_folder
             self._link = RankLink(node.link_address, node.link_token, self.obey) if is_lead else None
         else:
             self._outbox = Path(tempfile.mkdtemp(prefix="p2pcodistill-outbox-") if is_lead else os.devnull)
             self._link = node.link
             self._frame_broadcast = FrameBroadcast(
-                None if is_global else node.group, node.link, max_frame_bytes
+                None if shares_model else node.group, node.link, max_frame_bytes
             )
         self.folder = self._outbox
         send = self._link.send if self._link else None
@@ -247,15 +261,17 @@ class GroupExchange(RankExchange):
             self._outbox,
             max_frame_bytes,
             send,
-            None if is_global else schema,
+            None if shares_model else schema,
             schemas,
-            pin_memory=pin_memory and not is_global,
-            shortens_chains=not is_global,
+            pin_memory=pin_memory and not shares_model,
+            shortens_chains=not shares_model,
             source=self._frame_broadcast,
         )
-        sender = FrameSender(self._outbox, self.spec.frames, send, is_passed_on=is_global) if send else None
+        sender = (
+            FrameSender(self._outbox, self.spec.frames, send, is_passed_on=shares_model) if send else None
+        )
         super().__init__(sender, receiver, time.monotonic)
-        self.sums = SumLink(send) if send else None
+        self.ask_service = send
         if isinstance(self._link, RankLink):
             try:
                 self.greet(self._link.connect(CONNECT_TIMEOUT_S))
@@ -318,5 +334,5 @@ class GroupExchange(RankExchange):
         assert self._sender is not None and isinstance(self._link, JobLink)
         self.greet(welcome)
         self._sender.begin_again(self._link.take_frames)
-        if self.sums is not None:
-            self.sums.ask_again()
+        if self.service_client is not None:
+            self.service_client.ask_again()

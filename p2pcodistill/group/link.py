@@ -31,6 +31,7 @@ from p2pcodistill.group.link_messages import (
     decode_link_message,
     encode_link_message,
 )
+from p2pcodistill.telemetry.records import CORE_EVENTS, EventTypes
 
 _logger = logging.getLogger("p2pcodistill")
 
@@ -42,8 +43,8 @@ _FOLDER_PREFIX = "p2pcodistill-"
 class NodeLink:
     """The node's end. Binds in a private folder with a short path, to which the symbolic link `pointer` leads."""
 
-    def __init__(self, pointer: Path) -> None:
-        self._pointer = pointer
+    def __init__(self, pointer: Path, event_types: EventTypes = CORE_EVENTS) -> None:
+        self._pointer, self._event_types = pointer, event_types
         self._socket: zmq.asyncio.Socket | None = None
         self._folder: Path | None = None
         self._token: str | None = None
@@ -88,7 +89,7 @@ class NodeLink:
         assert self._socket is not None, "it is open"
         while True:
             sender, *parts = await self._socket.recv_multipart()
-            message = decode_link_message(parts[0] if len(parts) == 1 else b"")
+            message = decode_link_message(parts[0] if len(parts) == 1 else b"", self._event_types)
             if isinstance(message, Joined):
                 if message.token != self._token:
                     continue

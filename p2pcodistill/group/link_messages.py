@@ -16,10 +16,10 @@ import msgpack
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.checkpoint.offer import Offer, read_offer
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.sums.asking import SumAnswered, SumAsked
-from p2pcodistill.telemetry.records import Record, from_record
+from p2pcodistill.telemetry.records import CORE_EVENTS, EventTypes, Record
 
 MAX_LINK_MESSAGE_BYTES = 1 << 20
+Plain: TypeAlias = str | bytes | int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,8 +159,22 @@ class OwnFramesRecovered:
     """node -> rank: the site's lost frames have been fetched from others. Nothing more of this launch is published."""
 
 
+@dataclass(frozen=True, slots=True)
+class ServiceRequest:
+    """rank -> node: a message for a service of the node, which alone knows what the `fields` mean."""
+
+    fields: tuple[Plain, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceAnswer:
+    """node -> rank: a message of a service. These messages name no service, so only one service of a node can use them."""
+
+    fields: tuple[Plain, ...]
+
+
 RankMessage: TypeAlias = (
-    Joined | FrameReady | ReferenceReady | ChainBroken | EventHappened | Stepping | Left | SumAsked
+    Joined | FrameReady | ReferenceReady | ChainBroken | EventHappened | Stepping | Left | ServiceRequest
 )
 NodeOrder: TypeAlias = (
     FrameOffered
@@ -171,7 +185,7 @@ NodeOrder: TypeAlias = (
     | LinksMeasured
     | StopRequested
     | TeachersFinished
-    | SumAnswered
+    | ServiceAnswer
     | OwnFramesRecovered
 )
 """What the node sends after its welcome."""
@@ -182,7 +196,6 @@ _PLAIN_TYPES: dict[str, tuple[type, ...]] = {
     "int": (int,),
     "int | None": (int, type(None)),
     "bytes": (bytes,),
-    "bool": (bool,),
 }
 
 
@@ -190,13 +203,15 @@ def encode_link_message(message: RankMessage | NodeMessage) -> bytes:
     """Encode a message as one msgpack array: the index of its type, then its fields."""
     if isinstance(message, EventHappened):  # a record is already plain data, and may be nested
         fields: tuple[Any, ...] = (message.record,)
+    elif isinstance(message, ServiceRequest | ServiceAnswer):
+        fields = message.fields
     else:
         fields = astuple(message)
     return bytes(msgpack.packb([_TYPES.index(type(message)), *fields]))
 
 
-def decode_link_message(data: bytes) -> RankMessage | NodeMessage:
-    """The inverse of `encode_link_message`. Raises MalformedError."""
+def decode_link_message(data: bytes, event_types: EventTypes = CORE_EVENTS) -> RankMessage | NodeMessage:
+    """The inverse of `encode_link_message`. Raises MalformedError, also for an event that is not among `event_types`."""
     try:
         if len(data) > MAX_LINK_MESSAGE_BYTES:
             raise ValueError("too long")
@@ -216,7 +231,11 @@ def decode_link_message(data: bytes) -> RankMessage | NodeMessage:
         if cls is TeachersFinished:
             return TeachersFinished(tuple(map(str, fields[0])))
         if cls is EventHappened:
-            from_record(dict(fields[0]))
+            event_types.from_record(dict(fields[0]))
+        if cls in (ServiceRequest, ServiceAnswer):
+            if not all(isinstance(value, Plain) for value in fields):
+                raise TypeError("a field for a service is no text, bytes or whole number")
+            fields = [tuple(fields)]
         message: RankMessage | NodeMessage = cls(*fields)
         _check_types(message)
         return message
@@ -233,7 +252,7 @@ def _read_offer(*fields: Any) -> Offer:
 
 def _check_types(message: RankMessage | NodeMessage) -> None:
     """Check the types of a rank's message, which may come from a user's own script: nothing else may get into the node."""
-    if isinstance(message, FrameReady | ReferenceReady | ChainBroken | SumAsked):
+    if isinstance(message, FrameReady | ReferenceReady | ChainBroken):
         for field in dataclasses.fields(message):
             value = getattr(message, field.name)
             if type(value) not in _PLAIN_TYPES[str(field.type)]:

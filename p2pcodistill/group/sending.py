@@ -22,7 +22,7 @@ from p2pcodistill.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.checkpoint.codec.rate import LinkBudget
 from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config.site import FramesConfig
+from p2pcodistill.config.codistillation import FramesConfig
 from p2pcodistill.errors import NonFiniteError
 from p2pcodistill.group.link_messages import EventHappened, FrameReady, FrameTaken
 from p2pcodistill.group.machine import THIS_MACHINE, Machine, submit

@@ -11,11 +11,11 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.utilities import CombinedLoader
 from torch.utils.data import SubsetRandomSampler
 
+from p2pcodistill.assembly.joining import check_options, join
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.updates import Updates, describe_site
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.group.joining import check_options, join
 from p2pcodistill.lightning.ending import (
     idle_codistiller,
     last_checkpoint,

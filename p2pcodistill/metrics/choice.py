@@ -16,7 +16,7 @@ from p2pcodistill.metrics.auc import estimate_auc
 from p2pcodistill.metrics.calibration import calibration_curve, calibration_error
 from p2pcodistill.metrics.paired import Difference, paired_loss_difference
 from p2pcodistill.metrics.paired import RowLosses as RowLosses
-from p2pcodistill.telemetry.training_events import ModelsCompared
+from p2pcodistill.strategies.global_model.events import ModelsCompared
 
 GLOBAL, OWN, LONE = "global", "own", "lone"
 _MAX_RANKED_CLASSES = 200

@@ -14,10 +14,10 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import p2pcodistill
-from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.core import CoreConfig
 from p2pcodistill.errors import AddressError
 from p2pcodistill.node.prometheus import metrics_of, render
-from p2pcodistill.telemetry.state.site import ENDED, SiteState
+from p2pcodistill.telemetry.state.site import ENDED, CoreState
 from p2pcodistill.transport.base import is_ip_literal
 from p2pcodistill.transport.sockets import explain_bind_error
 
@@ -38,7 +38,7 @@ _CONFINED = (
 
 
 def open_metrics(
-    config: NodeConfig, state: SiteState, run_folder: Path, page: Callable[[], str | None] = lambda: None
+    config: CoreConfig, state: CoreState, run_folder: Path, page: Callable[[], str | None] = lambda: None
 ) -> MetricsServer | None:
     """The server that `config` asks for, if any. It tells of `state` as it is at each request. Raises AddressError."""
     if config.metrics_port is None:
@@ -57,7 +57,7 @@ def open_metrics(
     def readiness() -> tuple[bool, str]:
         return state.state not in ("stopping", *ENDED), state.state
 
-    address = (config.consortium and config.consortium.address) or ""
+    address = config.public_address or ""
     names = {config.metrics_host.lower(), socket.gethostname().lower(), urlsplit(address).hostname or ""}
     return MetricsServer(
         config.metrics_host, config.metrics_port, metrics=metrics, readiness=readiness, page=page, names=names

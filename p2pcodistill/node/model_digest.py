@@ -14,9 +14,6 @@ from typing import Any
 from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.gossip.messages import MODEL_DIGEST_BYTES
 
-UNKNOWN_MODEL = bytes(MODEL_DIGEST_BYTES)
-"""The digest of a model that a user's own script makes."""
-
 _SAMPLE_BYTES = 1 << 20
 
 

@@ -2,51 +2,36 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 from pathlib import Path
-from typing import Any
+from typing import Any, Generic
 
-from p2pcodistill.config.privacy import privacy_spec_of
-from p2pcodistill.config.proxy import choose_proxy
-from p2pcodistill.config.roster import Status
-from p2pcodistill.config.site import (
-    CodistillationConfig,
-    ExchangeSpec,
-    FormerMembers,
-    FramesConfig,
-    GroupSpec,
-    NodeConfig,
-    PeerConfig,
-    Place,
-    TrainingConfig,
+from p2pcodistill.config.codistillation import CodistillationConfig, FramesConfig
+from p2pcodistill.config.core import (
+    ConfigT,
+    CoreConfig,
+    CoreSpec,
+    LaunchSpec,
     identity_file_of,
     run_folder_of,
 )
-from p2pcodistill.config.strict import StrictModel, defaults_of, parse_model
-from p2pcodistill.config.sums import has_head, with_sums
-from p2pcodistill.config.tasks import TaskConfig
+from p2pcodistill.config.proxy import choose_proxy
+from p2pcodistill.config.roster import Status
+from p2pcodistill.config.strict import StrictModel, defaults_of
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
+from p2pcodistill.gossip.messages import MODEL_DIGEST_BYTES
 from p2pcodistill.gossip.role import Role
 from p2pcodistill.identity import Identity, PublicIdentity
-from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model
-from p2pcodistill.privacy.ledger import require_ready
-from p2pcodistill.runfolder import RunFolder, RunPaths, require_same_run, stage_of
+from p2pcodistill.runfolder import RunFolder, RunPaths, require_same_run
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.topology.flooded import FloodedTopology, flooded_neighbours
 from p2pcodistill.transport.base import check_address, is_loopback, split_address
 from p2pcodistill.transport.shaper import BYTES_PER_MBIT, UploadCaps
 from p2pcodistill.transport.zeromq import Detours, PeerEndpoint
 
-_INTERVALS = (
-    "report_interval_steps",
-    "evaluation_interval_steps",
-    "checkpoint_interval_steps",
-    "kept_checkpoint_interval_steps",
-)
-
-
+UNKNOWN_MODEL = bytes(MODEL_DIGEST_BYTES)
+"""The digest of a model that a user's own script makes."""
 A_JOB = Path("a job")
 """Stands for the script of a site whose user launches it, and which the node does not know."""
 
@@ -59,7 +44,7 @@ class WorkersDescription(StrictModel):
     script_arguments: tuple[str, ...]
 
 
-class RunDescription(StrictModel):
+class CoreDescription(StrictModel):
     """What a run is, as `config.json` in its folder: the settings that a node must have to go on with it."""
 
     run: str
@@ -68,22 +53,12 @@ class RunDescription(StrictModel):
     """The members that train, without their keys, which can be replaced."""
     topology: str
     """Digest of the topology."""
-    global_model: bool = False
-    """Whether the site's file has `[global_model]`. The keys of that table may change."""
-    privacy: bool = False
-    """Whether the site's file has `[privacy]`. The ledger holds the keys that may not change."""
-    stage: int = 1
-    """The stage of the global model. With a later stage, the members, the data and the training may change."""
-    head_from_sums: bool = False
-    """Whether `[sums]` gives the model its start."""
-    task: TaskConfig
-    training: TrainingConfig
     codistillation: CodistillationConfig
     frames: FramesConfig
     group: WorkersDescription
 
 
-def upload_caps_of(config: NodeConfig) -> UploadCaps:
+def upload_caps_of(config: CoreConfig) -> UploadCaps:
     """The caps on uploads in a site's file."""
     site_mbit, links = config.max_upload_mbit, {peer.name: peer.max_upload_mbit for peer in config.peers}
     return UploadCaps(
@@ -92,13 +67,14 @@ def upload_caps_of(config: NodeConfig) -> UploadCaps:
     )
 
 
-class SitePlan:
+class CorePlan(Generic[ConfigT]):
     """Everything that follows from `config` and stays the same while the node is running.
 
     Relative paths in `config` start from `base_folder`. Raises UserError if parts of the configuration do not fit together.
+    A subclass adds what follows from the tables of features.
     """
 
-    def __init__(self, config: NodeConfig, *, base_folder: Path) -> None:
+    def __init__(self, config: ConfigT, *, base_folder: Path) -> None:
         self._config, self._base_folder = config, base_folder
         self.identity = Identity.load(identity_file_of(config, base_folder))
         members = config.ordered_members
@@ -107,7 +83,7 @@ class SitePlan:
         self.training_members = config.training_members
         """The members of the topology: all but those that only relay."""
         self._graph = build_topology(config.topology, roster.placed, base_folder=base_folder)
-        flooded = config.global_model and FloodedTopology(self._graph, config.departures.unplaced)
+        flooded = FloodedTopology(self._graph, config.departures.unplaced) if config.shares_model else None
         self.topology = flooded or self._graph
         listed = {peer.name: peer.identity or PublicIdentity.of_nobody() for peer in roster.peers}
         self.check_identities(config)
@@ -123,8 +99,8 @@ class SitePlan:
         trains = not config.only_relays
         self.teachers = self.topology.teachers_of(config.name) if trains else ()
         self.students = self.students_of.get(config.name, ())
-        self.possible_students = self.students if config.consortium is None else self.training_members
-        """With a lead, the next list can make any member that trains a student, and others may hear of that list first."""
+        self.possible_students = self.training_members if config.may_gain_members else self.students
+        """A new member can make any member that trains a student, and other sites may hear of the new member first."""
         self.neighbours = self.topology.neighbours_of(config.name) if trains else roster.placed
         if trains and flooded:
             self.neighbours = flooded.neighbours_past(
@@ -140,50 +116,29 @@ class SitePlan:
             peer.name: PeerEndpoint(keys[peer.name], peer.address if peer.name in self.dialled else None)
             for peer in roster.peers
         }
-        self._stage = 1 if config.global_model is None else config.global_model.stage
+        self.stage = 1
+        """With a later stage than the run folder has seen, training begins again."""
         self.run_folder = run_folder_of(config, base_folder)
-        place = members.index(config.name) if trains else 0
-        self.task = config.task.located_in(base_folder).of_member(place, len(self.training_members))
-        """This site's task, with absolute paths."""
         self.script = config.group.script and (base_folder / config.group.script).absolute()
         """The user's own training script, if there is one."""
-        self.model_digest = digest_model(self.task) if config.uses_task else UNKNOWN_MODEL
+        self.model_digest = UNKNOWN_MODEL
         """A digest of the settings that decide the model, which should be the same at all sites."""
-        self.teacher_tasks = {
-            peer.name: self._task_of(peer)
-            for peer in config.peers
-            if peer.task is not None and peer.name in self.teachers
-        }
-        """The tasks of teachers whose model is another one than this site's."""
-        self.privacy = privacy_spec_of(config, identity_file_of(config, base_folder))
         self._group = config.group.model_copy(update={"script": self.script})
 
     @property
     def topology_digest(self) -> bytes:
-        """What hellos state of the topology. With a lead, it also stands for the run's settings and the members' keys, so
-        that a site which has not agreed to a change exchanges nothing with those that have. In a global model, it stands for
-        the members that the site has revoked itself, too: whoever still serves them would pass its contribution on."""
-        digest = self.topology.digest if self._config.sums is None else with_sums(self.topology.digest)
-        if self._config.global_model is not None and (revoked := self.roster.having(Status.REVOKED)):
-            digest = hashlib.sha256(digest + " ".join(sorted(revoked)).encode()).digest()
-        if self._config.consortium is None:
-            return digest
-        parts = (digest.hex(), self._config.consortium.agreed, *map(str, self.keys.values()))
-        return hashlib.sha256(" ".join(parts).encode()).digest()
+        """What hellos state of the topology. Sites that state different digests exchange nothing."""
+        return self.topology.digest
 
     @property
     def mismatch_advice(self) -> MismatchAdvice:
         """What to do about a peer whose hello states other members, or another `topology_digest`."""
-        if self._config.consortium is not None:
-            advice = (
-                "has another list of members, or other settings: if that does not pass by itself, one of the two has "
-                "pinned its members, has revoked one on its own, or has yet to accept the lead's newest file"
-            )
-            return MismatchAdvice(members=advice, topology=advice)
-        return MismatchAdvice(
-            topology=f"{PLAIN_ADVICE.topology}, and the table [global_model] on both or neither, as well as [sums]. With "
-            "that table, both also need the same `revoked`"
-        )
+        return PLAIN_ADVICE
+
+    @property
+    def warning(self) -> str | None:
+        """What the user should know at once, although the site can start."""
+        return None
 
     @property
     def out_of_reach(self) -> dict[str, str]:
@@ -199,56 +154,7 @@ class SitePlan:
             if self.endpoints[name].address is None
         }
 
-    @property
-    def burn_in_warning(self) -> str | None:
-        """What to do if the site would finish before it may learn from its teachers. A script does not tell its steps."""
-        config = self._config
-        num_steps, burn_in_steps = config.training.num_steps, config.codistillation.burn_in_steps
-        if (
-            config.has_own_training
-            or config.global_model
-            or not self.teachers
-            or not 0 < num_steps <= burn_in_steps
-        ):
-            return None
-        return (
-            f"{config.name} will learn from nobody: all of its {num_steps} steps are burn-in; raise training.num_steps, or "
-            f"lower codistillation.burn_in_steps ({burn_in_steps})"
-        )
-
-    @property
-    def revocation_warning(self) -> str | None:
-        """What follows if the site has revoked members of a global model on its own, and others are left."""
-        config, revoked = self._config, self.roster.having(Status.REVOKED)
-        if config.global_model is None or not revoked or self.roster.having(Status.ACTIVE) == (config.name,):
-            return None
-        names = ", ".join(revoked)
-        lead = "" if config.consortium is None else ", or ask the lead to revoke"
-        return (
-            f"{config.name} has revoked {names}, so it exchanges nothing with a member that has not: that would pass its "
-            f"contribution on. Give all sites the same `revoked`{lead}"
-        )
-
-    def _task_of(self, peer: PeerConfig) -> TaskConfig:
-        """The task of a teacher with a model of its own, but with this site's data. Raises ConfigError."""
-        assert peer.task is not None, "its file says what differs"
-        source = f"the task of the peer {peer.name!r}"
-        if self._config.has_own_training:
-            raise ConfigError(
-                f"{source}: a script makes the models: remove it, and give join teacher_models="
-            )
-        if self.task.exchanges_predictions:
-            raise ConfigError(f"{source}: with shared examples, models may differ anyway: remove it")
-        if not self.task.is_built_in:
-            raise ConfigError(f"{source}: only the built-in tasks can make a peer's model: remove it")
-        for key in peer.task:
-            if key == "name" or key in self.task.not_of_the_model:
-                raise ConfigError(f"{source}: {key} says nothing about its model: remove it")
-        own = self.task.model_dump(mode="json", exclude_unset=True)
-        task = parse_model(type(self.task), own | peer.task, source=source)
-        return task.located_in(self._base_folder)
-
-    def check_identities(self, config: NodeConfig) -> None:
+    def check_identities(self, config: CoreConfig) -> None:
         """Raise ConfigError if a key of this site is listed for a peer, as after a copy-and-paste error."""
         for peer in config.peers:
             if peer.identity is not None and peer.identity.has_key_of(self.identity.public):
@@ -258,49 +164,38 @@ class SitePlan:
                 )
 
     def open_run_folder(self) -> RunFolder:
-        """Open and lock the folder of this run. Raises RunFolderError, or ConfigError if the privacy ledger does not fit.
-
-        A run keeps all settings that its training depends on. Only two things may change at a restart: how it learns from
-        others, because nothing in the folder depends on this, and how often it reports, evaluates and saves. In a run
-        with a lead, so may the members.
-        """
-        require_ready(self._config, self._base_folder)
+        """Open and lock the folder of this run. Raises UserError if the run cannot go on there with this configuration."""
+        self._require_ready()
         return RunFolder(self.run_folder, self._describe().model_dump(mode="json"), **self._tolerance())
 
     def check_run_folder(self) -> None:
-        """Raise UserError if the folder or the ledger of this run belongs to another configuration. Changes nothing."""
-        require_ready(self._config, self._base_folder)
+        """Raise what `open_run_folder` would raise about the configuration. Changes nothing."""
+        self._require_ready()
         require_same_run(self.run_folder, self._describe().model_dump(mode="json"), **self._tolerance())
 
+    def _require_ready(self) -> None:
+        """Raise UserError if what the site keeps outside its run folder does not fit the configuration."""
+
     def _tolerance(self) -> dict[str, Any]:
-        tables = ("task", "training", "codistillation", "frames", "group")
-        of_a_stage = ["stage", "members", "topology", "training", "frames", "group"]
-        of_a_stage += [f"task.{key}" for key in self.task.not_of_the_model]
+        """The `defaults` of keys that a stored description may lack, and the keys that `may_change` at a restart.
+
+        How a site learns from others may change, because nothing in the folder depends on it."""
+        tables = ("codistillation", "frames", "group")
+        may_change = ["codistillation", "frames.format_version"]
+        if self._config.may_gain_members:
+            may_change += ["members", "topology"]
         return {
-            "defaults": {table: defaults_of(getattr(self._config, table)) for table in tables}
-            | {"global_model": False, "privacy": False, "stage": 1, "head_from_sums": False},
-            "may_change": [
-                *(("members", "topology") if self._config.consortium else ()),
-                "codistillation",
-                "frames.format_version",
-                *(of_a_stage if self._stage > stage_of(self.run_folder) else ()),
-                *(f"training.{key}" for key in _INTERVALS),
-            ],
+            "defaults": {table: defaults_of(getattr(self._config, table)) for table in tables},
+            "may_change": may_change,
         }
 
-    def _describe(self) -> RunDescription:
+    def _describe(self) -> StrictModel:
         config, group = self._config, self._config.group
-        return RunDescription(
+        return CoreDescription(
             run=config.run,
             name=config.name,
             members=self.training_members,
             topology=self._graph.digest.hex(),
-            global_model=config.global_model is not None,
-            privacy=config.privacy is not None,
-            stage=self._stage,
-            head_from_sums=has_head(config),
-            task=config.task,
-            training=config.training,
             codistillation=config.codistillation,
             frames=config.frames,
             group=WorkersDescription(
@@ -332,33 +227,23 @@ class SitePlan:
             mismatch_advice=self.mismatch_advice,
         )
 
-    def exchange_spec(self) -> ExchangeSpec:
+    def exchange_spec(self) -> CoreSpec:
         """What any ranks are told."""
         config = self._config
-        return ExchangeSpec(
+        return CoreSpec(
             site=config.name,
             run=config.run,
             teachers=tuple(dict(table) for table in self.topology.schedule_of(config.name)),
             num_students=len(self.students),
             codistillation=config.codistillation,
             frames=config.frames,
-            global_model=config.global_model,
-            former=FormerMembers(
-                revoked=self.roster.having(Status.REVOKED),
-                retired=self.roster.having(Status.RETIRED),
-                withdrawals=self.roster.withdrawn,
-            ),
-            sums=config.sums,
             max_frame_bytes=config.max_frame_bytes,
-            asks_for_own_model=config.global_model is not None
-            and "own_model_share" in config.global_model.model_fields_set,
         )
 
-    def group_spec(self, folder: RunPaths, *, link_address: str, link_token: str) -> GroupSpec:
+    def group_spec(self, folder: RunPaths, *, link_address: str, link_token: str) -> LaunchSpec:
         """The specification for the ranks of one launch."""
-        config = self._config
-        return GroupSpec(
-            **dict(self.exchange_spec()),
+        return LaunchSpec(
+            **dict(CorePlan.exchange_spec(self)),
             link_address=link_address,
             link_token=link_token,
             outbox_folder=folder.outbox,
@@ -366,10 +251,4 @@ class SitePlan:
             model_path=folder.model,
             error_path=folder.group_error,
             group=self._group,
-            task=self.task,
-            training=config.training.of_site(config.name, starts_alike=config.starts_alike),
-            teacher_tasks=self.teacher_tasks,
-            privacy=self.privacy,
-            place=Place() if config.only_relays else Place.of(config),
-            trains_baseline=config.trains_baseline,
         )

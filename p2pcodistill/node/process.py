@@ -3,7 +3,7 @@
 It opens them, calls the site whenever something has arrived or is due, runs the workers, and has one TaskGroup and one
 shutdown path: when the workers have finished, it lingers and leaves.
 
-Features join as services (`service.py`), of which the node knows none by name.
+The node knows no feature by name. It is given `Features`, most of which are services (`service.py`).
 
 If the members change, the node ends in the same orderly way, and its `successor` takes over in the same process.
 So whatever follows from the members is worked out in one place, at the start.
@@ -21,11 +21,11 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Generic, ParamSpec, TypeVar
 
 from p2pcodistill.checkpoint.store.store import DEFAULT_MAX_STORE_BYTES, FrameStore
+from p2pcodistill.config.core import ConfigT
 from p2pcodistill.config.roster import Status
-from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.errors import MachineError, RunFolderError, UnansweredError, UserError
 from p2pcodistill.files import limits as open_files
 from p2pcodistill.gossip import events as gossip
@@ -41,7 +41,7 @@ from p2pcodistill.node.http_server import MetricsServer, open_metrics
 from p2pcodistill.node.linger import linger, wait_until_delivered
 from p2pcodistill.node.membership.former_keys import FormerKeys
 from p2pcodistill.node.membership.trust import Trust
-from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.node.plan import CorePlan
 from p2pcodistill.node.service import Service, ServiceFactory
 from p2pcodistill.node.site import TICK_S, Site
 from p2pcodistill.node.workers import NodeHooks, RankNews, Workers, workers_of
@@ -59,7 +59,8 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.state.ending import ending_of
-from p2pcodistill.telemetry.state.saving import read_state, saved
+from p2pcodistill.telemetry.state.saving import read_state_of, saved
+from p2pcodistill.telemetry.state.site import StateT
 from p2pcodistill.transport.buffers import keep_freed_buffers
 from p2pcodistill.transport.sockets import Timing
 from p2pcodistill.transport.zeromq import ZeroMQTransport
@@ -81,32 +82,42 @@ RESTARTING = Outcome("restarting", 1)
 """The members have changed: run the node's `successor`."""
 
 
-class Node:
+@dataclass(frozen=True)
+class Features(Generic[ConfigT, StateT]):
+    """What a node is given of the features. `Features(CorePlan, CoreState)` is the core alone."""
+
+    plan_type: type[CorePlan[ConfigT]]
+    state_type: type[StateT]
+    services: Sequence[ServiceFactory[ConfigT, StateT]] = ()
+    """They make the node's services, in this order."""
+
+
+class Node(Generic[ConfigT, StateT]):
     """One site. Create it (invalid input raises UserError before anything starts), then `await run()` once."""
 
     def __init__(
         self,
-        config: NodeConfig,
+        config: ConfigT,
         *,
         base_folder: Path,
-        services: Sequence[ServiceFactory],
+        features: Features[ConfigT, StateT],
         subscriber: Callable[[Record], None] | None = None,
-        reload: Callable[[], NodeConfig] | None = None,
+        reload: Callable[[], ConfigT] | None = None,
         has_trained: bool = False,
         stop: StopSwitch | None = None,
     ) -> None:
-        """Relative paths in `config` start from `base_folder`. `services` make the features of the node, in this order.
+        """Relative paths in `config` start from `base_folder`.
         `subscriber` receives every event as a record. `reload` reads the configuration again on SIGHUP; without it, SIGHUP
         stops the node. A site that `has_trained` launches nothing. A successor gets the `stop` of the node before it."""
-        self._factories = services
-        self._services: list[Service] = []
-        for make_service in services:
+        self._features = features
+        self._services: list[Service[ConfigT, StateT]] = []
+        for make_service in features.services:
             if (service := make_service(config, base_folder)) is not None:
                 self._services.append(service)
                 config = service.configure(config)
         self._subscriber, self._has_trained = subscriber, has_trained
         self._config = config  # as at the start: `trust` has the one in force
-        self._plan = plan = SitePlan(config, base_folder=base_folder)
+        self._plan = plan = features.plan_type(config, base_folder=base_folder)
         self._transport = ZeroMQTransport(
             plan.identity,
             config.listen,
@@ -126,7 +137,7 @@ class Node:
             max_bytes=max(DEFAULT_MAX_STORE_BYTES, room_bytes),
             former_keys=plan.roster.former_keys,
         )
-        self.state = read_state(self._folder.events)
+        self.state = read_state_of(self._folder.events, features.state_type)
         """What the events of this site say of it, across restarts of the node; always up to date."""
         self._events = EventLog(
             self._folder.events,
@@ -136,7 +147,7 @@ class Node:
         )
         self._stop = stop or StopSwitch(self._events)
         self._stop.serve(self._events)
-        hooks = NodeHooks(self._begin_launch, self._welcome, self._hear)
+        hooks = NodeHooks(self._begin_launch, self._welcome, self._hear, features.state_type.event_types)
         self._awaited = next(filter(None, (service.awaited for service in self._services)), None)
         self._workers: Workers
         if self._awaited is not None or has_trained:
@@ -186,19 +197,19 @@ class Node:
     @property
     def warning(self) -> str | None:
         """What the user should know at once, although the site can start."""
-        return self._plan.burn_in_warning or self._plan.revocation_warning
+        return self._plan.warning
 
-    def successor(self) -> Node:
+    def successor(self) -> Node[ConfigT, StateT]:
         """The node that goes on after this one has ended with RESTARTING. Make and run it at once, in the same event
         loop: signals wait for it. Raises UserError."""
         try:
             config = self._next_config()
             has_withdrawals = config.roster.withdrawals != self._plan.roster.withdrawals
-            is_void = config.global_model is not None and has_withdrawals
+            is_void = config.shares_model and has_withdrawals
             node = Node(
                 config,
                 base_folder=self.trust.base_folder,
-                services=self._factories,
+                features=self._features,
                 subscriber=self._subscriber,
                 reload=self.trust.reload,
                 # The reference loop finds that it has finished, and takes in what new members bring. A script might begin
@@ -213,7 +224,7 @@ class Node:
         node.trust.reload_requested = self.trust.reload_requested
         return node
 
-    def _next_config(self) -> NodeConfig:
+    def _next_config(self) -> ConfigT:
         """The configuration of the node's successor. Raises UserError if a service allows no successor."""
         config = self.trust.config
         for service in self._services:
@@ -248,7 +259,7 @@ class Node:
                         students=list(self._plan.students),
                         burn_in_steps=self._config.codistillation.burn_in_steps,
                         only_relays=self._config.only_relays,
-                        has_global_model=self._config.global_model is not None,
+                        has_global_model=self._config.shares_model,
                     )
                 )
                 if self._awaited is not None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from p2pcodistill.telemetry.state.site import SiteState
+from p2pcodistill.telemetry.state.site import CoreState
 
 PREFIX = "p2pcodistill_"
 
@@ -42,7 +42,7 @@ def render(metrics: Iterator[Metric]) -> str:
 
 
 def metrics_of(
-    state: SiteState, *, run: str, version: str, now_s: float, free_bytes: int | None
+    state: CoreState, *, run: str, version: str, now_s: float, free_bytes: int | None
 ) -> Iterator[Metric]:
     """The metrics of a site. `now_s` is the time since the epoch, `free_bytes` what its disk has left."""
 

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Generic, TypeAlias
+
+from p2pcodistill.config.core import ConfigT
+from p2pcodistill.telemetry.state.site import StateT
 
 if TYPE_CHECKING:
     from p2pcodistill.config.roster import Status
-    from p2pcodistill.config.site import NodeConfig
     from p2pcodistill.gossip import events as gossip
     from p2pcodistill.gossip.messages import ServiceMessage, ServicePiece
     from p2pcodistill.gossip.statements import Topic
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
     from p2pcodistill.transport.base import Rejected
 
 
-class Service:
+class Service(Generic[ConfigT, StateT]):
     """One feature's part of a node. Every hook does nothing unless a service overrides it."""
 
     site: Site
@@ -67,7 +69,7 @@ class Service:
 
     # --- called by a real node only ----------------------------------------------------------------------------------
 
-    def configure(self, config: NodeConfig) -> NodeConfig:
+    def configure(self, config: ConfigT) -> ConfigT:
         """The configuration with which a node may start now, or its successor. Raises UserError if none may."""
         return config
 
@@ -76,20 +78,20 @@ class Service:
         """What has to happen before the site may train, as the end of a sentence; None if the site may train."""
         return None
 
-    async def run(self, node: Node) -> None:
+    async def run(self, node: Node[ConfigT, StateT]) -> None:
         """Work beside the node's own tasks, until done or cancelled."""
 
-    async def finish(self, node: Node) -> None:
+    async def finish(self, node: Node[ConfigT, StateT]) -> None:
         """The workers have ended, and the peers have not been told yet."""
 
     def is_delivered(self) -> bool:
         """Whether the peers have all that they need of this service. A finished node waits a while for this."""
         return True
 
-    def page(self, node: Node) -> str | None:
+    def page(self, node: Node[ConfigT, StateT]) -> str | None:
         """The HTML that the node serves at `/`, if this service provides it."""
         return None
 
 
-ServiceFactory: TypeAlias = "Callable[[NodeConfig, Path], Service | None]"
+ServiceFactory: TypeAlias = Callable[[ConfigT, Path], Service[ConfigT, StateT] | None]
 """Makes a service from a site's configuration and the folder of its file; None if the site does without the service."""

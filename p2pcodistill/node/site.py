@@ -16,7 +16,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Sequence
-from typing import assert_never
+from typing import Any, assert_never
 
 from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES, SignedManifest, Version
 from p2pcodistill.config.roster import Status
@@ -64,7 +64,11 @@ class Site:
     """
 
     def __init__(
-        self, role: Role, world: World, services: Sequence[Service] = (), kept: StatementStore | None = None
+        self,
+        role: Role,
+        world: World,
+        services: Sequence[Service[Any, Any]] = (),
+        kept: StatementStore | None = None,
     ) -> None:
         """The site exchanges signed statements on the topics of its `services`, and the newest are `kept` in that store.
         Without such a store, it exchanges none."""

@@ -21,8 +21,8 @@ from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import PositiveFloat, StrictModel
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.files.atomic import sync, write_durably
+from p2pcodistill.privacy.events import PrivacySpent
 from p2pcodistill.privacy.traces import last_checkpoint_step, logged_spending
-from p2pcodistill.telemetry.training_events import PrivacySpent
 
 _MAX_HEADER_BYTES = 1 << 16
 _COMMAND = "`p2pcodistill privacy` with the site's file"

@@ -10,8 +10,8 @@ from p2pcodistill.config.privacy import ROW, PrivacyPlan
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.privacy.accounting import epsilon_of_change
+from p2pcodistill.privacy.events import PrivacySpent
 from p2pcodistill.privacy.ledger import Balance
-from p2pcodistill.telemetry.training_events import PrivacySpent
 
 _FALSE_ALARMS = 0.01
 _ROWS = {

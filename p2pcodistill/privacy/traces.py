@@ -12,12 +12,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from p2pcodistill.errors import RunFolderError
+from p2pcodistill.privacy import events
+from p2pcodistill.privacy.events import PrivacySpent
 from p2pcodistill.runfolder import CONFIG_FILE, RunPaths
 from p2pcodistill.telemetry.log import EventTail
-from p2pcodistill.telemetry.records import from_record, is_training_record
-from p2pcodistill.telemetry.training_events import PrivacySpent
+from p2pcodistill.telemetry.records import EventTypes
 
 _CHECKPOINT = re.compile(r"step-(\d{8,18})")
+
+_EVENTS = EventTypes([events])
 
 
 def logged_spending(run_folder: Path) -> PrivacySpent | None:
@@ -25,9 +28,9 @@ def logged_spending(run_folder: Path) -> PrivacySpent | None:
     path = RunPaths(run_folder).events
     try:
         told = [
-            from_record(record)
+            _EVENTS.from_record(record)
             for record in EventTail(path).read()
-            if record.get("event") == PrivacySpent.name and is_training_record(record)
+            if record.get("event") == PrivacySpent.name and _EVENTS.is_training_record(record)
         ]
     except (OSError, EOFError, zlib.error) as error:
         raise RunFolderError(

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, TypeAlias, TypeVar
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.report.peers import PeerHistory, note_peers
 from p2pcodistill.telemetry.log import EventTail
 from p2pcodistill.telemetry.node_events import (
@@ -34,7 +35,6 @@ from p2pcodistill.telemetry.node_events import (
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.simulation_events import FaultInjected
 from p2pcodistill.telemetry.state.fetched import Fetched
-from p2pcodistill.telemetry.state.site import SiteState
 from p2pcodistill.telemetry.state.totals import Elapsed
 from p2pcodistill.telemetry.training_events import (
     Evaluated,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     LinkMeasured,
@@ -14,7 +15,6 @@ from p2pcodistill.telemetry.node_events import (
     Refused,
 )
 from p2pcodistill.telemetry.simulation_events import LinkCarried
-from p2pcodistill.telemetry.state.site import SiteState
 
 
 @dataclass(slots=True)

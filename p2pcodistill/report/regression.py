@@ -9,8 +9,9 @@ from pathlib import Path
 
 from rich.cells import cell_len, set_cell_size
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.regression.paper_table import TABLE_ONE_FILE, aligned_lines, read_table_one, table_one_html
-from p2pcodistill.telemetry.state.site import SiteState, printable
+from p2pcodistill.telemetry.state.site import printable
 from p2pcodistill.telemetry.sum_events import RegressionFitted
 
 _FOREST_FILE = "model/forest.png"

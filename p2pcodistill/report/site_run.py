@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 from typing import TextIO
 
+from p2pcodistill.assembly.plan import RunDescription
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, RunFolderError
-from p2pcodistill.node.plan import RunDescription
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.federation import overview_lines, read_overview

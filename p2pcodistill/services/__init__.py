@@ -1,12 +1,16 @@
 """The features that extend a node, each as a `node.service.Service`, and the list that joins them to it."""
 
+from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.node.process import Features
 from p2pcodistill.node.service import ServiceFactory
 from p2pcodistill.services.cards import CardService
 from p2pcodistill.services.last_day import LastDayService
 from p2pcodistill.services.member_lists import MemberListService
 from p2pcodistill.services.sums import SumService
 
-SERVICES: tuple[ServiceFactory, ...] = (
+SERVICES: tuple[ServiceFactory[NodeConfig, SiteState], ...] = (
     LastDayService.of,
     MemberListService.of,
     CardService.of,
@@ -14,3 +18,5 @@ SERVICES: tuple[ServiceFactory, ...] = (
 )
 """Each factory gets the configuration as the services before it have left it. So the lead's list comes before the services
 that need the members."""
+FEATURES = Features(SitePlan, SiteState, SERVICES)
+"""All that the commands add to a node."""

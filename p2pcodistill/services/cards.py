@@ -7,6 +7,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.federation.card import (
     TOPIC,
@@ -22,7 +23,6 @@ from p2pcodistill.gossip.events import Declared
 from p2pcodistill.gossip.statements import Topic
 from p2pcodistill.node.process import Node
 from p2pcodistill.node.service import Service
-from p2pcodistill.telemetry.state.site import SiteState
 
 MIN_INTERVAL_S = 2.0
 INTERVAL_PER_MEMBER_S = 0.5
@@ -31,7 +31,7 @@ RENEWAL_S = 60.0
 """A card that has not changed is published again after this time, as a sign of life."""
 
 
-class CardService(Service):
+class CardService(Service[NodeConfig, SiteState]):
     """Publishes what `config` allows of the site's state."""
 
     def __init__(self, config: NodeConfig) -> None:
@@ -47,13 +47,13 @@ class CardService(Service):
         """The topic on which cards travel."""
         return {TOPIC_NAME: TOPIC}
 
-    async def run(self, node: Node) -> None:
+    async def run(self, node: Node[NodeConfig, SiteState]) -> None:
         """Publish changes until cancelled."""
         while True:
             await self._publish(node.state)
             await asyncio.sleep(max(MIN_INTERVAL_S, INTERVAL_PER_MEMBER_S * len(self.site.role.members)))
 
-    async def finish(self, node: Node) -> None:
+    async def finish(self, node: Node[NodeConfig, SiteState]) -> None:
         """Publish the last card."""
         await self._publish(node.state)
 
@@ -68,7 +68,7 @@ class CardService(Service):
         if is_old or last.model_copy(update={"made_unix_s": last.made_unix_s and card.made_unix_s}) != card:
             await self.site.feed(Declared(TOPIC_NAME, card.encode()))
 
-    def page(self, node: Node) -> str:
+    def page(self, node: Node[NodeConfig, SiteState]) -> str:
         """The federation as this site sees it now."""
         from p2pcodistill.federation.page import render_page  # late: most nodes are never asked for it
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.consortium import last_day
 from p2pcodistill.node.process import Node
@@ -12,7 +13,7 @@ from p2pcodistill.node.service import Service
 from p2pcodistill.node.site import TICK_S
 
 
-class LastDayService(Service):
+class LastDayService(Service[NodeConfig, SiteState]):
     """Enforces the key `last_day`."""
 
     @classmethod
@@ -25,7 +26,7 @@ class LastDayService(Service):
         last_day.require_not_over(config)
         return config
 
-    async def run(self, node: Node) -> None:
+    async def run(self, node: Node[NodeConfig, SiteState]) -> None:
         """When the last day has ended, close all connections, however long the workers then take to stop."""
         while not last_day.is_over(node.trust.config):  # noqa: ASYNC110 - the clock may be set meanwhile
             await asyncio.sleep(TICK_S)

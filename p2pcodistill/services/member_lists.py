@@ -11,6 +11,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.config.roster import Status
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.consortium.members import MemberList
@@ -24,7 +26,6 @@ from p2pcodistill.gossip.role import Role, StoredState
 from p2pcodistill.gossip.statements import Topic
 from p2pcodistill.node.membership.reload import compare
 from p2pcodistill.node.membership.trust import Trust
-from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.process import Node
 from p2pcodistill.node.service import Service
 from p2pcodistill.telemetry.node_events import MembersChanged, Refused
@@ -41,7 +42,7 @@ DELIVERY_GRACE_S = 1.0
 """How long to wait for the others after that. Whoever has the list passes it on anyway."""
 
 
-class MemberListService(Service):
+class MemberListService(Service[NodeConfig, SiteState]):
     """Looks for newer lists than that of `standing`: from peers, and in the site's copy of the run's file."""
 
     def __init__(self, standing: Standing) -> None:
@@ -93,12 +94,12 @@ class MemberListService(Service):
                 return stranger.in_words(f"the key of {member.name}, which {listed.lead_name} has revoked")
         return f"{stranger.in_words()}. It may be a site that waits to be admitted"
 
-    async def run(self, node: Node) -> None:
+    async def run(self, node: Node[NodeConfig, SiteState]) -> None:
         """Follow the lead's list until cancelled. Revocations also count while the workers stop for a restart."""
         while True:
             await self.apply_list(await self._next_list(), node.trust)
 
-    async def apply_list(self, former: MemberList, trust: Trust) -> None:
+    async def apply_list(self, former: MemberList, trust: Trust[NodeConfig]) -> None:
         """Replace the `former` list: addresses and revocations count at once, and other members after a restart."""
         standing = self.standing
         listed, found = standing.listed, None

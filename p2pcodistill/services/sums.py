@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import astuple
 from pathlib import Path
 
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.assembly.sum_link import read_fields
 from p2pcodistill.config.roster import Status
 from p2pcodistill.config.site import NodeConfig, run_folder_of
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.codec import encode_message, lane_of
 from p2pcodistill.gossip.messages import ServiceMessage, ServicePiece
-from p2pcodistill.group.link_messages import RankMessage
+from p2pcodistill.group.link_messages import RankMessage, ServiceAnswer, ServiceRequest
 from p2pcodistill.node.service import Service
 from p2pcodistill.node.site import Site
 from p2pcodistill.runfolder import RunPaths
@@ -24,7 +27,7 @@ from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import PeerConnected, PeerDisconnected, Refused
 
 
-class SumService(Service):
+class SumService(Service[NodeConfig, SiteState]):
     """Takes part in sums by these `rules`, and keeps them on `shelf`. The party runs aside, since it masks and adds."""
 
     party: Party
@@ -59,12 +62,13 @@ class SumService(Service):
 
     async def hear_ranks(self, message: RankMessage) -> None:
         """Take a question for a sum, or a slice of one."""
-        if not isinstance(message, SumAsked):
+        if not isinstance(message, ServiceRequest):
             return
         try:
-            if not (is_text(message.name) and is_text(message.form) and 0 <= message.number <= MAX_NUMBER):
+            piece = read_fields(SumAsked, message.fields)
+            if not (is_text(piece.name) and is_text(piece.form) and 0 <= piece.number <= MAX_NUMBER):
                 raise MalformedError("the name, number or form of a sum is not valid")
-            asked = self._joiner.add(message)
+            asked = self._joiner.add(piece)
         except MalformedError as error:
             await self.site.report(Refused(None, error.reason, f"from the ranks: {error}"))
             return
@@ -116,7 +120,7 @@ class SumService(Service):
                     events.append(gossip.TransportRefused(peer, reason))
                 case SumAnswered():
                     for message in sliced(action):
-                        await world.ranks.send(message)
+                        await world.ranks.send(ServiceAnswer(astuple(message)))
                 case _:
                     await self.site.report(action)
         return events

@@ -32,13 +32,14 @@ import numpy as np
 import torch
 from torch import nn
 
+from p2pcodistill.assembly.joining import Join, make_codistiller
+from p2pcodistill.assembly.sum_link import connect_sums
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig, FormerMembers, FramesConfig
 from p2pcodistill.config.sums import SumsConfig
 from p2pcodistill.errors import BeginAgainError, GroupError, UserError
-from p2pcodistill.group.joining import Join, make_codistiller
 from p2pcodistill.group.link_messages import NodeOrder, StopRequested
 from p2pcodistill.simulation.faults import absentees, impostor_of
 from p2pcodistill.simulation.scenario.faults import FaultConfig
@@ -379,7 +380,7 @@ class _TrainingRanks:
     def _join(self, model: nn.Module, **options: Any) -> Codistiller:
         name = self._site.name
         self._device = _device_of(model)
-        link = None if self._exchange is None else self._exchange.sums
+        link = None if self._exchange is None else connect_sums(self._exchange)
         self._codistiller = make_codistiller(
             model,
             self._codistillation,

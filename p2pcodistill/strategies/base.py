@@ -25,13 +25,13 @@ from torch import Tensor, nn
 
 from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.checkpoint.manifest import Version
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.config.codistillation import CodistillationConfig
+from p2pcodistill.strategies.global_model.events import GlobalModelFinished
 from p2pcodistill.teachers.bank import Forward, TeacherBank
 from p2pcodistill.teachers.gate import Gate
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.teachers.staleness import Limits
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import GlobalModelFinished
 
 if TYPE_CHECKING:
     from p2pcodistill.codistill.exchange import Exchange

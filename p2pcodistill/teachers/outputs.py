@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.config.codistillation import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.teachers.batch_checks import MAX_LOGIT, are_finite_classes, are_finite_numbers
 from p2pcodistill.teachers.criterion import IGNORED_CLASS, cross_entropy, have_labels

@@ -24,7 +24,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from p2pcodistill.checkpoint.manifest import Version
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.config.codistillation import CodistillationConfig
 
 
 @dataclass(frozen=True, slots=True)

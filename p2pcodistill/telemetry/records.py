@@ -12,18 +12,11 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import MISSING, asdict, fields
 from operator import itemgetter
+from types import ModuleType
 from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 
-from p2pcodistill.telemetry import node_events, simulation_events, sum_events, training_events
+from p2pcodistill.telemetry import node_events, training_events
 from p2pcodistill.telemetry.event import Event
-
-EVENT_TYPES: dict[str, type[Event]] = {
-    event_type.name: event_type
-    for module in (node_events, sum_events, training_events, simulation_events)
-    for event_type in vars(module).values()
-    if isinstance(event_type, type) and issubclass(event_type, Event) and event_type is not Event
-}
-"""Every event of this version, by its name."""
 
 Record: TypeAlias = dict[str, Any]
 
@@ -41,39 +34,62 @@ def to_record(event: Event, *, time_unix_s: float | None = None) -> Record:
     return {"event": event.name, "time_unix_s": stamp} | {k: _finite(v) for k, v in asdict(event).items()}
 
 
-def from_record(record: Record) -> Event:
-    """The event of a record; `time_unix_s` is left to the caller.
+class EventTypes:
+    """The events that a reader knows: all those that the given modules define.
 
-    Raises ValueError when the record names no event of this version or lacks a field.
+    Args:
+        of_training: Modules with events that the ranks of a job may report to their node.
+        others: Modules with any other events.
     """
-    cls = EVENT_TYPES.get(str(record.get("event")))
-    if cls is None:
-        raise ValueError(f"unknown event {record.get('event')!r}")
-    required, optional = _FIELDS[cls]
-    try:
-        values = required(record)
-    except KeyError as error:
-        raise ValueError(f"event {cls.name!r} lacks the field {error}") from error
-    if not optional:
-        return cls(*values)
-    return cls(*values, **{name: record[name] for name in optional if name in record})
+
+    def __init__(self, of_training: Sequence[ModuleType], others: Sequence[ModuleType] = ()) -> None:
+        self._of_training = _events_in(of_training)
+        self.by_name = _events_in(others) | self._of_training
+        self._readers = {name: (cls, *_reader(cls)) for name, cls in self.by_name.items()}
+
+    @functools.cached_property
+    def _kinds(self) -> dict[str, dict[str, Any]]:
+        return {name: _kinds_of(cls) for name, cls in self._of_training.items()}
+
+    def from_record(self, record: Record) -> Event:
+        """The event of a record; `time_unix_s` is left to the caller.
+
+        Raises ValueError when the record names no known event or lacks a field.
+        """
+        reader = self._readers.get(str(record.get("event")))
+        if reader is None:
+            raise ValueError(f"unknown event {record.get('event')!r}")
+        cls, required, optional = reader
+        try:
+            values = required(record)
+        except KeyError as error:
+            raise ValueError(f"event {cls.name!r} lacks the field {error}") from error
+        if not optional:
+            return cls(*values)
+        return cls(*values, **{name: record[name] for name in optional if name in record})
+
+    def is_training_record(self, record: Any) -> bool:
+        """Whether `record` is what `to_record` makes of an event of training, with the right type in each field.
+
+        Any other record would stop a node, and from its log every later node.
+        """
+        cls = self._of_training.get(str(record.get("event"))) if isinstance(record, dict) else None
+        if cls is None or record.get("time_unix_s") is None:
+            return False
+        kinds = self._kinds[cls.name]
+        return all(name in kinds and _fits(value, kinds[name]) for name, value in record.items())
 
 
-def is_training_record(record: Any) -> bool:
-    """Whether this is what `to_record` makes of an event of training, with the right type in each field.
-
-    A record that is not would stop a node, and from its log every later one.
-    """
-    cls = EVENT_TYPES.get(str(record.get("event"))) if isinstance(record, dict) else None
-    if cls is None or cls.__module__ != training_events.__name__ or record.get("time_unix_s") is None:
-        return False
-    kinds = _kinds_of(cls.name)
-    return all(name in kinds and _fits(value, kinds[name]) for name, value in record.items())
+def _events_in(modules: Sequence[ModuleType]) -> dict[str, type[Event]]:
+    return {
+        cls.name: cls
+        for module in modules
+        for cls in vars(module).values()
+        if isinstance(cls, type) and issubclass(cls, Event) and cls.__module__ == module.__name__
+    }
 
 
-@functools.cache
-def _kinds_of(name: str) -> dict[str, Any]:
-    cls = EVENT_TYPES[name]
+def _kinds_of(cls: type[Event]) -> dict[str, Any]:
     hints = get_type_hints(cls)
     return {"event": str, "time_unix_s": float} | {field.name: hints[field.name] for field in fields(cls)}
 
@@ -104,4 +120,5 @@ def _reader(cls: type[Event]) -> tuple[Callable[[Record], Sequence[Any]], list[s
     return reader, [name for name, is_optional in has_default.items() if is_optional]
 
 
-_FIELDS = {cls: _reader(cls) for cls in EVENT_TYPES.values()}
+CORE_EVENTS = EventTypes([training_events], [node_events])
+"""The events that need no feature."""

@@ -16,10 +16,10 @@ from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.metrics.scores import FEW_ROWS
 from p2pcodistill.runfolder import GLOBAL_MODEL_FILE, PREDICTIONS_FILE
 from p2pcodistill.strategies.global_model.description import describe_global_model
+from p2pcodistill.strategies.global_model.events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.strategies.global_model.guards import harm
 from p2pcodistill.sums.head import Head
 from p2pcodistill.telemetry.sum_events import RowsLacking
-from p2pcodistill.telemetry.training_events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.trainer.home.own_loop import keep_logit_shift
 from p2pcodistill.trainer.home.verdict import forget_own_model
 from p2pcodistill.trainer.learner import Learner

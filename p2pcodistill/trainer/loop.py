@@ -19,6 +19,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from p2pcodistill.assembly.joining import Join as Join
+from p2pcodistill.assembly.joining import join
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.ema import MovingAverage
 from p2pcodistill.config.length import budget_of, of_length
@@ -28,8 +30,6 @@ from p2pcodistill.config.tasks import CustomTaskConfig
 from p2pcodistill.data.digest import digest_of_data
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.group.device import require_same_device
-from p2pcodistill.group.joining import Join as Join
-from p2pcodistill.group.joining import join
 from p2pcodistill.runfolder import CONFIG_FILE
 from p2pcodistill.sums.head import Head
 from p2pcodistill.sums.summing import Steps

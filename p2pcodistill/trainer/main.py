@@ -16,6 +16,7 @@ from typing import NoReturn
 import torch
 import torch.distributed as dist
 
+from p2pcodistill.assembly.joining import read_group_spec
 from p2pcodistill.codistill import preemption
 from p2pcodistill.codistill.codistiller import COLLECTIVE_TIMEOUT
 from p2pcodistill.config.site import MAY_DIVERGE_VARIABLE, GroupSpec
@@ -23,7 +24,7 @@ from p2pcodistill.config.sums import EVALUATE_VARIABLE
 from p2pcodistill.config.tasks.table import DESCRIBE_VARIABLE, TableConfig
 from p2pcodistill.errors import GroupError, UserError
 from p2pcodistill.group.device import choose_device
-from p2pcodistill.group.joining import read_group_spec, tell_node
+from p2pcodistill.group.joining import tell_node
 from p2pcodistill.group.orphans import die_with_parent
 from p2pcodistill.runfolder import blame_machine_if_trained
 from p2pcodistill.telemetry.training_events import WorkerWarned

@@ -24,7 +24,7 @@ from p2pcodistill.codistill.recommendation import forget, forget_unless_for
 from p2pcodistill.metrics.choice import OWN
 from p2pcodistill.runfolder import RECOMMENDATION_FILE
 from p2pcodistill.strategies.global_model.description import describe_global_model
-from p2pcodistill.telemetry.training_events import GlobalModelFinished
+from p2pcodistill.strategies.global_model.events import GlobalModelFinished
 from p2pcodistill.transformers.logits import fit_to_copy
 
 OWN_MODEL_FOLDER, GLOBAL_MODEL_FOLDER = "own-model", "global-model"

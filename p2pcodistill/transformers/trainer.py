@@ -21,13 +21,13 @@ import torch
 from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
 
+from p2pcodistill.assembly.joining import check_options, find_site, join
 from p2pcodistill.checkpoint.snapshot import unwrap
 from p2pcodistill.codistill import preemption
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.own_model import OwnModel
 from p2pcodistill.codistill.updates import Updates, describe_site
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.group.joining import check_options, find_site, join
 from p2pcodistill.strategies.global_model.description import describe_global_model
 from p2pcodistill.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.teachers.part import Published

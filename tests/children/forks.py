@@ -10,7 +10,7 @@ import sys
 import torch.distributed.checkpoint.state_dict
 import torch.distributed.fsdp  # noqa: F401
 
-import p2pcodistill.group.joining  # noqa: F401
+import p2pcodistill.assembly.joining  # noqa: F401
 
 for line in sys.stdin:
     folder = line.removesuffix("\n")

@@ -15,6 +15,7 @@ import pytest
 from cli.measuring import measure_briefly
 from ports import free_ports
 
+from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.checking import check_peers as peer_check
 from p2pcodistill.cli.checking.check_peers import PeerCheck, Stage, try_peers
 from p2pcodistill.config.site import NodeConfig, PeerConfig
@@ -23,7 +24,6 @@ from p2pcodistill.gossip.handshake import Handshake
 from p2pcodistill.gossip.messages import Ballast, Lane
 from p2pcodistill.identity import Identity
 from p2pcodistill.node import Node
-from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.runfolder import lock_folder
 from p2pcodistill.transport.base import Opened, Received
 from p2pcodistill.transport.zeromq import ZeroMQTransport

@@ -13,14 +13,14 @@ from integration.conftest import free_ports
 from patience import GENEROUS_S
 from transport.proxies import PASSWORD, USER, SmallProxy
 
+from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.checking import check_peers
 from p2pcodistill.cli.checking.check_peers import PeerCheck, PeerFindings, Stage, try_peers
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.identity import Identity
 from p2pcodistill.node import Node
-from p2pcodistill.node.plan import SitePlan
-from p2pcodistill.services import SERVICES
+from p2pcodistill.services import FEATURES
 
 
 class Members:
@@ -52,7 +52,7 @@ class Members:
     async def check_beside_relay(self, config: NodeConfig) -> dict[str, PeerFindings]:
         own = self.config("hub", only_relays=True, listen=f"tcp://127.0.0.1:{self.port}")
         has_started = asyncio.Event()
-        node = Node(own, base_folder=self.folder, subscriber=lambda _: has_started.set(), services=SERVICES)
+        node = Node(own, base_folder=self.folder, subscriber=lambda _: has_started.set(), features=FEATURES)
         running = asyncio.create_task(node.run())
         try:
             await asyncio.wait_for(has_started.wait(), GENEROUS_S)

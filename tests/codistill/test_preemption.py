@@ -13,11 +13,11 @@ from ranks import fork_ranks, run_ranks
 from torch import nn
 from torch.utils.data import DataLoader
 
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistill import preemption
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.strategies.global_model.contribution import NOTE, Note
 

@@ -12,13 +12,13 @@ from ranks import fork_ranks, run_ranks
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig, ExchangeSpec, FramesConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.group import host_memory
 from p2pcodistill.group.capacity import require_capacity
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.teachers.part import ModelPart
 

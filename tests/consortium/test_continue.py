@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 from consortium.conftest import Desks
 
+from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.consortium.standing import Standing
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.attempts import Attempts
-from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.runfolder import RunPaths
 
 BY_HAND = """name = "north"  # ours

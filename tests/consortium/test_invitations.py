@@ -11,6 +11,7 @@ from consortium.standings import config_of, edit, gossip, standing_of
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
+from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.consortium.members import MAX_MEMBERS, MemberList, fingerprint
 from p2pcodistill.consortium.request import PREFIX, Request, parse_requests, terms_of
 from p2pcodistill.consortium.run_file import RunFile
@@ -18,7 +19,6 @@ from p2pcodistill.consortium.standing import Standing
 from p2pcodistill.consortium.terms import describe_terms
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.identity import Identity
-from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.services.member_lists import MemberListService
 from p2pcodistill.statement_store import StatementStore
 from p2pcodistill.transport.base import Rejected, Stranger

@@ -13,6 +13,7 @@ import pytest
 from consortium.conftest import TEXT_RUN
 from consortium.standings import config_of, edit, gossip, standing_of
 
+from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest, Version, digest_chunks, sign_manifest
 from p2pcodistill.checkpoint.store.store import FrameStore
 from p2pcodistill.config.roster import Status
@@ -23,9 +24,8 @@ from p2pcodistill.errors import ConfigError, ReplayedError, SignatureError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.membership.former_keys import FormerKeys
 from p2pcodistill.node.membership.trust import Trust, declare_revoked
-from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.process import Node
-from p2pcodistill.services import SERVICES
+from p2pcodistill.services import FEATURES
 from p2pcodistill.services.member_lists import MemberListService
 
 pytestmark = pytest.mark.usefixtures("nobody_answers")
@@ -317,7 +317,7 @@ async def test_a_running_node_stops_when_the_last_day_has_ended(
     desks: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     desks.lead(f"{LEAD} --listen tcp://127.0.0.1:0 --last-day 2090-03-31")
-    node = Node(config_of(desks, "berlin"), base_folder=desks.folder("berlin"), services=SERVICES)
+    node = Node(config_of(desks, "berlin"), base_folder=desks.folder("berlin"), features=FEATURES)
     later_s = datetime(2090, 4, 1, tzinfo=UTC).timestamp()
     monkeypatch.setattr("p2pcodistill.consortium.last_day.time", type("Clock", (), {"time": lambda: later_s}))
 

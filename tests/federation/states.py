@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.strategies.global_model.events import GlobalModelJoined, MembersAwaited
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.telemetry.state.site import SiteState
-from p2pcodistill.telemetry.training_events import (
-    BaselineCompared,
-    Evaluated,
-    GlobalModelJoined,
-    MembersAwaited,
-    TrainingStarted,
-)
+from p2pcodistill.telemetry.training_events import Evaluated, TrainingStarted
+from p2pcodistill.trainer.events import BaselineCompared
 
 
 def training_events(num_rows: int | None = 731) -> list[Event]:

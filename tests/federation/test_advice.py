@@ -12,14 +12,11 @@ from p2pcodistill.federation.advice import Advice, difference_in_words
 from p2pcodistill.federation.card import full_card
 from p2pcodistill.federation.overview import Overview
 from p2pcodistill.federation.page import render_page
+from p2pcodistill.strategies.global_model.events import ModelsCompared, OwnModelAdvanced
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import NodeStopped, NodeStopping
-from p2pcodistill.telemetry.training_events import (
-    BaselineAdvanced,
-    ModelsCompared,
-    OwnModelAdvanced,
-    TrainingEnded,
-)
+from p2pcodistill.telemetry.training_events import TrainingEnded
+from p2pcodistill.trainer.events import BaselineAdvanced
 
 COMPARED = ModelsCompared(
     "log loss",

@@ -27,8 +27,8 @@ from p2pcodistill.federation.card import TOPIC_NAME
 from p2pcodistill.gossip.codec import decode_message
 from p2pcodistill.gossip.messages import Statement
 from p2pcodistill.node import Node, process
-from p2pcodistill.services import SERVICES, cards
-from p2pcodistill.telemetry.training_events import MembersAwaited
+from p2pcodistill.services import FEATURES, cards
+from p2pcodistill.strategies.global_model.events import MembersAwaited
 from p2pcodistill.transport.zeromq import ZeroMQTransport
 
 NAMES = ("berlin", "tokyo", "lima")
@@ -89,7 +89,7 @@ class Line:
                 cards=cards_of.get(name),
                 metrics_port=self.page_port if name == "berlin" else None,
             )
-            self.nodes[name] = Node(config, base_folder=self.folder, services=SERVICES)
+            self.nodes[name] = Node(config, base_folder=self.folder, features=FEATURES)
         async with asyncio.timeout(2 * GENEROUS_S), asyncio.TaskGroup() as tasks:
             for node in self.nodes.values():
                 tasks.create_task(node.run())

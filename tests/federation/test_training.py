@@ -21,6 +21,7 @@ from patience import GENEROUS_S
 from ports import free_ports
 from torch import nn
 
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.cli.commands import main
 from p2pcodistill.cli.frame import _decode_store
 from p2pcodistill.codistill.codistiller import Codistiller
@@ -28,7 +29,6 @@ from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.gossip.codec import decode_message
 from p2pcodistill.gossip.messages import Statement
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.strategies.global_model.contribution import NOTE, Note
 from p2pcodistill.telemetry.log import EventTail
 from p2pcodistill.trainer.loop import Training

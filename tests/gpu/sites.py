@@ -12,6 +12,7 @@ import pytest
 from gpu import hardware
 from patience import GENEROUS_S
 
+from p2pcodistill.assembly.events import from_record
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.strict import parse_model
@@ -28,7 +29,6 @@ from p2pcodistill.group.link_messages import (
 )
 from p2pcodistill.group.machine import submit
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.records import from_record
 
 NAMES = ("berlin", "tokyo")
 INTERVAL_STEPS = 12
@@ -156,7 +156,7 @@ class Sites:
             "codistillation": intervals | tables.get("codistillation", {}),
         }
         spec = parse_model(GroupSpec, table, source=name)
-        self._monkeypatch.setattr(joining, "read_group_spec", lambda: spec)
+        self._monkeypatch.setattr(joining, "read_launch", lambda _: spec)
         return spec
 
     def step(self, name: str, make_step: Callable[[], object], *, is_counted: bool = True) -> None:

@@ -9,11 +9,11 @@ import tiny_models
 from gpu.sites import INTERVAL_STEPS, NAMES
 from privacy import wards
 
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.config.tasks import TASKS
 from p2pcodistill.group.device import choose_device
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.privacy.ledger import write_ledger
-from p2pcodistill.telemetry.training_events import ModelsCompared
+from p2pcodistill.strategies.global_model.events import ModelsCompared
 from p2pcodistill.trainer.home.after_run import finish_at_home
 from p2pcodistill.trainer.home.loading import load_weights
 from p2pcodistill.trainer.home.verdict import measure

@@ -15,6 +15,7 @@ import pytest
 import torch
 from patience import GENEROUS_S
 
+from p2pcodistill.assembly.events import EVENTS, from_record
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.config.site import (
     GROUP_SPEC_VARIABLE,
@@ -39,7 +40,6 @@ from p2pcodistill.group.link_messages import (
     Welcome,
 )
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.records import from_record
 
 torch.set_num_threads(1)
 
@@ -73,7 +73,7 @@ class StubNode:
         return asyncio.run_coroutine_threadsafe(run(), self._loop).result(GENEROUS_S)
 
     async def _open(self, folder: Path) -> NodeLink:
-        link = NodeLink(folder / "link")
+        link = NodeLink(folder / "link", EVENTS)
         self.address = link.open()
         link.expect(TOKEN)
         return link

@@ -12,13 +12,14 @@ import pytest
 import torch
 from torch import nn
 
+from p2pcodistill.assembly import joining
+from p2pcodistill.assembly.joining import join
 from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupSpec
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.group import host_memory, joining
+from p2pcodistill.group import host_memory
 from p2pcodistill.group.capacity import largest_frame_bytes
-from p2pcodistill.group.joining import join
 from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note
 from p2pcodistill.strategies.global_model.vectors import Amounts
 from p2pcodistill.teachers import device_memory

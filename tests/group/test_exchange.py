@@ -16,6 +16,7 @@ from patience import GENEROUS_S
 from torch import nn
 
 import p2pcodistill
+from p2pcodistill.assembly.joining import join, read_group_spec
 from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
@@ -25,7 +26,7 @@ from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, FramesConfig, GroupSpe
 from p2pcodistill.errors import ConfigError, GroupError, MachineError
 from p2pcodistill.group import exchange as exchange_module
 from p2pcodistill.group.exchange import GroupExchange
-from p2pcodistill.group.joining import _max_frame_bytes, join, read_group_spec
+from p2pcodistill.group.joining import _max_frame_bytes
 from p2pcodistill.group.link_messages import (
     FrameOffered,
     FrameTaken,

@@ -13,6 +13,7 @@ import torch
 from patience import GENEROUS_S
 from torch import nn
 
+from p2pcodistill.assembly.events import from_record
 from p2pcodistill.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.checkpoint.codec.reference import Reference
@@ -30,7 +31,6 @@ from p2pcodistill.group.machine import THIS_MACHINE, Machine
 from p2pcodistill.group.sending import FrameSender
 from p2pcodistill.runfolder import FULL_DISK
 from p2pcodistill.simulation.virtual.wiring import VirtualExchange
-from p2pcodistill.telemetry.records import from_record
 from p2pcodistill.telemetry.training_events import Evaluated, SnapshotSkipped
 from p2pcodistill.transport.rate_limit import TokenBucket
 
@@ -443,7 +443,7 @@ class Simulated:
         self.report = self.events.append
         self.exchange = VirtualExchange(self, FramesConfig(), ())
 
-    def ask_sum(self, asked):
+    def ask_service(self, request):
         raise AssertionError("these ranks sum nothing")
 
     def take(self, ready: FrameReady, data: bytes) -> None:

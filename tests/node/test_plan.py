@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.config.tasks import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.identity import Identity
-from p2pcodistill.node.plan import SitePlan
 
 
 def test_the_teachers_of_a_group_follow_the_schedule(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from patience import GENEROUS_S
 
 from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.node import Node, Outcome, process
-from p2pcodistill.services import SERVICES
+from p2pcodistill.services import FEATURES
 
 
 class Workers:
@@ -37,7 +37,7 @@ def make_node(tmp_path, monkeypatch):
 
     def make(linger_s):
         config = NodeConfig(name="berlin", listen="tcp://127.0.0.1:0", peers=(tokyo,), linger_s=linger_s)
-        return Node(config, base_folder=tmp_path, services=SERVICES)
+        return Node(config, base_folder=tmp_path, features=FEATURES)
 
     return make
 

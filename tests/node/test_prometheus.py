@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from patience import GENEROUS_S
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.errors import AddressError
 from p2pcodistill.node.http_server import MAX_LINE_BYTES, MetricsServer, open_metrics
@@ -24,7 +25,6 @@ from p2pcodistill.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.telemetry.state.site import SiteState
 from p2pcodistill.telemetry.training_events import TeacherSwapped
 
 SAMPLE = re.compile(r'(\w+)(?:\{((?:\w+="(?:[^"\\\n]|\\[\\"n])*",?)+)\})? (\S+)')

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
+from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.identity import Identity
-from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.telemetry.state.ending import ending_of
-from p2pcodistill.telemetry.state.site import SiteState
 
 RELAY = {"name": "hub", "only_relays": True, "address": "tcp://hub.example:443"}
 

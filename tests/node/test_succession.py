@@ -16,7 +16,7 @@ from p2pcodistill.errors import UserError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.process import RESTARTING, Node, Outcome
 from p2pcodistill.node.workers import launched, supervise
-from p2pcodistill.services import SERVICES
+from p2pcodistill.services import FEATURES
 from p2pcodistill.telemetry.records import Record
 
 STOPPED = Outcome("stopped", 128 + signal.SIGTERM)
@@ -62,7 +62,7 @@ class Restart:
             base_folder=self._folder,
             subscriber=self._hear,
             reload=self._read,
-            services=SERVICES,
+            features=FEATURES,
         )
 
 

@@ -13,12 +13,12 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.private_sites import prepare
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.privacy import PrivacyPlan, PrivacySpec
 from p2pcodistill.config.site import CodistillationConfig, NodeConfig
 from p2pcodistill.config.strict import parse_model
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.privacy.accounting import noise_multiplier_for
 from p2pcodistill.privacy.ledger import write_ledger
 from p2pcodistill.privacy.training import PrivateTraining

@@ -16,16 +16,12 @@ from torch import Tensor, nn
 import p2pcodistill
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.privacy.chance import Units
+from p2pcodistill.privacy.events import PrivacySpent
 from p2pcodistill.privacy.gradients import RowGradients
 from p2pcodistill.privacy.ledger import read_ledger
 from p2pcodistill.strategies.base import Strategy
-from p2pcodistill.telemetry.training_events import (
-    Evaluated,
-    GlobalModelFinished,
-    GlobalModelJoined,
-    PrivacySpent,
-    WorkerWarned,
-)
+from p2pcodistill.strategies.global_model.events import GlobalModelFinished, GlobalModelJoined
+from p2pcodistill.telemetry.training_events import Evaluated, WorkerWarned
 from p2pcodistill.trainer.home.after_run import finish_at_home
 from p2pcodistill.trainer.loop import Training
 

@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from rich.console import Console
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.report.terminal.live import LiveView
 from p2pcodistill.report.terminal.plain import PlainView
 from p2pcodistill.report.terminal.screen import screen
@@ -30,7 +31,6 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
-from p2pcodistill.telemetry.state.site import SiteState
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
     SnapshotSkipped,

@@ -6,6 +6,7 @@ import io
 
 import pytest
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.html.document import write_report
 from p2pcodistill.report.link_words import link_rows, link_sentence, mbit
@@ -32,7 +33,6 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.simulation_events import LinkCarried
-from p2pcodistill.telemetry.state.site import SiteState
 from p2pcodistill.telemetry.training_events import TrainingStarted
 
 STARTED = NodeStarted("berlin", "run", "tcp://127.0.0.1:1", 1, ["tokyo", "lima"], 1)

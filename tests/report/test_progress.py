@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.figure_words import against_fp16
 from p2pcodistill.report.history import SiteHistory
@@ -29,7 +30,7 @@ from p2pcodistill.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.telemetry.state.site import MAX_SENTENCE_CHARACTERS, SiteState, printable
+from p2pcodistill.telemetry.state.site import MAX_SENTENCE_CHARACTERS, printable
 from p2pcodistill.telemetry.sum_events import SumAwaited
 from p2pcodistill.telemetry.training_events import (
     Evaluated,

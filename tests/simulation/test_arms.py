@@ -20,6 +20,7 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
+from p2pcodistill.assembly.events import from_record
 from p2pcodistill.config.strict import load_toml
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.runfolder import PREDICTIONS_FILE
@@ -41,7 +42,6 @@ from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.tasks.base import Evaluation
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.records import from_record
 from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded, TrainingStarted
 from p2pcodistill.topology.build import build_topology
 

@@ -16,12 +16,12 @@ import tomli_w
 from torch import nn
 
 from p2pcodistill import __version__
+from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.commands import main
 from p2pcodistill.codistill.training_log import TrainingLog
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.errors import ConfigError, RunFolderError
-from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.simulation import run_record
 from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.recorded import load_recorded_scenario

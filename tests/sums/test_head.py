@@ -26,12 +26,13 @@ from p2pcodistill.simulation.lockstep_sums import sum_in_lockstep
 from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
+from p2pcodistill.strategies.global_model.events import GlobalModelFinished
 from p2pcodistill.sums.discriminant import Moments, OneOfClasses, SeveralLabels
 from p2pcodistill.sums.head import Rows, fit_head
 from p2pcodistill.sums.last_layer import LastLayer
 from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.sum_events import RowsLacking, StepsJudged, SumTaken
-from p2pcodistill.telemetry.training_events import GlobalModelFinished, TaskDescribed, WorkerWarned
+from p2pcodistill.telemetry.training_events import TaskDescribed, WorkerWarned
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.trainer.from_sums.class_counts import counts_to_add
 from p2pcodistill.trainer.from_sums.head import HeadStart

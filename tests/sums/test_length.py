@@ -24,10 +24,10 @@ from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
 from p2pcodistill.strategies.global_model import strategy
+from p2pcodistill.strategies.global_model.events import GlobalModelFinished
 from p2pcodistill.telemetry.sum_events import ConvergenceJudged, LengthChosen, SumAwaited
 from p2pcodistill.telemetry.training_events import (
     Evaluated,
-    GlobalModelFinished,
     StepMeasured,
     TaskDescribed,
     TrainingEnded,

@@ -14,6 +14,7 @@ from lockstep import columns_of
 from regression.curious import SITES, Totals, random_table, recovered
 from tasks.table.test_exact import LOGISTIC, Sites, patients
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.sums import numbers
@@ -21,7 +22,6 @@ from p2pcodistill.sums.added_rows import AddedRows, keys_of
 from p2pcodistill.sums.party import Party
 from p2pcodistill.tasks.table.changes import differs_in_few, views_of
 from p2pcodistill.telemetry.state.ending import ending_of
-from p2pcodistill.telemetry.state.site import SiteState
 from p2pcodistill.telemetry.sum_events import RowsLacking
 from p2pcodistill.trainer.exact.fit import ExactFit
 

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     FramePublished,
@@ -18,7 +19,6 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import to_record
 from p2pcodistill.telemetry.state.ending import ending_of
-from p2pcodistill.telemetry.state.site import SiteState
 from p2pcodistill.telemetry.training_events import (
     EvaluatingStarted,
     FinalMeanTried,

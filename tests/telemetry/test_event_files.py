@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.telemetry import log as log_module
 from p2pcodistill.telemetry.log import EventLog, EventTail
@@ -21,8 +22,7 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.state import saving
-from p2pcodistill.telemetry.state.saving import read_state, saved
-from p2pcodistill.telemetry.state.site import SiteState
+from p2pcodistill.telemetry.state.saving import saved
 from p2pcodistill.telemetry.training_events import (
     StepMeasured,
     TeacherGated,

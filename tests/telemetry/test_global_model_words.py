@@ -2,8 +2,8 @@
 
 import pytest
 
+from p2pcodistill.strategies.global_model.events import GlobalModelFinished, OwnModelCompared
 from p2pcodistill.telemetry.state.global_model import event_in_words
-from p2pcodistill.telemetry.training_events import GlobalModelFinished, OwnModelCompared
 
 
 @pytest.mark.parametrize("is_clear", [False, True])

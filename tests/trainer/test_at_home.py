@@ -19,15 +19,17 @@ from torch import nn
 from torch.nn import functional
 
 import p2pcodistill
+from p2pcodistill.assembly.events import is_training_record
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.own_training import Measured
 from p2pcodistill.codistill.recommendation import find_recommended
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig, GroupSpec
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.group.joining import make_codistiller
-from p2pcodistill.telemetry.records import is_training_record, to_record
-from p2pcodistill.telemetry.training_events import BaselineAdvanced, ModelsCompared, OwnModelAdvanced
+from p2pcodistill.strategies.global_model.events import ModelsCompared, OwnModelAdvanced
+from p2pcodistill.telemetry.records import to_record
+from p2pcodistill.trainer.events import BaselineAdvanced
 from p2pcodistill.trainer.home import baseline
 from p2pcodistill.trainer.home.after_run import finish_at_home
 from p2pcodistill.trainer.home.verdict import forget_own_model

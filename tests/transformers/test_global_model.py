@@ -16,11 +16,11 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, SubsetRandomSampler
 from transformers import BertForSequenceClassification, Trainer, TrainerCallback
 
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.lightning import callback as lightning_integration
 from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.simulation.board import MemoryBoard

@@ -35,13 +35,13 @@ from transformers import (
     default_data_collator,
 )
 
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.checkpoint.snapshot import START
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.exchange import Exchange
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.strategies.shared_examples import Shared
 from p2pcodistill.teachers.part import ModelPart

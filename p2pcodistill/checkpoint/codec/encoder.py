@@ -60,7 +60,7 @@ from p2pcodistill.checkpoint.codec.scan import (
 )
 from p2pcodistill.checkpoint.codec.threads import Threads
 from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config.site import FramesConfig
+from p2pcodistill.config.codistillation import FramesConfig
 
 _KEYFRAME_DTYPES = {
     "fp16": torch.float16,

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.checkpoint.codec.quantize import ALPHABETS, DEAD_ZONE, Alphabet
-from p2pcodistill.config.site import FramesConfig
+from p2pcodistill.config.codistillation import FramesConfig
 
 MAX_LEFT_SHARE = 0.88
 """With constant quality: the largest share of a change (rms) that a frame may leave to later ones, however small the change

@@ -13,6 +13,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.cli.checking.memory import ModelSize, needed_bytes
 from p2pcodistill.config.site import NodeConfig, PeerConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import parse_or_list
 from p2pcodistill.config.sums import fits_exactly
@@ -21,10 +23,9 @@ from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.standing import Standing, among_members
 from p2pcodistill.consortium.sum_terms import how_long, what_is_missed, what_is_summed
 from p2pcodistill.errors import AddressError, ConfigError, RunFolderError, UserError
-from p2pcodistill.group.host_memory import ModelSize, needed_bytes, require_memory
+from p2pcodistill.group.host_memory import require_memory
 from p2pcodistill.identity import Identity
-from p2pcodistill.node.model_digest import UNKNOWN_MODEL
-from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.node.plan import UNKNOWN_MODEL
 from p2pcodistill.node.workers.group_process import require_script
 from p2pcodistill.privacy.ledger import require_ledger
 from p2pcodistill.runfolder import CONFIG_FILE, RunPaths, is_locked, require_access

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import TextIO
 
+from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.checkpoint.manifest import MAX_INCARNATION
 from p2pcodistill.config.proxy import FROM_ENVIRONMENT, proxy_variable
 from p2pcodistill.config.site import NodeConfig
@@ -31,8 +32,8 @@ from p2pcodistill.gossip.messages import (
     Refusal,
     Terms,
 )
-from p2pcodistill.node.model_digest import UNKNOWN_MODEL, digest_model
-from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.node.model_digest import digest_model
+from p2pcodistill.node.plan import UNKNOWN_MODEL
 from p2pcodistill.runfolder import is_locked
 from p2pcodistill.transport.base import Cause, Closed, Opened, Received, Rejected, split_address
 from p2pcodistill.transport.lanes import CHECK_RUN

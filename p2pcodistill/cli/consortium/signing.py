@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.output import tell
 from p2pcodistill.config.consortium import ConsortiumConfig
 from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
@@ -32,7 +33,6 @@ from p2pcodistill.consortium.standing import (
 )
 from p2pcodistill.errors import ConfigError, RefusedError, UserError
 from p2pcodistill.identity import Identity
-from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.runfolder import is_locked
 from p2pcodistill.services.member_lists import deliver
 

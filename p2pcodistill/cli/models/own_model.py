@@ -189,13 +189,14 @@ def _own_files(task: TaskConfig, model: Path) -> dict[str, str]:
 
 
 def _show(spec: GroupSpec, event: Event, *, is_run: bool) -> None:
+    from p2pcodistill.assembly.events import from_record
     from p2pcodistill.federation.advice import Advice
     from p2pcodistill.federation.card import gain_of
     from p2pcodistill.federation.overview import evidence_of, verdict_of
     from p2pcodistill.runfolder import EVENTS_FILE
+    from p2pcodistill.strategies.global_model.events import ModelsCompared, OwnModelAdvanced
     from p2pcodistill.telemetry.log import EventLog
-    from p2pcodistill.telemetry.records import from_record, to_record
-    from p2pcodistill.telemetry.training_events import ModelsCompared, OwnModelAdvanced
+    from p2pcodistill.telemetry.records import to_record
 
     folder = spec.model_path.parent
     if isinstance(event, OwnModelAdvanced) and sys.stderr.isatty():

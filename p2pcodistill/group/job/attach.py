@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from p2pcodistill.codistill.codistiller import COLLECTIVE_TIMEOUT
 from p2pcodistill.codistill.consensus import WAIT_TOLD_S
-from p2pcodistill.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, ExchangeSpec
+from p2pcodistill.config.core import JOB_KEY_VARIABLE, NODE_VARIABLE, CoreSpec
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import AddressError, ConfigError, GroupError, IdentityError, MachineError, UserError
 from p2pcodistill.group.job.key import read_job
@@ -34,12 +34,12 @@ _logger = logging.getLogger("p2pcodistill")
 class Attachment:
     """What a rank has of its node. Only rank 0 has the `link`. `group` is only for broadcasts; None for a single rank."""
 
-    spec: ExchangeSpec
+    spec: CoreSpec
     link: JobLink | None
     group: dist.ProcessGroup | None
 
 
-def attach(timeout_s: float) -> Attachment:
+def attach(timeout_s: float, spec_type: type[CoreSpec] = CoreSpec) -> Attachment:
     """Call it on every rank. Raises the same UserError on all of them if rank 0 has no key, or if the node refuses or does
     not answer in time.
 
@@ -51,14 +51,14 @@ def attach(timeout_s: float) -> Attachment:
     if group is None or dist.get_rank() == 0:
         try:
             link = JobLink(read_job(), num_ranks, timeout_s)
-            text = _checked(link)
+            text = _checked(link, spec_type)
         except UserError as error:
             failure, text = type(error).__name__, str(error)
     if group is not None:
         failure, text = json.loads(_of_rank_zero(json.dumps([failure, text]).encode(), group))
     if failure:
         raise _ERRORS.get(failure, GroupError)(text)
-    return Attachment(_read(text), link, group)
+    return Attachment(_read(text, spec_type), link, group)
 
 
 def _meet() -> dist.ProcessGroup:
@@ -89,14 +89,14 @@ def _meet() -> dist.ProcessGroup:
     return group
 
 
-def _read(text: str) -> ExchangeSpec:
-    return parse_model(ExchangeSpec, json.loads(text), source="the node's settings")
+def _read(text: str, spec_type: type[CoreSpec]) -> CoreSpec:
+    return parse_model(spec_type, json.loads(text), source="the node's settings")
 
 
-def _checked(link: JobLink) -> str:
+def _checked(link: JobLink, spec_type: type[CoreSpec]) -> str:
     """The node's settings. If this release cannot follow them, the link is closed, and ConfigError raised."""
     try:
-        _read(link.spec)
+        _read(link.spec, spec_type)
     except ConfigError as error:
         link.close(0, "has another release of p2pcodistill")
         raise ConfigError(f"install the same release of p2pcodistill as at the node: {error}") from None

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from p2pcodistill.config.site import NODE_VARIABLE
+from p2pcodistill.config.core import NODE_VARIABLE
 from p2pcodistill.errors import GroupError, IdentityError, MachineError, MalformedError
 from p2pcodistill.group.job import messages as job_messages
 from p2pcodistill.group.job.key import Job

@@ -16,7 +16,7 @@ from pathlib import Path
 import zmq
 from zmq.utils import z85
 
-from p2pcodistill.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE
+from p2pcodistill.config.core import JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.errors import AddressError, ConfigError, IdentityError
 from p2pcodistill.identity import KEY_BYTES, MAX_IDENTITY_FILE_BYTES, Identity, is_site_name, tidy_address
 from p2pcodistill.transport.base import check_address

@@ -27,11 +27,11 @@ from p2pcodistill.group.link_messages import (
     decode_link_message,
     encode_link_message,
 )
-from p2pcodistill.telemetry.records import is_training_record
+from p2pcodistill.telemetry.records import CORE_EVENTS, EventTypes
 
 JOB_LINK_VERSION = 4
 """A node turns away a job of another version. Raise it for anything that the other end of an earlier release could not read:
-a message or field here or in `link_messages`, an event of training, a key of `ExchangeSpec`."""
+a message or field here or in `link_messages`, an event of training, a key of the spec."""
 PART_BYTES = 1 << 20
 MAX_JOB_MESSAGE_BYTES = 2 * PART_BYTES
 ALIVE_INTERVAL_S = 0.5
@@ -61,7 +61,7 @@ class TurnedAway:
 
 @dataclass(frozen=True, slots=True)
 class Attached:
-    """node -> job: it is this site's job now. `spec` is an `ExchangeSpec` in JSON."""
+    """node -> job: it is this site's job now. `spec` is a `CoreSpec` in JSON."""
 
     spec: str
 
@@ -129,15 +129,15 @@ def encode_job_message(message: AnyMessage) -> bytes:
     return _OF_JOBS + bytes(msgpack.packb([_TYPES.index(type(message)), *fields]))
 
 
-def decode_job_message(data: bytes) -> AnyMessage:
+def decode_job_message(data: bytes, event_types: EventTypes = CORE_EVENTS) -> AnyMessage:
     """The inverse of `encode_job_message`. Raises MalformedError, also for what must not get into a node's outbox or log."""
-    message = decode_link_message(data[1:]) if data[:1] == _OF_LINKS else _decode_own(data)
+    message = decode_link_message(data[1:], event_types) if data[:1] == _OF_LINKS else _decode_own(data)
     match message:
         case OutboxPart(file_name):
             _require_plain(file_name)
         case FrameReady(path) | ReferenceReady(path):
             _require_plain(PurePath(path).name)
-        case EventHappened(record) if not is_training_record(record):
+        case EventHappened(record) if not event_types.is_training_record(record):
             raise MalformedError("an event is not one of training, or has a field of the wrong type")
     return message
 

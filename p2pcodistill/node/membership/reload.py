@@ -4,16 +4,17 @@ At once: whom this site trusts (`revoked`, `retired`, peers that are no longer l
 or replaced), and the addresses of peers. The run depends on everything else, or it is built into what is already
 running.
 
-In a global model, `revoked` and `retired` also decide whom the site dials and with whom it agrees. So after these have taken
-effect, the node restarts by itself.
+Where the members share one model, `revoked` and `retired` also decide whom the site dials and with whom it
+agrees. So after these keys have taken effect, the node restarts by itself.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from typing import Generic
 
+from p2pcodistill.config.core import ConfigT, CoreConfig, PeerConfig
 from p2pcodistill.config.roster import Status
-from p2pcodistill.config.site import NodeConfig, PeerConfig
 from p2pcodistill.config.strict import StrictModel
 from p2pcodistill.identity import PublicIdentity
 from p2pcodistill.transport.base import check_address
@@ -21,8 +22,8 @@ from p2pcodistill.transport.base import check_address
 _AT_ONCE = ("public_identity", "address")
 
 
-@dataclass(frozen=True, slots=True)
-class Reload:
+@dataclass(frozen=True)
+class Reload(Generic[ConfigT]):
     """What follows from a reloaded file: `config` is now in force, `changed` describes what is new in it, and
     `needs_restart` lists the keys whose changes are ignored.
 
@@ -30,7 +31,7 @@ class Reload:
     `restored`. A member may be in several of them.
     """
 
-    config: NodeConfig
+    config: ConfigT
     refused: dict[str, Status]
     """The members that have another status now, other than ACTIVE."""
     replaced: tuple[str, ...]
@@ -45,10 +46,10 @@ class Reload:
     @property
     def restarts(self) -> bool:
         """Whether the node has to restart by itself, with `config`."""
-        return self.config.global_model is not None and not {"revoked", "retired"}.isdisjoint(self.changed)
+        return self.config.shares_model and not {"revoked", "retired"}.isdisjoint(self.changed)
 
 
-def compare(old: NodeConfig, new: NodeConfig) -> Reload:
+def compare(old: ConfigT, new: ConfigT) -> Reload[ConfigT]:
     """Compare `old`, the configuration in force, with `new`. Raises ConfigError or AddressError if `new` is not valid."""
     _ = new.ordered_members
     listed = {peer.name: peer for peer in new.peers}
@@ -69,7 +70,7 @@ def compare(old: NodeConfig, new: NodeConfig) -> Reload:
     replaced = tuple(
         name for name in rekeyed if before[name].status is Status.ACTIVE and name not in statuses
     )
-    others = [key for key in NodeConfig.model_fields if key not in ("peers", "revoked", "retired")]
+    others = [key for key in type(old).model_fields if key not in ("peers", "revoked", "retired")]
     ignored = [key for name in others for key in _changed_keys(name, getattr(old, name), getattr(new, name))]
     if {peer.name: peer for peer in peers} != listed:
         removed = [peer.name for peer in old.peers if peer.name not in listed]
@@ -101,7 +102,7 @@ def _changed_keys(name: str, old: object, new: object) -> list[str]:
     ]
 
 
-def _take_over(peer: PeerConfig, listed: PeerConfig | None, new: NodeConfig) -> PeerConfig:
+def _take_over(peer: PeerConfig, listed: PeerConfig | None, new: CoreConfig) -> PeerConfig:
     """`peer` with those changes from `listed`, its entry in the `new` file, that take effect at once.
 
     A key that goes to `former_keys` waits for the restart: replacing it now would void what it has signed."""

@@ -10,17 +10,18 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Generic
 
 from p2pcodistill.checkpoint.store.store import FrameStore
+from p2pcodistill.config.core import ConfigT
 from p2pcodistill.config.roster import Roster, Status
-from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.errors import UserError
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip import withholding
 from p2pcodistill.gossip.statements import sign_statement
 from p2pcodistill.group.link_messages import TrustChanged
 from p2pcodistill.node.membership.reload import Reload, compare
-from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.node.plan import CorePlan
 from p2pcodistill.node.site import Site
 from p2pcodistill.node.world import RankZero
 from p2pcodistill.telemetry.event import Event
@@ -29,22 +30,22 @@ from p2pcodistill.transport.zeromq import ZeroMQTransport
 
 
 @dataclass(kw_only=True)
-class Trust:
+class Trust(Generic[ConfigT]):
     """Keeps the parts of one node in line with `config`, the configuration in force.
 
     `reload` reads the site's file in `base_folder` again, whenever `reload_requested` is set. Setting `stop` makes the node
     end in order.
     """
 
-    config: NodeConfig
+    config: ConfigT
     base_folder: Path
-    plan: SitePlan
+    plan: CorePlan[ConfigT]
     site: Site
     transport: ZeroMQTransport
     store: FrameStore
     ranks: RankZero
     report: Callable[[Event], None]
-    reload: Callable[[], NodeConfig] | None
+    reload: Callable[[], ConfigT] | None
     stop: asyncio.Event
     reload_requested: asyncio.Event = field(default_factory=asyncio.Event)
     has_stopped: bool = False
@@ -78,7 +79,7 @@ class Trust:
             if found.needs_restart:
                 why = f"changes to these keys need a restart: {', '.join(found.needs_restart)}"
                 try:
-                    SitePlan(config, base_folder=self.base_folder).check_run_folder()
+                    type(self.plan)(config, base_folder=self.base_folder).check_run_folder()
                 except (UserError, OSError) as error:
                     why = f"the node would not start again with this file: {error}"
                 self.report(Refused(None, "configuration", why))
@@ -103,7 +104,7 @@ class Trust:
         if not is_retired or self.site.offers.has(name):
             await self.ranks.send(TrustChanged(name, is_trusted=is_retired))
 
-    async def adopt(self, found: Reload) -> None:
+    async def adopt(self, found: Reload[ConfigT]) -> None:
         """Put into force all changes that need no restart."""
         self.config = found.config
         await declare_revoked(self.site, self.config, self.plan)
@@ -129,14 +130,14 @@ class Trust:
         self.report(ConfigReloaded(list(found.changed), list(found.needs_restart)))
 
 
-async def declare_revoked(site: Site, config: NodeConfig, plan: SitePlan) -> None:
+async def declare_revoked(site: Site, config: ConfigT, plan: CorePlan[ConfigT]) -> None:
     """Have all members keep this site's frames from the students that its own file revokes.
 
-    In a global model that would not be enough, since each contribution answers the others. There, only sites that have
+    For a shared model that would not be enough, since each site's frames answer the others. There, only sites that have
     revoked the same members agree in their hellos.
     """
     names = set(config.roster.having(Status.REVOKED)).intersection(plan.possible_students)
-    body = withholding.encode_names(names if config.global_model is None else ())
+    body = withholding.encode_names(() if config.shares_model else names)
     held = site.gossip.statements.newest(withholding.TOPIC_NAME).get(config.name)
     if body != (held.body if held else b""):
         # By the clock, the serial number is also higher than that of a statement that was lost with a disk.

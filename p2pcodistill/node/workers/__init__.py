@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.node.plan import SitePlan
+from typing import Any
+
+from p2pcodistill.config.core import CoreConfig
+from p2pcodistill.node.plan import CorePlan
 from p2pcodistill.node.workers.base import NodeHooks, RankNews, Workers
 from p2pcodistill.node.workers.launched import LaunchedWorkers
 from p2pcodistill.node.workers.supervise import StopSwitch
@@ -14,7 +16,12 @@ __all__ = ["NodeHooks", "RankNews", "Workers", "workers_of"]
 
 
 def workers_of(
-    config: NodeConfig, plan: SitePlan, folder: RunPaths, events: EventLog, stop: StopSwitch, node: NodeHooks
+    config: CoreConfig,
+    plan: CorePlan[Any],
+    folder: RunPaths,
+    events: EventLog,
+    stop: StopSwitch,
+    node: NodeHooks,
 ) -> Workers:
     """The workers that `config` asks for. They hold nothing that needs closing, except while they `run`."""
     if config.job.listen is None:

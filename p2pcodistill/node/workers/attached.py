@@ -14,13 +14,14 @@ import os
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import zmq
 import zmq.asyncio
 from zmq.utils import z85
 
 from p2pcodistill.checkpoint.offer import Offer
-from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.core import CoreConfig
 from p2pcodistill.errors import MalformedError, NoRoomError, OversizedError
 from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.group.job import messages as job_messages
@@ -52,14 +53,14 @@ from p2pcodistill.group.link_messages import (
     Left,
     NodeOrder,
     ReferenceReady,
+    ServiceRequest,
     Stepping,
     StopRequested,
 )
-from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.node.plan import CorePlan
 from p2pcodistill.node.workers.base import NodeHooks
 from p2pcodistill.node.workers.supervise import STALL_TOLD_S, StopSwitch
 from p2pcodistill.runfolder import FULL_DISK, RunPaths, is_full_disk
-from p2pcodistill.sums.asking import SumAsked
 from p2pcodistill.telemetry.log import EventLog
 from p2pcodistill.telemetry.node_events import (
     GroupExited,
@@ -100,8 +101,8 @@ class AttachedWorkers:
 
     def __init__(
         self,
-        config: NodeConfig,
-        plan: SitePlan,
+        config: CoreConfig,
+        plan: CorePlan[Any],
         folder: RunPaths,
         events: EventLog,
         stop: StopSwitch,
@@ -209,7 +210,7 @@ class AttachedWorkers:
 
     async def _receive(self, route: Route, data: bytes) -> None:
         try:
-            message = decode_job_message(data)
+            message = decode_job_message(data, self._node.event_types)
             if isinstance(message, Attach):
                 await self._consider(_Job(route, message))
             elif self._job is not None and route == self._job.route:
@@ -280,7 +281,7 @@ class AttachedWorkers:
                 # A site's time is the latest in its log: a machine whose clock is ahead would freeze it.
                 stamp = {"time_unix_s": min(record["time_unix_s"], time.time())}
                 await self._node.hear(EventHappened(record | stamp))
-            case FrameReady() | ReferenceReady() | ChainBroken() | SumAsked():
+            case FrameReady() | ReferenceReady() | ChainBroken() | ServiceRequest():
                 await self._node.hear(message)
             case OutboxPart():
                 await self._keep(message)

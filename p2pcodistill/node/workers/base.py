@@ -13,11 +13,12 @@ from p2pcodistill.group.link_messages import (
     Left,
     NodeOrder,
     ReferenceReady,
+    ServiceRequest,
     Welcome,
 )
-from p2pcodistill.sums.asking import SumAsked
+from p2pcodistill.telemetry.records import CORE_EVENTS, EventTypes
 
-RankNews: TypeAlias = EventHappened | FrameReady | ReferenceReady | ChainBroken | SumAsked | Left
+RankNews: TypeAlias = EventHappened | FrameReady | ReferenceReady | ChainBroken | ServiceRequest | Left
 """The messages of rank 0 that concern the node."""
 
 
@@ -46,3 +47,5 @@ class NodeHooks:
     """What ranks that join now have to know."""
     hear: Callable[[RankNews], Awaitable[None]]
     """Awaited for each message, in order."""
+    event_types: EventTypes = CORE_EVENTS
+    """The events that the ranks may report."""

@@ -23,7 +23,7 @@ import sys
 from datetime import datetime
 from pathlib import Path
 
-from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, RUN_FOLDER_VARIABLE, GroupSpec
+from p2pcodistill.config.core import GROUP_SPEC_VARIABLE, RUN_FOLDER_VARIABLE, LaunchSpec
 from p2pcodistill.errors import GroupError, MachineError
 
 MAX_RESTART_DELAY_S = 60.0
@@ -69,7 +69,7 @@ class Group:
         self._log_offset_bytes = log_offset_bytes
 
     @classmethod
-    async def start(cls, spec: GroupSpec, spec_path: Path, log_path: Path) -> Group:
+    async def start(cls, spec: LaunchSpec, spec_path: Path, log_path: Path) -> Group:
         """Write `spec` to `spec_path` and launch the workers. Their output is appended to `log_path`.
 
         Raises GroupError if the user's script does not exist, and MachineError if it was there at an earlier launch.
@@ -154,13 +154,15 @@ def require_script(script: Path | None, spec_path: Path) -> None:
     raise GroupError(f"{missing}: correct group.script")
 
 
-def command_of(spec: GroupSpec) -> list[str]:
+def command_of(spec: LaunchSpec) -> list[str]:
     """The command line of the guard, followed by that of torchrun (if needed) and of the training script."""
     guard = [sys.executable, "-m", "p2pcodistill.group.reaper", sys.executable]
-    if spec.group.script is None:
-        training = ["-m", "p2pcodistill.trainer.main"]
-    else:
+    if spec.group.script is not None:
         training = [str(spec.group.script), *spec.group.script_arguments]
+    elif spec.default_module is not None:
+        training = ["-m", spec.default_module]
+    else:
+        raise GroupError("this node has nothing to launch: set group.script, or job.listen")
     if spec.group.num_ranks == 1:
         return [*guard, *training]
     # torchrun unpickles what its rendezvous store holds, and a TCP store listens on every interface for anyone. So the

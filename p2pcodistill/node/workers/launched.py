@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from typing import Any
 
-from p2pcodistill.config.site import GroupSpec, NodeConfig
+from p2pcodistill.config.core import CoreConfig, LaunchSpec
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.group.link import NodeLink
 from p2pcodistill.group.link_messages import (
@@ -17,7 +18,7 @@ from p2pcodistill.group.link_messages import (
 )
 from p2pcodistill.group.orphans import adopt_orphans
 from p2pcodistill.node.attempts import Attempts
-from p2pcodistill.node.plan import SitePlan
+from p2pcodistill.node.plan import CorePlan
 from p2pcodistill.node.workers.base import NodeHooks
 from p2pcodistill.node.workers.supervise import StopSwitch, Supervisor, first_of
 from p2pcodistill.runfolder import RunPaths
@@ -32,8 +33,8 @@ class LaunchedWorkers:
 
     def __init__(
         self,
-        config: NodeConfig,
-        plan: SitePlan,
+        config: CoreConfig,
+        plan: CorePlan[Any],
         folder: RunPaths,
         events: EventLog,
         stop: StopSwitch,
@@ -41,11 +42,10 @@ class LaunchedWorkers:
     ) -> None:
         self._plan, self._folder, self._events, self._stop, self._node = plan, folder, events, stop, node
         self._has_script = config.group.script is not None
-        self._link = NodeLink(folder.link_pointer)
+        self._link = NodeLink(folder.link_pointer, node.event_types)
         self._supervisor = Supervisor(config.group, events, folder.group_spec, folder.group_log, stop)
         self._left = asyncio.Event()
         self._attempts = Attempts(folder)
-        self._stage = 1 if config.global_model is None else config.global_model.stage
 
     @property
     def is_heard(self) -> bool:
@@ -59,7 +59,7 @@ class LaunchedWorkers:
     async def run(self) -> bool:
         """See `Workers`."""
         adopt_orphans()
-        await asyncio.to_thread(self._attempts.enter, self._stage)
+        await asyncio.to_thread(self._attempts.enter, self._plan.stage)
         try:
             address = self._link.open()
             async with asyncio.TaskGroup() as tasks:
@@ -74,7 +74,7 @@ class LaunchedWorkers:
             self._link.close()
         return finished
 
-    async def _prepare(self, link_address: str) -> GroupSpec:
+    async def _prepare(self, link_address: str) -> LaunchSpec:
         """Prepare the next launch, and return what its ranks are told."""
         await self._node.begin_launch()
         token = secrets.token_hex(8)

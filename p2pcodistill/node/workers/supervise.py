@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from p2pcodistill.config.site import GroupConfig, GroupSpec
+from p2pcodistill.config.core import GroupConfig, LaunchSpec
 from p2pcodistill.errors import CrashLoopError, GroupError, MachineError
 from p2pcodistill.group.orphans import kill_descendants
 from p2pcodistill.node.workers.group_process import Group, restart_delay_s, shorten_log
@@ -145,7 +145,7 @@ class Supervisor:
 
     async def run(
         self,
-        prepare: Callable[[], Awaitable[GroupSpec]],
+        prepare: Callable[[], Awaitable[LaunchSpec]],
         ask_to_stop: Callable[[], Awaitable[bool]],
         begin_again: Callable[[], None] = lambda: None,
     ) -> bool:
@@ -205,7 +205,7 @@ class Supervisor:
             num_restarts += 1
 
     async def _run_once(
-        self, spec: GroupSpec, attempt: int, ask_to_stop: Callable[[], Awaitable[bool]]
+        self, spec: LaunchSpec, attempt: int, ask_to_stop: Callable[[], Awaitable[bool]]
     ) -> GroupEnd:
         self._silent_s = 0.0
         group = await Group.start(spec, self._spec_path, self._log_path)

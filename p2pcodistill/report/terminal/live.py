@@ -9,10 +9,10 @@ from typing import Self
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.live import Live
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.report.terminal.screen import Groups, screen
 from p2pcodistill.telemetry.records import Record
-from p2pcodistill.telemetry.state.site import SiteState
 
 REDRAW_INTERVAL_S = 0.25
 

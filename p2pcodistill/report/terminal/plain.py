@@ -11,6 +11,8 @@ from datetime import datetime
 from types import TracebackType
 from typing import Self, TextIO
 
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.privacy.events import PrivacySpent
 from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.terminal.averaging import final_mean_in_words, wait_in_words
 from p2pcodistill.report.terminal.progress import (
@@ -24,6 +26,7 @@ from p2pcodistill.report.terminal.progress import (
     stall_in_words,
 )
 from p2pcodistill.report.terminal.run_progress import RunProgress
+from p2pcodistill.strategies.global_model.events import ModelsCompared, OwnModelAdvanced
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     AdmissionAwaited,
@@ -49,7 +52,7 @@ from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.telemetry.state.global_model import GLOBAL_MODEL_EVENTS, event_in_words
 from p2pcodistill.telemetry.state.refusals import are_absences
-from p2pcodistill.telemetry.state.site import SiteState, printable
+from p2pcodistill.telemetry.state.site import printable
 from p2pcodistill.telemetry.sum_events import (
     LengthChosen,
     RegressionFitted,
@@ -59,15 +62,10 @@ from p2pcodistill.telemetry.sum_events import (
     sum_in_words,
 )
 from p2pcodistill.telemetry.training_events import (
-    BaselineAdvanced,
-    BaselineCompared,
     Evaluated,
     EvaluatingStarted,
     FinalMeanAwaited,
     FinalMeanTried,
-    ModelsCompared,
-    OwnModelAdvanced,
-    PrivacySpent,
     StepMeasured,
     TaskDescribed,
     TeacherExpired,
@@ -76,6 +74,7 @@ from p2pcodistill.telemetry.training_events import (
     WeightsKept,
     WorkerWarned,
 )
+from p2pcodistill.trainer.events import BaselineAdvanced, BaselineCompared
 
 MAX_NEWS_CHARACTERS = 4000
 

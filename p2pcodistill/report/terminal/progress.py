@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.federation.advice import Advice
 from p2pcodistill.federation.card import full_card
 from p2pcodistill.federation.overview import Member, metric_in_words
@@ -13,7 +14,7 @@ from p2pcodistill.report.link_words import link_sentence, rate_mbit
 from p2pcodistill.telemetry.node_events import ConfigReloaded, GroupStalled, Refused
 from p2pcodistill.telemetry.simulation_events import SyntheticMeasured
 from p2pcodistill.telemetry.state.scores import LOSS
-from p2pcodistill.telemetry.state.site import ENDED, SiteState, printable
+from p2pcodistill.telemetry.state.site import ENDED, printable
 
 _MAX_NAMED_PEERS = 3
 _LATER = {"own model": "codistils its own model", "baseline": "trains alone for its baseline"}

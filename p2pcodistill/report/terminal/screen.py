@@ -9,6 +9,7 @@ from typing import TypeAlias
 
 from rich.text import Text
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.federation.overview import metric_in_words
 from p2pcodistill.metrics.scores import FEW_ROWS, show
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, times
@@ -30,7 +31,7 @@ from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.telemetry.state.global_model import state_in_words
 from p2pcodistill.telemetry.state.refusals import are_absences
 from p2pcodistill.telemetry.state.scores import LOSS, ScoreState
-from p2pcodistill.telemetry.state.site import ENDED, SiteState, State, printable
+from p2pcodistill.telemetry.state.site import ENDED, State, printable
 
 Groups: TypeAlias = dict[str, dict[str, SiteState]]
 """The sites' progress, by group and site, in the order in which they were first heard of."""

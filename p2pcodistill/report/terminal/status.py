@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TextIO
 
+from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.figure_words import byte_count, number
@@ -34,8 +35,7 @@ from p2pcodistill.runfolder import EVENTS_FILE, is_locked
 from p2pcodistill.telemetry.state.ending import ending_of
 from p2pcodistill.telemetry.state.global_model import state_in_words
 from p2pcodistill.telemetry.state.refusals import are_absences
-from p2pcodistill.telemetry.state.saving import read_state
-from p2pcodistill.telemetry.state.site import ENDED, SiteState, printable
+from p2pcodistill.telemetry.state.site import ENDED, printable
 from p2pcodistill.telemetry.state.teachers import TeacherState
 
 _PARTS = ("store", "training")

@@ -13,10 +13,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.group.device import choose_device
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.telemetry.event import Event

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import cast, get_args
 
+from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.checkpoint.store.store import FrameStore
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import load_toml, parse_model
@@ -21,7 +22,6 @@ from p2pcodistill.errors import ConfigError, UserError
 from p2pcodistill.gossip.handshake import members_digest
 from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
 from p2pcodistill.group.orphans import die_with_parent
-from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.simulation.hostile import TICK_S, Deed, HostileSite, Spoken
 from p2pcodistill.simulation.scenario.faults import Misdeed
 from p2pcodistill.transport.base import Closed, Opened, Received

@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias
 
+from p2pcodistill.assembly.events import from_record
 from p2pcodistill.errors import GroupError, UserError
 from p2pcodistill.node.workers.group_process import log_tail
 from p2pcodistill.simulation.faults import FaultSchedule, absentees, joiners, told
@@ -31,7 +32,7 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.log import EventLog, EventTail
 from p2pcodistill.telemetry.node_events import NodeStopped
-from p2pcodistill.telemetry.records import Record, from_record, to_record
+from p2pcodistill.telemetry.records import Record, to_record
 from p2pcodistill.telemetry.training_events import StepMeasured, TrainingEnded, TrainingStarted
 from p2pcodistill.topology.build import build_topology
 

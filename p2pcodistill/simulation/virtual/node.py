@@ -22,6 +22,7 @@ from p2pcodistill.group.link_messages import (
     KeyframeWanted,
     NodeOrder,
     ReferenceReady,
+    ServiceRequest,
 )
 from p2pcodistill.node.site import TICK_S, Site
 from p2pcodistill.node.world import World
@@ -31,7 +32,6 @@ from p2pcodistill.simulation.virtual.ranks import Ranks
 from p2pcodistill.simulation.virtual.surroundings import Surroundings
 from p2pcodistill.simulation.virtual.transport import VirtualTransport
 from p2pcodistill.simulation.virtual.wires import VirtualLink
-from p2pcodistill.sums.asking import SumAsked
 from p2pcodistill.sums.records import SumId
 from p2pcodistill.sums.rules import Rules
 from p2pcodistill.sums.shelf import Shelved
@@ -196,9 +196,9 @@ class VirtualNode:
         """The ranks could not decode a teacher's checkpoint."""
         self._run(Site.break_chain, broken)
 
-    def ask_sum(self, asked: SumAsked) -> None:
-        """The ranks ask for a sum."""
-        self._run(Site.pass_to_services, asked)
+    def ask_service(self, request: ServiceRequest) -> None:
+        """The ranks ask a service, for example for a sum."""
+        self._run(Site.pass_to_services, request)
 
     def finish(self) -> None:
         """Training has finished. The node continues to serve."""

@@ -23,8 +23,8 @@ from p2pcodistill.simulation.virtual.specs import spec_of_node
 from p2pcodistill.simulation.virtual.stale_gradients import StaleGradients
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
+from p2pcodistill.strategies.global_model.events import ModelsCompared
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import ModelsCompared
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.trainer.loop import Join, Training
 

@@ -11,6 +11,7 @@ from typing import BinaryIO
 
 import torch
 
+from p2pcodistill.assembly.events import from_record
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.config.site import FramesConfig
@@ -21,9 +22,7 @@ from p2pcodistill.group.receiving import FrameReceiver
 from p2pcodistill.group.sending import FrameSender
 from p2pcodistill.simulation.virtual.disk import MemoryFrame
 from p2pcodistill.simulation.virtual.node import VirtualNode
-from p2pcodistill.sums.asking import SumLink
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.records import from_record
 from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
 
 MAX_DECODED_BYTES = 1 << 36
@@ -53,7 +52,7 @@ class VirtualExchange(RankExchange):
             ),
             machine.clock,
         )
-        self.sums = SumLink(node.ask_sum)
+        self.ask_service = node.ask_service
         self.greet(Welcome(tuple(offers)))
 
     def publish(self, snapshot: Snapshot) -> None:

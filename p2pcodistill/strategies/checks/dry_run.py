@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.config.codistillation import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.checks.inference import WHERE
 from p2pcodistill.teachers.bank import TeacherBank, map_tensors

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
-from p2pcodistill.telemetry.training_events import GlobalModelFinished
+from p2pcodistill.strategies.global_model.events import GlobalModelFinished
 
 
 def describe_global_model(folder: Path, finished: GlobalModelFinished, *, has_steps: bool = True) -> None:

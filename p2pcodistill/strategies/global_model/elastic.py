@@ -17,12 +17,13 @@ from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note
+from p2pcodistill.strategies.global_model.events import BudgetSpent
 from p2pcodistill.strategies.global_model.history import MAX_COUNT, Roster
 from p2pcodistill.strategies.global_model.member import Member, Origin
 from p2pcodistill.strategies.global_model.resuming import Saved
 from p2pcodistill.strategies.global_model.rounds import MAX_MISSED_ROUNDS, Rounds
 from p2pcodistill.strategies.global_model.work import Interval, Work
-from p2pcodistill.telemetry.training_events import BudgetSpent, WorkerWarned
+from p2pcodistill.telemetry.training_events import WorkerWarned
 
 if TYPE_CHECKING:
     from p2pcodistill.codistill.exchange import MemberExchange

@@ -10,8 +10,8 @@ from torch import Tensor
 from p2pcodistill.errors import GroupError
 from p2pcodistill.strategies.global_model.absence import unsettled
 from p2pcodistill.strategies.global_model.contribution import Note
+from p2pcodistill.strategies.global_model.events import GlobalModelFinished
 from p2pcodistill.strategies.global_model.member import Member
-from p2pcodistill.telemetry.training_events import GlobalModelFinished
 
 CONFIRMATION_WAIT_S = 30.0
 """The longest wait for the others to say that they have the same model, once most have, or if they have another one."""

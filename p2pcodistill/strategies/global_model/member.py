@@ -22,6 +22,7 @@ from p2pcodistill.strategies.global_model.absence import Separations
 from p2pcodistill.strategies.global_model.arrivals import Arrivals, OtherStartError
 from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note, are_finite
 from p2pcodistill.strategies.global_model.contribution_sum import ContributionSum, digest_of
+from p2pcodistill.strategies.global_model.events import ContributionLeftOut, TrainingBegunAgain
 from p2pcodistill.strategies.global_model.guards.soundness import MAX_UNVETTED_RATIO, progress_limit
 from p2pcodistill.strategies.global_model.guards.vetting import Vetting
 from p2pcodistill.strategies.global_model.history import MAX_BRANCHES, Branch
@@ -40,13 +41,7 @@ from p2pcodistill.strategies.global_model.vectors import (
     rms,
 )
 from p2pcodistill.strategies.global_model.work import Interval, Work, interval_sizes
-from p2pcodistill.telemetry.training_events import (
-    ContributionLeftOut,
-    TeacherRefused,
-    TeacherSwapped,
-    TrainingBegunAgain,
-    WorkerWarned,
-)
+from p2pcodistill.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
 
 if TYPE_CHECKING:
     from p2pcodistill.codistill.exchange import MemberExchange

@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Literal, TypeAlias
 
 from p2pcodistill.strategies.global_model.contribution import Note
+from p2pcodistill.strategies.global_model.events import MembersAwaited, MembersGivenUp
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import MembersAwaited, MembersGivenUp
 
 Reason: TypeAlias = Literal["start", "pace", "end"]
 QUIET_S = 3.0

@@ -17,12 +17,14 @@ from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, Interim, unmeasured
 from p2pcodistill.strategies.checks.inference import Inference
+from p2pcodistill.strategies.counts import UNCOUNTED_TOKENS, steps_of
 from p2pcodistill.strategies.global_model import vectors
 from p2pcodistill.strategies.global_model.background import Background, background_for
 from p2pcodistill.strategies.global_model.contribution import Layout, Note
 from p2pcodistill.strategies.global_model.correction import Correction
 from p2pcodistill.strategies.global_model.elastic import ElasticMember
 from p2pcodistill.strategies.global_model.ending import Ending, Result
+from p2pcodistill.strategies.global_model.events import GlobalModelJoined
 from p2pcodistill.strategies.global_model.guards.harm import find_harmful, suspects_of
 from p2pcodistill.strategies.global_model.history import History, Roster
 from p2pcodistill.strategies.global_model.interim import interim_of
@@ -32,20 +34,14 @@ from p2pcodistill.strategies.global_model.mismatches import DIRECTION_STEPS, Mis
 from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
 from p2pcodistill.strategies.global_model.shares import class_rarities
 from p2pcodistill.strategies.global_model.training.frozen_teacher import FrozenTeacher
-from p2pcodistill.strategies.global_model.training.local_training import (
-    UNCOUNTED_TOKENS,
-    budget_of,
-    counts_of,
-    steps_of,
-    weight_of,
-)
 from p2pcodistill.strategies.global_model.training.local_training import LocalTraining as LocalTraining
+from p2pcodistill.strategies.global_model.training.local_training import budget_of, counts_of, weight_of
 from p2pcodistill.strategies.global_model.training.optimizers import Optimizers
 from p2pcodistill.strategies.global_model.training.standing_in import global_model_in
 from p2pcodistill.strategies.global_model.training.weights import Weights, forget_moments
 from p2pcodistill.strategies.global_model.work import Interval, Work
 from p2pcodistill.teachers.part import ModelPart
-from p2pcodistill.telemetry.training_events import GlobalModelJoined, WorkerWarned
+from p2pcodistill.telemetry.training_events import WorkerWarned
 
 if TYPE_CHECKING:
     from p2pcodistill.codistill.exchange import MemberExchange

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
-from p2pcodistill.telemetry.training_events import BudgetSpent
+from p2pcodistill.strategies.global_model.events import BudgetSpent
 
 _NUM_RECENT = 10
 

@@ -10,8 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pcodistill.errors import HelloMismatchError, NoRoomError, ProxyError, RevokedError, UnknownPeerError
-from p2pcodistill.telemetry.state.global_model import shortfalls_of
-from p2pcodistill.telemetry.state.site import SiteState, printable
+from p2pcodistill.telemetry.state.site import CoreState, Shortfall, printable
 from p2pcodistill.telemetry.state.teachers import TeacherState
 
 _TO_CORRECT = frozenset(
@@ -23,15 +22,6 @@ _MIN_TAUGHT_RATIO = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class Shortfall:
-    """One thing that did not come about: a sentence that says why, and what to do. `is_fault`: it has to be corrected,
-    whatever else went well."""
-
-    text: str
-    is_fault: bool
-
-
-@dataclass(frozen=True, slots=True)
 class Ending:
     """What came of the exchange. `is_fault`: the node ends with the status of what the user has to correct."""
 
@@ -39,26 +29,26 @@ class Ending:
     is_fault: bool = False
 
 
-def tell_endings(site: str, state: SiteState) -> list[str]:
+def tell_endings(site: str, state: CoreState) -> list[str]:
     """A sentence for each thing that did not come about at `site`."""
     return [f"{site} has finished, but {shortfall}" for shortfall in ending_of(state).shortfalls]
 
 
-def ending_of(state: SiteState) -> Ending:
+def ending_of(state: CoreState) -> Ending:
     """What came of the exchange of a site whose training has finished; nothing is missing before that.
 
     Logs that do not say who was to teach whom have no shortfalls.
     """
     if not state.has_finished:
         return Ending()
-    ending, lacking = _of_exchange(state), state.rows_lacking
-    if lacking is None or not lacking.members:
-        return ending
-    advice = "Have them add, or list them under `retired`, or have the lead run `p2pcodistill revoke --keep`"
-    return Ending((f"{printable(lacking.in_words)}. {advice}", *ending.shortfalls), is_fault=True)
+    ending, others = _of_exchange(state), state.other_shortfalls()
+    return Ending(
+        (*(shortfall.text for shortfall in others), *ending.shortfalls),
+        ending.is_fault or any(shortfall.is_fault for shortfall in others),
+    )
 
 
-def _of_exchange(state: SiteState) -> Ending:
+def _of_exchange(state: CoreState) -> Ending:
     if not (state.teachers or state.students):
         return Ending()
     if not state.has_joined:
@@ -69,12 +59,9 @@ def _of_exchange(state: SiteState) -> Ending:
             ),
             is_fault=True,
         )
-    if state.global_model is not None:
-        missing = shortfalls_of(state.global_model, state.site)
-        return Ending(tuple(printable(text) for text, _ in missing), any(is_fault for _, is_fault in missing))
-    if state.has_summed and not (state.step or state.num_published):
-        return Ending()  # its script only sums
-    unlearnt = [found for teacher in state.teachers if (found := _unlearnt(state, teacher)) is not None]
+    if (found := state.exchange_shortfalls()) is not None:
+        return Ending(tuple(printable(each.text) for each in found), any(each.is_fault for each in found))
+    unlearnt = [lack for teacher in state.teachers if (lack := _unlearnt(state, teacher)) is not None]
     learnt_nothing = bool(state.teachers) and len(unlearnt) == len(state.teachers)
     burn_in_steps = state.learning.burn_in_steps
     if learnt_nothing and not state.only_evaluates and 0 < state.step <= burn_in_steps:
@@ -96,7 +83,7 @@ def _of_exchange(state: SiteState) -> Ending:
     return Ending(tuple(map(printable, told)), is_fault)
 
 
-def _unlearnt(state: SiteState, name: str) -> Shortfall | None:
+def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
     """Why the site has not learnt from the teacher `name`; None if it has."""
     teacher = state.learning.teachers.get(name, TeacherState())
     if state.only_evaluates and teacher.in_use is not None and state.num_published:

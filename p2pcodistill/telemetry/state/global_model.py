@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import (
+from p2pcodistill.strategies.global_model.events import (
+    BudgetSpent,
     ContributionLeftOut,
     GlobalModelFinished,
     GlobalModelJoined,
@@ -15,6 +15,10 @@ from p2pcodistill.telemetry.training_events import (
     OwnModelCompared,
     TrainingBegunAgain,
 )
+from p2pcodistill.telemetry.event import Event
+from p2pcodistill.telemetry.node_events import NodeStarted
+from p2pcodistill.telemetry.state.budget import BudgetState
+from p2pcodistill.telemetry.state.site import CoreState, Shortfall
 
 GLOBAL_MODEL_EVENTS = (
     ContributionLeftOut,
@@ -51,6 +55,59 @@ class GlobalModelState:
                 self.finished, self.awaited = event, None
             case OwnModelCompared():
                 self.own_model = event
+
+
+@dataclass
+class GlobalModelStatus(CoreState):
+    """The part of a site's state that concerns the global model."""
+
+    global_model: GlobalModelState | None = None
+    """None unless the site's workers train a global model."""
+    expects_global_model: bool = False
+    """Whether the site's file asks for a global model, which is known before the workers have joined."""
+    budget: BudgetState = field(default_factory=BudgetState)
+
+    def take(self, event: Event) -> None:
+        """See `CoreState`."""
+        super().take(event)
+        match event:
+            case NodeStarted():
+                self.expects_global_model = event.has_global_model
+            case BudgetSpent():
+                self.budget.update(event, self.time_s)
+            case GlobalModelJoined():
+                self.global_model, self.budget = GlobalModelState(event), BudgetState()
+            case _ if self.global_model is not None and isinstance(event, GLOBAL_MODEL_EVENTS):
+                self.global_model.update(event)
+                if isinstance(event, GlobalModelFinished):  # frames that only confirm the model are no steps
+                    self.step = event.step
+
+    @property
+    def has_global_model(self) -> bool:
+        """Whether the site trains a global model, or is about to."""
+        return self.expects_global_model or self.global_model is not None
+
+    @property
+    def numbers_frames_by_steps(self) -> bool:
+        """With a budget of tokens, rounds number the frames."""
+        return self.budget.spent is None
+
+    @property
+    def done_share(self) -> float | None:
+        """The share of the site's steps that is done, or else of the run's budget of tokens."""
+        return super().done_share if self.num_steps else self.budget.share
+
+    @property
+    def time_left_s(self) -> float | None:
+        """Without a number of steps, the seconds until the budget of tokens is spent."""
+        left_s = super().time_left_s
+        return self.budget.time_left_s if left_s is None and self.state == "training" else left_s
+
+    def exchange_shortfalls(self) -> list[Shortfall] | None:
+        """What is missing from the global model."""
+        if self.global_model is None:
+            return super().exchange_shortfalls()
+        return [Shortfall(*found) for found in shortfalls_of(self.global_model, self.site)]
 
 
 def wait_in_words(members: Sequence[str], reason: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from p2pcodistill.telemetry.training_events import BaselineCompared, Evaluated, ModelsCompared
+from p2pcodistill.telemetry.training_events import Evaluated
 
 MAX_CURVE_POINTS = 64
 LOSS = "loss"
@@ -39,10 +39,6 @@ class ScoreState:
     """Of the validation data; None if the training does not tell."""
     curve: list[tuple[int, float]] = field(default_factory=list)
     """Steps and the main metric there, thinned out to `MAX_CURVE_POINTS`."""
-    baseline: BaselineCompared | None = None
-    """In logs of earlier releases: how the model of the last evaluation compares with one that was trained alone."""
-    compared: ModelsCompared | None = None
-    """How it compares with the site's other models."""
 
     @property
     def metric(self) -> str | None:
@@ -54,7 +50,6 @@ class ScoreState:
         before, rows = self.metric, event.num_rows or int(event.metrics.get(ROWS_METRIC) or 0)
         num_rows = rows if rows > 0 else None
         self.figures = figures_of(event.val_loss, event.metrics)
-        self.baseline = self.compared = None
         if (self.metric, num_rows) != (before, self.num_rows):  # a curve is of one metric, on the same rows
             self.curve = []
         self.num_rows = num_rows

@@ -1,5 +1,8 @@
 """One site's state according to its events so far: what the live view, `status` and the node itself know of it.
 
+`CoreState` follows the events of the core. A feature adds its fields and words in a subclass that extends `take`, and one
+class inherits from all of these subclasses.
+
 Text that peers may have influenced is stripped of control characters here, before it reaches a screen or a log.
 """
 
@@ -7,7 +10,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field, replace
-from typing import Literal, TypeAlias
+from typing import ClassVar, Literal, TypeAlias, TypeVar
 
 from p2pcodistill.errors import UnansweredError, UnresolvedError
 from p2pcodistill.telemetry.event import Event
@@ -38,38 +41,17 @@ from p2pcodistill.telemetry.node_events import (
     TrafficMeasured,
     VersionAnnounced,
 )
-from p2pcodistill.telemetry.records import Record, from_record
-from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
-from p2pcodistill.telemetry.state.budget import BudgetState
+from p2pcodistill.telemetry.records import CORE_EVENTS, EventTypes, Record
 from p2pcodistill.telemetry.state.fetched import Fetched, fp16_ratio, note_fetched
-from p2pcodistill.telemetry.state.global_model import GLOBAL_MODEL_EVENTS, GlobalModelState
 from p2pcodistill.telemetry.state.refusals import Refusals
 from p2pcodistill.telemetry.state.scores import ScoreState
 from p2pcodistill.telemetry.state.teachers import TeacherTracker
 from p2pcodistill.telemetry.state.totals import TrafficTotals
-from p2pcodistill.telemetry.sum_events import (
-    ConvergenceJudged,
-    LengthChosen,
-    RegressionFitted,
-    RowsLacking,
-    StepsJudged,
-    SumAwaited,
-    SumTaken,
-    sum_in_words,
-)
 from p2pcodistill.telemetry.training_events import (
-    BaselineAdvanced,
-    BaselineCompared,
-    BudgetSpent,
     Evaluated,
     EvaluatingStarted,
     FinalMeanAwaited,
     FinalMeanTried,
-    GlobalModelFinished,
-    GlobalModelJoined,
-    ModelsCompared,
-    OwnModelAdvanced,
-    PrivacySpent,
     SnapshotSkipped,
     StartAwaited,
     StepMeasured,
@@ -122,9 +104,21 @@ SPEED_SMOOTHING = 0.2
 MAX_SENTENCE_CHARACTERS = 300
 
 
-@dataclass(slots=True)
-class SiteState:
+@dataclass(frozen=True, slots=True)
+class Shortfall:
+    """One thing that did not come about: a sentence that says why, and what to do. `is_fault`: it has to be corrected,
+    whatever else went well."""
+
+    text: str
+    is_fault: bool
+
+
+@dataclass
+class CoreState:
     """One site's state according to its records so far. Numbers not known yet are None."""
+
+    event_types: ClassVar[EventTypes] = CORE_EVENTS
+    """Records of other events are passed over."""
 
     site: str = ""
     pid: int | None = None
@@ -132,12 +126,9 @@ class SiteState:
     state: State = "waiting"
     step: int = 0
     num_steps: int | None = None
-    budget: BudgetState = field(default_factory=BudgetState)
     loss: float | None = None
     val_loss: float | None = None
     scores: ScoreState = field(default_factory=ScoreState)
-    later_progress: BaselineAdvanced | OwnModelAdvanced | None = None
-    """How far the model is that the site trains after the run, if the state is `own model` or `baseline`."""
     steps_per_s: float | None = None
     neighbours: tuple[str, ...] = ()
     teachers: tuple[str, ...] = ()
@@ -162,8 +153,6 @@ class SiteState:
     """Peers that have a session but do not answer, and how many seconds they had been silent when this was noticed."""
     links: dict[str, LinkMeasured] = field(default_factory=dict)
     """The last measurement of the link with each peer."""
-    synthetic: SyntheticMeasured | None = None
-    """Set if this is a whole simulation without training, and not a site."""
     has_joined: bool = False
     """Whether the workers have ever joined the exchange."""
     only_evaluates: bool = False
@@ -174,21 +163,6 @@ class SiteState:
     """For whose last weights the site waits; None if it does not."""
     final_mean: FinalMeanTried | None = None
     """Whether the site ended with the mean of its own and its teachers' weights."""
-    global_model: GlobalModelState | None = None
-    expects_global_model: bool = False
-    """Whether the site's file asks for one, which is known before the workers have joined."""
-    privacy: PrivacySpent | None = None
-    """None unless the site trains one."""
-    has_summed: bool = False
-    is_exact: bool = False
-    regression: RegressionFitted | None = None
-    """The result of an exact fit since the workers last began."""
-    convergence: ConvergenceJudged | None = None
-    steps_judged: StepsJudged | None = None
-    rows_lacking: RowsLacking | None = None
-    """Whose rows are not in the result that the workers have last summed."""
-    awaited_sum: SumAwaited | None = None
-    """For whom a sum waits; None if none does."""
     num_published: int = 0
     """Checkpoints that this site has published."""
     published_s: float | None = None
@@ -210,8 +184,6 @@ class SiteState:
     facts: list[str] = field(default_factory=list)
     """What there is to know about a pretrained model and its data."""
     refusals: Refusals = field(default_factory=Refusals)
-    num_faults: int = 0
-    last_fault: str | None = None
     _quarantines: dict[str, tuple[float, PeerQuarantined]] = field(default_factory=dict)
     time_s: float = 0.0
     """The time of the last record."""
@@ -227,7 +199,7 @@ class SiteState:
     def update(self, record: Record) -> Event | None:
         """Take `record` into account. Returns its event, or None for one that this version does not know."""
         try:
-            event = from_record(record)
+            event = self.event_types.from_record(record)
         except ValueError:
             return None
         self.time_s = max(self.time_s, float(record.get("time_unix_s") or 0.0))
@@ -241,7 +213,7 @@ class SiteState:
             return event
         self._traffic.update(event)
         note_fetched(self.fetched, event)
-        match event:  # the most frequent ones first
+        match event:
             case VersionAnnounced() | FrameFetched() | TeacherSwapped() | TrafficMeasured():
                 pass
             case LinkMeasured():
@@ -249,8 +221,8 @@ class SiteState:
                 self.links[event.peer] = replace(event, num_connection_losses=num_losses)
             case FramePublished():  # a user's own script may report nothing else
                 self.state = "training" if self.state == "starting" else self.state
-                # The last checkpoint may be numbered one past the last step, and with a budget, rounds number them.
-                if not self.has_finished and self.budget.spent is None:
+                # The last checkpoint may be numbered one past the last step.
+                if not self.has_finished and self.numbers_frames_by_steps:
                     self.step = max(self.step, min(event.step, self.num_steps or event.step))
                 self.num_published += 1
                 self.published_s = self.time_s
@@ -259,22 +231,18 @@ class SiteState:
             case Evaluated():
                 self.val_loss = event.val_loss
                 self.scores.update(event)
-            case BaselineAdvanced() | OwnModelAdvanced() if self.state != "stopping":
-                self.state = "baseline" if isinstance(event, BaselineAdvanced) else "own model"
-                self.later_progress = event
-            case BaselineCompared() | ModelsCompared():
-                if isinstance(event, ModelsCompared):
-                    self.scores.compared = event
-                else:
-                    self.scores.baseline = event
-                if self.state in ("own model", "baseline"):
-                    self.state = "serving" if self.neighbours else "finished"
+            case _:
+                self.take(event)
+        return event
+
+    def take(self, event: Event) -> None:
+        """Take any but the most frequent events into account. An override calls this method first."""
+        match event:
             case NodeStarted():
                 if event.only_relays and self.state == "finished":  # it is started for sites that go on
                     self.finished_peers.clear()
                 self.state = "relaying" if event.only_relays else "starting"
                 self.site, self.pid = event.site, event.pid
-                self.expects_global_model = event.has_global_model
                 self.neighbours = tuple(event.neighbours)
                 self.teachers, self.students = tuple(event.teachers), tuple(event.students)
                 self.connected_peers.clear()
@@ -286,7 +254,7 @@ class SiteState:
                 self.suspected_peers.clear()
                 self.links.clear()
                 self._quarantines.clear()
-                self.last_crash = self.reloaded = self.awaited_sum = None
+                self.last_crash = self.reloaded = None
             case ConfigReloaded():
                 self.reloaded = event
                 self.refusals.note_reloaded()
@@ -300,7 +268,7 @@ class SiteState:
                 self.state = _ENDINGS.get(event.reason, "failed")
                 # A node that is stopped while it closes logs this event twice.
                 self.last_peers |= self.connected_peers
-                self.connected_peers, self.awaited_sum = set(), None
+                self.connected_peers = set()
             case PeerConnected():
                 self.connected_peers.add(event.peer)
                 self.known_peers.add(event.peer)
@@ -337,29 +305,13 @@ class SiteState:
                 self.state = "starting"
                 self.has_finished = self.only_evaluates = False
                 self.warnings.clear()
-                self.awaited_sum = self.rows_lacking = None
             case GroupJoined():
                 self.has_joined = True
             case TaskDescribed():
                 self.facts = [*map(printable, event.facts)]
-            case ConvergenceJudged():
-                self.convergence = event if len(event.steps) == len(event.losses) > 1 else None
-            case StepsJudged():
-                self.steps_judged = event
-            case RegressionFitted():
-                self.regression = event
-            case LengthChosen():
-                self.num_steps = event.num_steps
-            case RowsLacking():
-                self.rows_lacking = event
-            case SumAwaited():
-                self.awaited_sum = event
-            case SumTaken():
-                self.has_summed, self.awaited_sum = True, None
             case WorkerWarned():
                 self.warnings.append(printable(event.why))
             case GroupExited():
-                self.awaited_sum = None
                 if event.restart_in_s is not None:
                     self.state, self.last_crash = "restarting", event
                 elif event.exit_status != 0 and self.state != "stopping":
@@ -373,10 +325,9 @@ class SiteState:
             case StartAwaited():
                 self.state = "joining"
             case TrainingStarted():
-                self.state, self.convergence, self.is_exact = "training", None, event.is_exact
-                self.steps_judged = None
+                self.state = "training"
                 self.step, self.num_steps = event.start_step, event.num_steps or None
-                self._smooth_step_s = self.regression = None
+                self._smooth_step_s = None
             case TrainingEnded():
                 self.state = ("serving" if self.neighbours else "finished") if event.finished else "stopping"
                 self.step, self.has_finished = event.step, event.finished
@@ -385,27 +336,6 @@ class SiteState:
                 self.mean_awaited = event
             case FinalMeanTried():
                 self.final_mean, self.mean_awaited = event, None
-            case BudgetSpent():
-                self.budget.update(event, self.time_s)
-            case PrivacySpent():
-                self.privacy = event
-            case GlobalModelJoined():
-                self.global_model, self.budget = GlobalModelState(event), BudgetState()
-            case _ if self.global_model is not None and isinstance(event, GLOBAL_MODEL_EVENTS):
-                self.global_model.update(event)
-                if isinstance(event, GlobalModelFinished):  # frames that only confirm it are no steps
-                    self.step = event.step
-            case FaultInjected():
-                self.num_faults += 1
-                factor = "" if event.factor is None else f" by {event.factor:g}"
-                whom = "" if self.synthetic is None else f" of {event.site}"
-                self.last_fault = printable(f"{event.kind}{whom}{factor} at step {event.step}")
-                if event.ends_node and self.synthetic is None:
-                    self.state = "killed"
-                    self.last_peers, self.connected_peers = self.connected_peers, set()
-            case SyntheticMeasured():
-                self.state = "simulating"
-                self.step, self.num_steps, self.synthetic = event.step, event.num_steps, event
             case Refused() if self.is_expected(event):
                 pass
             case Refused():
@@ -419,7 +349,6 @@ class SiteState:
                 self._refuse(
                     teacher, event.reason, f"teacher {teacher} of step {event.teacher_step}: {event.why}"
                 )
-        return event
 
     def _measure_speed(self, steps_per_s: float | None) -> None:
         self.steps_per_s = steps_per_s
@@ -438,35 +367,22 @@ class SiteState:
         return is_absence and refused.peer in self.finished_peers
 
     @property
-    def sum_wait_in_words(self) -> str | None:
-        """`awaited_sum` in words."""
-        if self.awaited_sum is None:
-            return None
-        return printable(sum_in_words(self.awaited_sum, is_exact=self.is_exact) or "", max_characters=600)
-
-    @property
     def state_in_words(self) -> str:
         """`state` for people."""
-        return "fitting" if self.is_exact and self.state == "training" else self.state
+        return self.state
 
     @property
-    def lacking_in_words(self) -> str:
-        """Whose rows the result lacks, as a sentence; empty if it has those of all members."""
-        if self.rows_lacking is None or not (self.rows_lacking.members or self.rows_lacking.retired):
-            return ""
-        told = self.rows_lacking.in_words
-        return printable(f"{told[0].upper()}{told[1:]}.", max_characters=600)
+    def numbers_frames_by_steps(self) -> bool:
+        """Whether the number of a published frame tells how many steps the site has made."""
+        return True
 
-    @property
-    def shows_steps(self) -> bool:
-        """Not for a model that comes from sums, nor while a global model may still turn out to."""
-        has_begun = self.step or self.num_steps or self.later_progress
-        return not self.is_exact and bool(has_begun or not self.has_global_model)
+    def exchange_shortfalls(self) -> list[Shortfall] | None:
+        """What the finished site's exchange lacks, if a feature has replaced the exchange with teachers; otherwise None."""
+        return None
 
-    @property
-    def has_global_model(self) -> bool:
-        """Whether the site trains one, or is about to."""
-        return self.expects_global_model or self.global_model is not None
+    def other_shortfalls(self) -> list[Shortfall]:
+        """What the finished site's result lacks for other reasons than the exchange of frames."""
+        return []
 
     @property
     def missing_neighbours(self) -> tuple[str, ...]:
@@ -506,7 +422,7 @@ class SiteState:
     @property
     def num_bytes_sent(self) -> int:
         """Bytes sent across restarts of the node."""
-        return self.synthetic.num_bytes_sent if self.synthetic else self._traffic.num_bytes_sent
+        return self._traffic.num_bytes_sent
 
     @property
     def num_bytes_received(self) -> int:
@@ -521,17 +437,18 @@ class SiteState:
 
     @property
     def done_share(self) -> float | None:
-        """How much of its steps, or of the run's budget of tokens, is done; None if neither is known."""
-        return self.step / self.num_steps if self.num_steps else self.budget.share
+        """How much of the site's training is done; None if its length is not known."""
+        return self.step / self.num_steps if self.num_steps else None
 
     @property
     def time_left_s(self) -> float | None:
         """Seconds until the last step at the recent speed; None unless training."""
-        if self.state != "training":
+        if self.state != "training" or self.num_steps is None or self._smooth_step_s is None:
             return None
-        if self.num_steps is None or self._smooth_step_s is None:
-            return self.budget.time_left_s
         return max(0, self.num_steps - self.step) * self._smooth_step_s
+
+
+StateT = TypeVar("StateT", bound=CoreState)
 
 
 def printable(text: str, *, max_characters: int = MAX_SENTENCE_CHARACTERS) -> str:

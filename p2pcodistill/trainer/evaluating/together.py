@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
+from p2pcodistill.assembly.sum_link import connect_sums
 from p2pcodistill.codistill.consensus import Agreement
 from p2pcodistill.config.site import GroupSpec
 from p2pcodistill.config.sums import EVALUATION_FILE
@@ -48,7 +49,7 @@ def evaluate_together(spec: GroupSpec, model: Path, data: list[Path]) -> None:
     saved = load(config, path, choose_device(spec.group, num_local_ranks=1, local_rank=0))
     exchange = GroupExchange(spec, is_lead=True, max_frame_bytes=0)
     try:
-        setup = SumSetup(spec.sums, exchange.sums, spec.privacy is not None)
+        setup = SumSetup(spec.sums, connect_sums(exchange), spec.privacy is not None)
         sums = Sums(
             setup, Agreement([], None, num_columns=0), lambda: exchange.inbox().stop_requested, time.sleep
         )

@@ -17,6 +17,7 @@ from p2pcodistill.regression.paper_table import TABLE_ONE_FILE, TABLE_ONE_PAGE
 from p2pcodistill.regression.printed import MAX_LINES, interval_of, measure_of, printed_lines
 from p2pcodistill.regression.study import Study
 from p2pcodistill.runfolder import OWN_MODEL_FILE
+from p2pcodistill.strategies.global_model.events import ModelsCompared
 from p2pcodistill.tasks.table.exact_model import (
     COEFFICIENTS_FILE,
     FOREST_FILE,
@@ -27,7 +28,7 @@ from p2pcodistill.tasks.table.exact_model import (
 from p2pcodistill.tasks.table.exact_rows import ExactRows
 from p2pcodistill.tasks.table.review import Review
 from p2pcodistill.telemetry.sum_events import RegressionFitted
-from p2pcodistill.telemetry.training_events import Evaluated, ModelsCompared, TaskDescribed, WorkerWarned
+from p2pcodistill.telemetry.training_events import Evaluated, TaskDescribed, WorkerWarned
 from p2pcodistill.trainer.ending import describe_summed_model, finished_by_sums
 from p2pcodistill.trainer.exact.home import ExactHome, keep_other_sites, save_folder
 from p2pcodistill.trainer.exact.summing import Summed

@@ -17,18 +17,13 @@ from p2pcodistill.regression.paper_table import TABLE_ONE_FILE, TABLE_ONE_PAGE, 
 from p2pcodistill.regression.study import Study, study
 from p2pcodistill.regression.summing import Summing
 from p2pcodistill.regression.table_one import table_one, without
+from p2pcodistill.strategies.global_model.events import GlobalModelJoined
 from p2pcodistill.sums.summing import Steps
 from p2pcodistill.tasks.table.labels import labels_of
 from p2pcodistill.tasks.table.review import Review, doubts_of, review
 from p2pcodistill.tasks.table.task import TableTask
 from p2pcodistill.telemetry.sum_events import RowsLacking
-from p2pcodistill.telemetry.training_events import (
-    GlobalModelJoined,
-    TaskDescribed,
-    TrainingEnded,
-    TrainingStarted,
-    WorkerWarned,
-)
+from p2pcodistill.telemetry.training_events import TaskDescribed, TrainingEnded, TrainingStarted, WorkerWarned
 from p2pcodistill.trainer.exact.ending import ExactEnding
 from p2pcodistill.trainer.exact.summing import PrivateMembersError, Series, Summed
 

@@ -23,12 +23,12 @@ from p2pcodistill.regression.newton import with_own_intercepts
 from p2pcodistill.regression.summing import Array
 from p2pcodistill.regression.validation import LOSS_NAMES, NUM_FOLDS, cross_validate, folds_of, losses_of
 from p2pcodistill.runfolder import BASELINE_FOLDER, OWN_MODEL_FILE, PREDICTIONS_FILE, RunPaths
+from p2pcodistill.strategies.global_model.events import ModelsCompared
 from p2pcodistill.tasks.base import Predictions
 from p2pcodistill.tasks.model_folder import describe_model
 from p2pcodistill.tasks.table.exact_model import COEFFICIENTS_FILE, Regression
 from p2pcodistill.tasks.table.exact_rows import ExactRows
 from p2pcodistill.tasks.table.saved import describe_table_model
-from p2pcodistill.telemetry.training_events import ModelsCompared
 from p2pcodistill.trainer.model_file import save_model
 from p2pcodistill.trainer.predictions import save_predictions
 

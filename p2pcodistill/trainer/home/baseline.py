@@ -13,17 +13,17 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 from torch import nn
 
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.own_training import Measured, is_told_to_stop
 from p2pcodistill.codistill.recommendation import forget
 from p2pcodistill.config.site import CodistillationConfig, GroupSpec
 from p2pcodistill.data.digest import digest_of_data
 from p2pcodistill.files.atomic import write_durably
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.runfolder import BASELINE_FOLDER, CONFIG_FILE
 from p2pcodistill.tasks.base import pinned
-from p2pcodistill.telemetry.training_events import BaselineAdvanced
+from p2pcodistill.trainer.events import BaselineAdvanced
 from p2pcodistill.trainer.home.verdict import measure
 from p2pcodistill.trainer.learner import Learner
 from p2pcodistill.trainer.loop import Training

@@ -21,8 +21,8 @@ from p2pcodistill.runfolder import (
     RECOMMENDATION_FILE,
     RunPaths,
 )
+from p2pcodistill.strategies.global_model.events import ModelsCompared
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import ModelsCompared
 from p2pcodistill.trainer.learner import Learner
 from p2pcodistill.trainer.model_file import saved_as
 

@@ -14,12 +14,12 @@ import torch
 import torch.distributed as dist
 from patience import GENEROUS_S
 
+from p2pcodistill.assembly.joining import find_site, join
 from p2pcodistill.cli.commands import main
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.errors import IdentityError, MachineError, UserError
 from p2pcodistill.group.job import attach as attaching
 from p2pcodistill.group.job.key import JobKey, read_job
-from p2pcodistill.group.joining import find_site, join
 from p2pcodistill.identity import Identity
 
 NODE = ["node", "--name", "berlin", "--run", "trial", "--listen", "tcp://127.0.0.1:0"]

@@ -4,7 +4,8 @@ import dataclasses
 from typing import get_args
 
 from p2pcodistill.group.job.messages import JOB_LINK_VERSION, JobMessage
-from p2pcodistill.group.link_messages import NodeMessage, RankMessage
+from p2pcodistill.group.link_messages import NodeMessage, RankMessage, ServiceAnswer, ServiceRequest
+from p2pcodistill.sums.asking import SumAnswered, SumAsked
 
 OF_VERSION_4 = [
     "Attach version token host pid num_ranks",
@@ -40,8 +41,10 @@ OF_VERSION_4 = [
 
 def test_other_messages_need_another_version():
     """In the order of their codes on the wire. If this fails, raise `JOB_LINK_VERSION`, and list the messages anew."""
+    carried = {ServiceRequest: SumAsked, ServiceAnswer: SumAnswered}
+    kinds = (*get_args(JobMessage), *get_args(RankMessage), *get_args(NodeMessage))
     messages = [
         " ".join([kind.__name__, *(field.name for field in dataclasses.fields(kind))])
-        for kind in (*get_args(JobMessage), *get_args(RankMessage), *get_args(NodeMessage))
+        for kind in (carried.get(kind, kind) for kind in kinds)
     ]
     assert (JOB_LINK_VERSION, messages) == (4, OF_VERSION_4)

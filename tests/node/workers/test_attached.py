@@ -25,6 +25,7 @@ from hypothesis import strategies as st
 from patience import GENEROUS_S
 
 from p2pcodistill import Codistiller, Shared, evaluate_teachers, join
+from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.config.site import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE, NodeConfig
 from p2pcodistill.config.strict import parse_model
@@ -54,7 +55,6 @@ from p2pcodistill.group.link_messages import (
 )
 from p2pcodistill.group.receiving import NotDeliveredError
 from p2pcodistill.identity import Identity
-from p2pcodistill.node.plan import SitePlan
 from p2pcodistill.node.workers import NodeHooks, RankNews, attached, workers_of
 from p2pcodistill.node.workers.supervise import StopSwitch
 from p2pcodistill.runfolder import RunPaths

@@ -20,9 +20,9 @@ from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import UserError
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.scenario.faults import FaultConfig
+from p2pcodistill.strategies.global_model.events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.state.global_model import GlobalModelState, shortfalls_of
-from p2pcodistill.telemetry.training_events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.topology.build import build_topology
 
 NUM_STEPS = 80

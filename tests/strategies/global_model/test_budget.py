@@ -7,13 +7,9 @@ import pytest
 from strategies.global_model.labs import BATCH_ROWS, BUDGET, INTERVAL_STEPS, NUM_STEPS, STEP_S, Run, train
 
 from benchmarks.as_if_large import as_if_large
+from p2pcodistill.strategies.global_model.events import BudgetSpent, GlobalModelFinished, MembersAwaited
 from p2pcodistill.strategies.global_model.rounds import Rounds
-from p2pcodistill.telemetry.training_events import (
-    BudgetSpent,
-    GlobalModelFinished,
-    MembersAwaited,
-    WorkerWarned,
-)
+from p2pcodistill.telemetry.training_events import WorkerWarned
 
 
 def fault(kind: str, at_s: float) -> dict[str, Any]:

@@ -11,10 +11,10 @@ from strategies.global_model.consortia import NUM_STEPS, SIZES, WAIT_S, Consorti
 
 from p2pcodistill.strategies.global_model.absence import Separations
 from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note
+from p2pcodistill.strategies.global_model.events import ContributionLeftOut, TrainingBegunAgain
 from p2pcodistill.strategies.global_model.history import Apart, Heard, History, Roster, agreed_without
 from p2pcodistill.strategies.global_model.vectors import Amounts
 from p2pcodistill.telemetry.node_events import ContributionSought
-from p2pcodistill.telemetry.training_events import ContributionLeftOut, TrainingBegunAgain
 
 GOOD_LOSS = 1.08
 

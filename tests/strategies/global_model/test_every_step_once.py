@@ -13,9 +13,9 @@ import torch
 from torch import nn
 
 from benchmarks.as_if_large import as_if_large
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
 NAMES = ("a", "b", "c")

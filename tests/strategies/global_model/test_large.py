@@ -13,8 +13,9 @@ from strategies.global_model.test_restarts import Members
 
 from benchmarks.as_if_large import as_if_large
 from p2pcodistill.strategies.global_model import vectors
+from p2pcodistill.strategies.global_model.events import ContributionLeftOut
 from p2pcodistill.strategies.global_model.vectors import Amounts, StochasticRounding, StoredVector, pieces
-from p2pcodistill.telemetry.training_events import ContributionLeftOut, TeacherSwapped
+from p2pcodistill.telemetry.training_events import TeacherSwapped
 
 DELAY_STEPS = 3
 

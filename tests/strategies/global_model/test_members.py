@@ -25,18 +25,17 @@ from p2pcodistill.errors import (
 )
 from p2pcodistill.strategies.global_model.arrivals import Arrivals
 from p2pcodistill.strategies.global_model.contribution import Contribution
-from p2pcodistill.strategies.global_model.guards.harm import without_absent_classes
-from p2pcodistill.strategies.global_model.guards.vetting import REPAIR_WAIT_S
-from p2pcodistill.strategies.global_model.training.frozen_teacher import TRIAL_UPDATE
-from p2pcodistill.telemetry.node_events import FramePublished
-from p2pcodistill.telemetry.training_events import (
+from p2pcodistill.strategies.global_model.events import (
     ContributionLeftOut,
     GlobalModelFinished,
     MembersAwaited,
     MembersGivenUp,
-    TeacherRefused,
-    TeacherSwapped,
 )
+from p2pcodistill.strategies.global_model.guards.harm import without_absent_classes
+from p2pcodistill.strategies.global_model.guards.vetting import REPAIR_WAIT_S
+from p2pcodistill.strategies.global_model.training.frozen_teacher import TRIAL_UPDATE
+from p2pcodistill.telemetry.node_events import FramePublished
+from p2pcodistill.telemetry.training_events import TeacherRefused, TeacherSwapped
 
 ALL = range(NUM_CLASSES)
 SIX = tuple("abcdef")

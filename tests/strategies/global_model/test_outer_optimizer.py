@@ -12,11 +12,11 @@ from torch import Tensor
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.strategies.global_model.contribution import Layout, Note
+from p2pcodistill.strategies.global_model.events import GlobalModelFinished, MembersGivenUp
 from p2pcodistill.strategies.global_model.outer import OuterOptimizer, orthogonalised
 from p2pcodistill.strategies.global_model.vectors import Amounts
 from p2pcodistill.strategies.global_model.work import Work, interval_sizes
 from p2pcodistill.teachers.part import ModelPart
-from p2pcodistill.telemetry.training_events import GlobalModelFinished, MembersGivenUp
 
 LAYOUT = Layout(ModelPart(make_model()).read())
 

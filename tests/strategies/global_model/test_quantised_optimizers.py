@@ -8,9 +8,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.strategies.global_model.training.weights import forget_moments
 

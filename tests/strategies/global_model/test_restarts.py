@@ -9,17 +9,18 @@ import pytest
 import torch
 from strategies.global_model.hospitals import INTERVAL_STEPS, NUM_STEPS, Site, Student
 
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.exchange import NO_VERSION
 from p2pcodistill.codistill.updates import Updates
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig
 from p2pcodistill.errors import ChecksumError, ConfigError
-from p2pcodistill.group.joining import make_codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.strategies.global_model.contribution import NOTE, Note
+from p2pcodistill.strategies.global_model.events import ContributionLeftOut
 from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import ContributionLeftOut, WorkerWarned
+from p2pcodistill.telemetry.training_events import WorkerWarned
 
 NAMES = ("a", "b", "c")
 

@@ -220,8 +220,8 @@ def train_ranks(rank: int, *, is_sharded: bool) -> list[Tensor]:
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
 
+    from p2pcodistill.assembly.joining import make_codistiller
     from p2pcodistill.config.global_model import GlobalModelConfig
-    from p2pcodistill.group.joining import make_codistiller
 
     model = Model()
     wrapped = (

@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 import math
-import numbers
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from torch import Tensor
 
-from p2pcodistill.config.global_model import MAX_BUDGET_TOKENS, MAX_WEIGHT, GlobalModelConfig
+from p2pcodistill.config.global_model import MAX_WEIGHT, GlobalModelConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.strategies.counts import tokens_of
 from p2pcodistill.strategies.global_model.contribution import MAX_CLASSES
-from p2pcodistill.strategies.global_model.history import MAX_COUNT
 from p2pcodistill.strategies.global_model.training.optimizers import GivenOptimizers
-
-UNCOUNTED_TOKENS = (
-    "a budget of tokens needs those of each update: call codistiller.step(num_tokens=...) with the tokens of all ranks of "
-    "this site"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,36 +40,6 @@ def weight_of(config: GlobalModelConfig, counted: float | None) -> float:
     if not 0 < counted <= MAX_WEIGHT:
         raise ConfigError(f"weight= is this site's number of training examples, and cannot be {counted}")
     return float(f"{float(counted):.2g}")
-
-
-def steps_of(num_steps: object) -> int:
-    """The site's `num_steps` as its note tells them."""
-    if num_steps is None:
-        return 0
-    if (
-        not isinstance(num_steps, numbers.Real)
-        or not 0 <= float(num_steps) < MAX_COUNT
-        or float(num_steps) % 1
-    ):
-        raise ConfigError(
-            f"num_steps= is the whole number of updates that this site makes, and cannot be {num_steps}"
-        )
-    return int(float(num_steps))
-
-
-def tokens_of(num_tokens: object) -> int:
-    """The `num_tokens` of `join` or `step` as a whole number; 0 for None."""
-    if num_tokens is None:
-        return 0
-    if isinstance(num_tokens, Tensor) and num_tokens.numel() == 1:
-        num_tokens = num_tokens.item()
-    if (
-        not isinstance(num_tokens, numbers.Real)
-        or not 0 <= float(num_tokens) <= MAX_BUDGET_TOKENS
-        or float(num_tokens) % 1
-    ):
-        raise ConfigError(f"num_tokens= is a whole number of tokens, and cannot be {num_tokens}")
-    return int(float(num_tokens))
 
 
 def budget_of(config: GlobalModelConfig, num_tokens: object) -> int:

@@ -1,0 +1,15 @@
+"""All events of this version: those of the core, and those that each feature brings."""
+
+from p2pcodistill.privacy import events as privacy_events
+from p2pcodistill.strategies.global_model import events as global_model_events
+from p2pcodistill.telemetry import node_events, simulation_events, sum_events, training_events
+from p2pcodistill.telemetry.records import EventTypes
+from p2pcodistill.trainer import events as baseline_events
+
+EVENTS = EventTypes(
+    of_training=[training_events, global_model_events, privacy_events, baseline_events],
+    others=[node_events, sum_events, simulation_events],
+)
+from_record = EVENTS.from_record
+is_training_record = EVENTS.is_training_record
+EVENT_TYPES = EVENTS.by_name

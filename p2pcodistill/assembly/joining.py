@@ -1,0 +1,288 @@
+"""`p2pcodistill.join`: the core's `join`, with the global model, sums and privacy if the site's file asks for them."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, fields
+from types import MappingProxyType
+from typing import Any, TypeAlias
+
+import torch
+from torch import nn
+
+from p2pcodistill.assembly.sum_link import connect_sums
+from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.codistill.progress import Progress
+from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.config.privacy import PrivacySpec
+from p2pcodistill.config.site import (
+    CodistillationConfig,
+    ExchangeSpec,
+    FormerMembers,
+    GroupSpec,
+)
+from p2pcodistill.group import joining as core
+from p2pcodistill.group.exchange import GroupExchange
+from p2pcodistill.group.job.attach import told_in_one_line
+from p2pcodistill.group.job.key import is_in_job, read_job
+from p2pcodistill.privacy.selection import private_strategies
+from p2pcodistill.privacy.training import PrivateTraining
+from p2pcodistill.strategies.base import Strategy
+from p2pcodistill.strategies.global_model.member import Roster
+from p2pcodistill.strategies.global_model.strategy import GlobalModel, LocalTraining
+from p2pcodistill.strategies.global_model.training.optimizers import GivenOptimizers
+from p2pcodistill.strategies.shared_examples import Shared, predictions_of
+from p2pcodistill.sums.summing import SumSetup, counted_rows
+from p2pcodistill.teachers.bank import Forward
+from p2pcodistill.teachers.criterion import Criterion
+from p2pcodistill.teachers.outputs import OutputKind, Outputs
+from p2pcodistill.teachers.part import ModelPart, Published
+from p2pcodistill.telemetry.training_events import RowsCounted
+
+MAX_OWN_MODEL_WEIGHTS = 500_000_000
+"""With more trained weights, a site only makes an own model if its file asks for one: that adds hours on GPUs."""
+
+_logger = logging.getLogger("p2pcodistill")
+
+Join: TypeAlias = Callable[..., Codistiller]
+"""Creates the `Codistiller` of a model, given the keywords of `join`. Simulations have their own."""
+
+
+def join(
+    model: nn.Module,
+    optimizer: GivenOptimizers | None = None,
+    *,
+    outputs: OutputKind | None = None,
+    class_axis: int = -1,
+    forward: Forward | None = None,
+    criterion: Criterion | None = None,
+    published: Published = "all",
+    shared: Shared | None = None,
+    teacher_models: Mapping[str, nn.Module] = MappingProxyType({}),
+    make_teacher: Callable[[], nn.Module] | None = None,
+    classes: Sequence[str] | None = None,
+    vocabulary: Mapping[str, int] | None = None,
+    strategies: Sequence[Strategy] = (),
+    weight: float | None = None,
+    class_counts: Sequence[float] | torch.Tensor | None = None,
+    num_steps: int | None = None,
+    num_tokens: int | None = None,
+    private: PrivateTraining | None = None,
+) -> Codistiller:
+    """Create this rank's `Codistiller` for the model that it trains. Call it once, on every rank, at the same point.
+
+    If there is more than one rank, call it after `torch.distributed.init_process_group`. A script that you launch
+    yourself attaches to the node that P2PCODISTILL_NODE names, with the key in the file P2PCODISTILL_JOB_KEY. Without
+    these, and if no node has started it, it runs alone: the same loop, without teachers.
+
+    Under a node, SIGTERM sets `Codistiller.stop_requested` from now on, unless the script handles that signal itself.
+
+    `optimizer`, `weight`, `class_counts` and `num_steps` are for a site whose file has the table `[global_model]`. With
+    `[privacy]`, the last three are not used.
+
+    Args:
+        model: The student, on its device. It may be wrapped, as by DDP, before or after. A sharded model has to be sharded
+            before it joins.
+        optimizer: The optimizer, or a list of several. Second moments say which weights matter to this site; without them,
+            shares go by `weight` alone. `Codistiller.updates` sets the learning rates. `private` requires exactly one.
+        outputs: What the model predicts: `"classes"` (logits of a softmax over `class_axis`), `"multi-label"` (a sigmoid
+            for each logit, even a single one), `"numbers"`, or `"none"` if sites only learn from weights. Without it,
+            outputs are taken for classes on the last axis, and refused if the first batches speak against that.
+        class_axis: The axis of the logits that has the classes.
+        forward: `forward(model, inputs, state) -> (logits, state)` runs a model as a teacher. The default is
+            `model(inputs)`, or `model(*inputs)` for a tuple. The model may return a loss beside its logits.
+        criterion: `criterion(logits, targets)`, a scalar, is the loss by which the gate compares teachers with the student,
+            if you pass targets to `Codistiller.loss`. The default is the usual one for the `outputs`.
+        published: What travels; the same at all sites. With `"trained"`, that is only the parameters that need a gradient,
+            and the buffers that belong to them: for fine-tuning with adapters or frozen layers. Teachers then share the
+            frozen weights with `model`, and a site with others is refused.
+        shared: Examples that all sites know. Sites then exchange what their models predict on these, and nothing else. The
+            models may differ, and need to be classifiers.
+        teacher_models: For each teacher whose architecture differs from that of `model`, an instance of it, by the
+            teacher's name. It must take the same inputs and know the same classes; its weights do not matter. `forward`
+            also gets these models.
+        make_teacher: Builds and parallelises an untrained model like this one, for models that cannot be copied, such as
+            those with tensor parallelism.
+        classes: The names of the classes. Weights are only taken from sites that were given the same.
+        vocabulary: A tokenizer's `get_vocab()`. Weights are only taken from sites that were given the same.
+        strategies: Ways of learning of your own (see `Strategy`), besides those that the site's file selects.
+        weight: The site's number of training examples, unless `[global_model]` gives one.
+        class_counts: The training examples of each class, for `Codistiller.correct`.
+        num_steps: The updates that the site will make. Give it if sites make different numbers of them.
+        num_tokens: The tokens that all members together train on, unless `[global_model]` gives them. They replace
+            `num_steps`: train until `Codistiller.progress` is 1. Without a global model, they are the site's own.
+        private: The site's private rows. Pass it if the site's file has the table `[privacy]`, and only then.
+
+    Returns:
+        The codistiller, whose `loss` and `step` the training loop calls.
+
+    Raises:
+        MachineError: The node does not answer.
+        IdentityError: The node does not take the job's key.
+        GroupError: The node has another job, or this is called twice, or before `init_process_group`.
+        ConfigError: The node's instructions cannot be read, or the arguments do not fit the model or the site's file.
+
+    Examples:
+        ```python
+        codistiller = p2pcodistill.join(model)
+        for inputs, targets in batches:
+            logits = model(inputs)
+            loss = criterion(logits, targets) + codistiller.loss(logits, inputs, targets)
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            codistiller.step()
+        codistiller.finish()
+        codistiller.close()
+        ```
+    """
+    local = LocalTraining(optimizer, weight, class_counts, num_steps, num_tokens)
+    codistiller = core.join(
+        model,
+        extension=_Features(model, local, strategies, private),
+        optimizer=optimizer,
+        outputs=outputs,
+        class_axis=class_axis,
+        forward=forward,
+        criterion=criterion,
+        published=published,
+        shared=shared,
+        teacher_models=teacher_models,
+        make_teacher=make_teacher,
+        classes=classes,
+        vocabulary=vocabulary,
+        num_steps=num_steps,
+        num_tokens=num_tokens,
+    )
+    if codistiller.is_connected and (num_rows := counted_rows(weight)) is not None:
+        codistiller.report(RowsCounted(num_rows))
+    return codistiller if private is None else private.begin(codistiller)
+
+
+@dataclass
+class _Features(core.Extension):
+    """The features that the site's file switches on, for a script that has passed these arguments to `join`."""
+
+    spec_type = ExchangeSpec
+    launch_type = GroupSpec
+
+    model: nn.Module
+    local: LocalTraining
+    strategies: Sequence[Strategy]
+    private: PrivateTraining | None
+
+    def keywords(self, part: ModelPart, exchange: GroupExchange | None) -> dict[str, Any]:
+        """See `Extension`."""
+        if exchange is None:
+            return {"strategies": self.select(None, None, roster_of("", [], None))}
+        spec = exchange.spec
+        assert isinstance(spec, ExchangeSpec), "it was read as `spec_type` or `launch_type`"
+        privacy = spec.privacy if isinstance(spec, GroupSpec) else None
+        sums = spec.sums and SumSetup(
+            spec.sums, connect_sums(exchange), privacy is not None, self.local.weight
+        )
+        return {
+            "strategies": self.select(
+                privacy, spec.global_model, roster_of(spec.site, spec.teachers, spec.former)
+            ),
+            "sums": sums,
+            "own_model_share": _own_model_share(
+                spec.global_model, part, is_asked_for=spec.asks_for_own_model
+            ),
+        }
+
+    def select(
+        self, privacy: PrivacySpec | None, global_model: GlobalModelConfig | None, roster: Roster
+    ) -> Sequence[Strategy]:
+        """The script's strategies, after the global model if the site has that table. Raises ConfigError."""
+        added = self.strategies
+        guarded = private_strategies(
+            self.private, privacy, self.model, self.local.optimizer, added, global_model, roster
+        )
+        return guarded or add_global_model(added, global_model, roster, self.local)
+
+
+def roster_of(site: str, schedule: Sequence[Mapping[str, float]], former: FormerMembers | None) -> Roster:
+    """The members of a global model as `site` sees them. Its `schedule` of teachers names the others."""
+    former = former or FormerMembers()
+    others = [name for table in schedule[:1] for name in table if name not in former.revoked]
+    return Roster(site, others, [name for name in others if name in former.retired], former.withdrawals)
+
+
+def add_global_model(
+    added: Sequence[Strategy], config: GlobalModelConfig | None, roster: Roster, local: LocalTraining
+) -> Sequence[Strategy]:
+    """The `added` strategies, after the global model if the site has that table. Raises ConfigError."""
+    if config is None or not isinstance(added, Sequence):
+        return added
+    return [GlobalModel(config, roster, local), *added]
+
+
+def make_codistiller(
+    model: nn.Module,
+    config: CodistillationConfig,
+    *,
+    shared: Shared | None = None,
+    classes: Sequence[str] | None = None,
+    vocabulary: Mapping[str, int] | None = None,
+    site: str = "",
+    global_model: GlobalModelConfig | None = None,
+    former: FormerMembers | None = None,
+    privacy: PrivacySpec | None = None,
+    private: PrivateTraining | None = None,
+    **options: Any,
+) -> Codistiller:
+    """What `join` does without a node. `options` are its other keywords, and those of `Codistiller` about the exchange."""
+    local = LocalTraining(**{field.name: options.pop(field.name, None) for field in fields(LocalTraining)})
+    features = _Features(model, local, options.get("strategies", ()), private)
+    options["strategies"] = features.select(
+        privacy, global_model, roster_of(site, options["teachers"], former)
+    )
+    options |= {"progress": Progress(local.num_steps, local.num_tokens), "optimizer": local.optimizer}
+    if shared is not None:
+        return Codistiller(
+            model, config, shared=predictions_of(model, shared, options.get("forward")), **options
+        )
+    part = ModelPart.of(model, options.get("published", "all")).meaning(
+        classes=classes, vocabulary=vocabulary
+    )
+    is_asked_for = global_model is not None and "own_model_share" in global_model.model_fields_set
+    own_model_share = _own_model_share(global_model, part, is_asked_for=is_asked_for)
+    codistiller = Codistiller(part, config, own_model_share=own_model_share, **options)
+    return codistiller if private is None else private.begin(codistiller)
+
+
+def _own_model_share(config: GlobalModelConfig | None, part: ModelPart, *, is_asked_for: bool) -> float:
+    if config is None or not config.own_model_share:
+        return 0.0
+    num_trained = sum(weight.numel() for weight in part.module.parameters() if weight.requires_grad)
+    if is_asked_for or num_trained <= MAX_OWN_MODEL_WEIGHTS:
+        return config.own_model_share
+    _logger.warning(
+        "a model of this size gets no own model, unless the site's file sets global_model.own_model_share"
+    )
+    return 0.0
+
+
+def check_options(options: Mapping[str, Any], caller: str) -> None:
+    """Raise TypeError for keywords that `caller` could not pass on to `join`, and ConfigError for unknown `outputs`."""
+    known = list(inspect.signature(join).parameters)[1:]
+    if unknown := [name for name in options if name not in known]:
+        raise TypeError(f"{caller} has no keyword {unknown[0]!r}: it takes {', '.join(known)}")
+    Outputs.of(options.get("outputs"), options.get("class_axis", -1))
+
+
+def find_site() -> str | None:
+    """The run and the site for which this process trains, as `run/site`, followed by a number once training has begun
+    again; None without a node. Raises UserError."""
+    with told_in_one_line():
+        named = read_group_spec() or (read_job().key if is_in_job() else None)
+    attempt = f"/{named.attempt}" if isinstance(named, GroupSpec) and named.attempt else ""
+    return None if named is None else f"{named.run}/{named.site}{attempt}"
+
+
+def read_group_spec() -> GroupSpec | None:
+    """What the node tells its ranks; None if no node has started this process. Raises ConfigError."""
+    return core.read_launch(GroupSpec)

@@ -1,0 +1,225 @@
+"""What follows from the features' tables in a site's file: digests, warnings, the task, and what the ranks are told."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+from typing import Any
+
+from p2pcodistill.config.privacy import privacy_spec_of
+from p2pcodistill.config.roster import Status
+from p2pcodistill.config.site import (
+    CodistillationConfig,
+    ExchangeSpec,
+    FormerMembers,
+    FramesConfig,
+    GroupSpec,
+    NodeConfig,
+    PeerConfig,
+    Place,
+    TrainingConfig,
+    identity_file_of,
+)
+from p2pcodistill.config.strict import StrictModel, defaults_of, parse_model
+from p2pcodistill.config.sums import has_head, with_sums
+from p2pcodistill.config.tasks import TaskConfig
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
+from p2pcodistill.node.model_digest import digest_model
+from p2pcodistill.node.plan import CorePlan, WorkersDescription
+from p2pcodistill.privacy.ledger import require_ready
+from p2pcodistill.runfolder import RunPaths, stage_of
+
+_INTERVALS = (
+    "report_interval_steps",
+    "evaluation_interval_steps",
+    "checkpoint_interval_steps",
+    "kept_checkpoint_interval_steps",
+)
+
+
+class RunDescription(StrictModel):
+    """A run's `config.json`: the keys of `CoreDescription` and those of the features. A node with other settings is told
+    the first key that differs, so keys come before those whose defaults they decide."""
+
+    run: str
+    name: str
+    members: tuple[str, ...]
+    topology: str
+    global_model: bool = False
+    """Whether the site's file has `[global_model]`. The keys of that table may change."""
+    privacy: bool = False
+    """Whether the site's file has `[privacy]`. The ledger holds the keys that may not change."""
+    stage: int = 1
+    """The stage of the global model. With a later stage, the members, the data and the training may change."""
+    head_from_sums: bool = False
+    """Whether `[sums]` gives the model its start."""
+    task: TaskConfig
+    training: TrainingConfig
+    codistillation: CodistillationConfig
+    frames: FramesConfig
+    group: WorkersDescription
+
+
+class SitePlan(CorePlan[NodeConfig]):
+    """The plan of a site with all features."""
+
+    def __init__(self, config: NodeConfig, *, base_folder: Path) -> None:
+        super().__init__(config, base_folder=base_folder)
+        if config.global_model is not None:
+            self.stage = config.global_model.stage
+        place = 0 if config.only_relays else self.roster.names.index(config.name)
+        self.task = config.task.located_in(base_folder).of_member(place, len(self.training_members))
+        """This site's task, with absolute paths."""
+        if config.uses_task:
+            self.model_digest = digest_model(self.task)
+        self.teacher_tasks = {
+            peer.name: self._task_of(peer)
+            for peer in config.peers
+            if peer.task is not None and peer.name in self.teachers
+        }
+        """The tasks of teachers whose model is another one than this site's."""
+        self.privacy = privacy_spec_of(config, identity_file_of(config, base_folder))
+
+    @property
+    def warning(self) -> str | None:
+        """See `CorePlan`."""
+        return self.burn_in_warning or self.revocation_warning
+
+    @property
+    def topology_digest(self) -> bytes:
+        """What hellos state of the topology. With a lead, it also stands for the run's settings and the members' keys, so
+        that a site which has not agreed to a change exchanges nothing with those that have. In a global model, it stands for
+        the members that the site has revoked itself, too: whoever still serves them would pass its contribution on."""
+        digest = self.topology.digest if self._config.sums is None else with_sums(self.topology.digest)
+        if self._config.global_model is not None and (revoked := self.roster.having(Status.REVOKED)):
+            digest = hashlib.sha256(digest + " ".join(sorted(revoked)).encode()).digest()
+        if self._config.consortium is None:
+            return digest
+        parts = (digest.hex(), self._config.consortium.agreed, *map(str, self.keys.values()))
+        return hashlib.sha256(" ".join(parts).encode()).digest()
+
+    @property
+    def mismatch_advice(self) -> MismatchAdvice:
+        """What to do about a peer whose hello states other members, or another `topology_digest`."""
+        if self._config.consortium is not None:
+            advice = (
+                "has another list of members, or other settings: if that does not pass by itself, one of the two has "
+                "pinned its members, has revoked one on its own, or has yet to accept the lead's newest file"
+            )
+            return MismatchAdvice(members=advice, topology=advice)
+        return MismatchAdvice(
+            topology=f"{PLAIN_ADVICE.topology}, and the table [global_model] on both or neither, as well as [sums]. With "
+            "that table, both also need the same `revoked`"
+        )
+
+    @property
+    def burn_in_warning(self) -> str | None:
+        """What to do if the site would finish before it may learn from its teachers. A script does not tell its steps."""
+        config = self._config
+        num_steps, burn_in_steps = config.training.num_steps, config.codistillation.burn_in_steps
+        if (
+            config.has_own_training
+            or config.global_model
+            or not self.teachers
+            or not 0 < num_steps <= burn_in_steps
+        ):
+            return None
+        return (
+            f"{config.name} will learn from nobody: all of its {num_steps} steps are burn-in; raise training.num_steps, or "
+            f"lower codistillation.burn_in_steps ({burn_in_steps})"
+        )
+
+    @property
+    def revocation_warning(self) -> str | None:
+        """What follows if the site has revoked members of a global model on its own, and others are left."""
+        config, revoked = self._config, self.roster.having(Status.REVOKED)
+        if config.global_model is None or not revoked or self.roster.having(Status.ACTIVE) == (config.name,):
+            return None
+        names = ", ".join(revoked)
+        lead = "" if config.consortium is None else ", or ask the lead to revoke"
+        return (
+            f"{config.name} has revoked {names}, so it exchanges nothing with a member that has not: that would pass its "
+            f"contribution on. Give all sites the same `revoked`{lead}"
+        )
+
+    def _task_of(self, peer: PeerConfig) -> TaskConfig:
+        """The task of a teacher with a model of its own, but with this site's data. Raises ConfigError."""
+        assert peer.task is not None, "its file says what differs"
+        source = f"the task of the peer {peer.name!r}"
+        if self._config.has_own_training:
+            raise ConfigError(
+                f"{source}: a script makes the models: remove it, and give join teacher_models="
+            )
+        if self.task.exchanges_predictions:
+            raise ConfigError(f"{source}: with shared examples, models may differ anyway: remove it")
+        if not self.task.is_built_in:
+            raise ConfigError(f"{source}: only the built-in tasks can make a peer's model: remove it")
+        for key in peer.task:
+            if key == "name" or key in self.task.not_of_the_model:
+                raise ConfigError(f"{source}: {key} says nothing about its model: remove it")
+        own = self.task.model_dump(mode="json", exclude_unset=True)
+        task = parse_model(type(self.task), own | peer.task, source=source)
+        return task.located_in(self._base_folder)
+
+    def _require_ready(self) -> None:
+        """Raise ConfigError if the privacy ledger does not fit."""
+        require_ready(self._config, self._base_folder)
+
+    def _tolerance(self) -> dict[str, Any]:
+        """How often training reports, evaluates and saves may change, too. In a later stage, all but the model may."""
+        config, tolerance = self._config, super()._tolerance()
+        tolerance["defaults"] |= {"task": defaults_of(config.task), "training": defaults_of(config.training)}
+        tolerance["defaults"] |= {
+            "global_model": False,
+            "privacy": False,
+            "stage": 1,
+            "head_from_sums": False,
+        }
+        tolerance["may_change"] += [f"training.{key}" for key in _INTERVALS]
+        if self.stage > stage_of(self.run_folder):
+            tolerance["may_change"] += ["stage", "members", "topology", "training", "frames", "group"]
+            tolerance["may_change"] += [f"task.{key}" for key in self.task.not_of_the_model]
+        return tolerance
+
+    def _describe(self) -> RunDescription:
+        config = self._config
+        return RunDescription(
+            **dict(super()._describe()),
+            global_model=config.global_model is not None,
+            privacy=config.privacy is not None,
+            stage=self.stage,
+            head_from_sums=has_head(config),
+            task=config.task,
+            training=config.training,
+        )
+
+    def exchange_spec(self) -> ExchangeSpec:
+        """See `CorePlan`."""
+        config = self._config
+        return ExchangeSpec(
+            **dict(super().exchange_spec()),
+            global_model=config.global_model,
+            former=FormerMembers(
+                revoked=self.roster.having(Status.REVOKED),
+                retired=self.roster.having(Status.RETIRED),
+                withdrawals=self.roster.withdrawn,
+            ),
+            sums=config.sums,
+            asks_for_own_model=config.global_model is not None
+            and "own_model_share" in config.global_model.model_fields_set,
+        )
+
+    def group_spec(self, folder: RunPaths, *, link_address: str, link_token: str) -> GroupSpec:
+        """See `CorePlan`."""
+        config = self._config
+        launch = super().group_spec(folder, link_address=link_address, link_token=link_token)
+        return GroupSpec(
+            **dict(launch) | dict(self.exchange_spec()),
+            task=self.task,
+            training=config.training.of_site(config.name, starts_alike=config.starts_alike),
+            teacher_tasks=self.teacher_tasks,
+            privacy=self.privacy,
+            place=Place() if config.only_relays else Place.of(config),
+            trains_baseline=config.trains_baseline,
+        )

@@ -1,0 +1,34 @@
+"""A site's whole state: that of the core, with the part that each feature brings."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar
+
+from p2pcodistill.assembly.events import EVENTS
+from p2pcodistill.assembly.simulation_status import SimulationStatus
+from p2pcodistill.privacy.status import PrivacyStatus
+from p2pcodistill.sums.status import SumsStatus
+from p2pcodistill.telemetry.records import EventTypes
+from p2pcodistill.telemetry.state.global_model import GlobalModelStatus
+from p2pcodistill.telemetry.state.saving import read_state_of
+from p2pcodistill.trainer.status import ComparisonStatus
+
+
+@dataclass
+class SiteState(ComparisonStatus, GlobalModelStatus, SumsStatus, PrivacyStatus, SimulationStatus):
+    """One site's state according to its records so far. Where two features override a method, the first one decides."""
+
+    event_types: ClassVar[EventTypes] = EVENTS
+
+    @property
+    def shows_steps(self) -> bool:
+        """False for a model that comes from sums, and while a global model may still turn out to come from sums."""
+        has_begun = self.step or self.num_steps or self.later_progress
+        return not self.is_exact and bool(has_begun or not self.has_global_model)
+
+
+def read_state(path: Path) -> SiteState:
+    """The state of the site whose events are logged in `path`."""
+    return read_state_of(path, SiteState)
