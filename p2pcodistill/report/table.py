@@ -30,8 +30,9 @@ def headline(summary: Summary) -> str:
         return _site_headline(summary)
     told = [f"{losses[kind]:.3f} for {_who(kind, summary)}" for kind in KINDS if losses[kind] is not None]
     if not told:
-        if summary["arms"] and {arm["kind"] for arm in summary["arms"]}.isdisjoint(KINDS):
-            return "There are no codistilled, lone or pooled sites to compare: see the final losses of all arms below."
+        sites = [site for arm in summary["arms"] for site in arm["sites"].values()]
+        if any(site["finished"] for site in sites):  # of other kinds, or several pooled arms
+            return "No codistilled or lone sites have a result to compare: see the final losses of all arms below."
         return "No arm has finished: there is nothing to compare yet."
     metric = summary["main_metric"]
     scored = [

@@ -61,6 +61,17 @@ def test_the_headline_of_nothing():
     assert "nothing to compare" in headline(summarise("pair", [], 100))
 
 
+@pytest.mark.parametrize("kind", ["pooled", "fedavg"])
+def test_finished_arms_that_the_headline_does_not_compare_are_not_called_unfinished(make_arms, kind):
+    (pooled,) = make_arms(kinds=("pooled",))
+    arms = [replace(pooled, name=name, kind=kind) for name in ("adamw", "muon")]
+    nothing = headline(summarise("pair", [], 2000))
+    assert headline(summarise("pair", arms, 2000)) != nothing
+
+    pooled.sites["pooled"].finished, pooled.sites["pooled"].evaluations = False, []
+    assert headline(summarise("pair", arms, 2000)) == nothing
+
+
 def rendered(summary, width: int = 100) -> list[str]:
     console = Console(width=width, file=io.StringIO())
     with console.capture() as capture:
