@@ -198,6 +198,13 @@ def test_given_data_replaces_all_text_of_the_scenario(
     assert scenario.data.held_out == (), "a part of the given text is held out"
 
 
+@pytest.mark.parametrize("name", ["pair", "pair_long"])
+def test_the_pooled_site_of_the_demo_reads_as_much_as_both_sites_together(name: str) -> None:
+    scenario = load_scenario(find_scenario(Path(name)))
+    (pooled,) = (arm for arm in scenario.arms if arm.kind == "pooled")
+    assert pooled.training == {"batch_size": len(scenario.sites) * scenario.training.batch_size}
+
+
 def test_scenarios_are_found_by_name_outside_the_checkout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
