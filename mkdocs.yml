@@ -44,47 +44,50 @@ nav:
   - Home: index.md
   - Tutorials:
       - tutorials/pretraining.md
+      - tutorials/codistillation.md
       - tutorials/consortium.md
-      - gallery.md
-  - How-to guides:
+  - Before you begin:
       - how-to/from-flower.md
       - how-to/compare.md
       - how-to/notebooks.md
       - how-to/sizing.md
+  - Train without code:
       - how-to/tasks.md
+      - how-to/language-models.md
+      - how-to/fine-tuning.md
       - how-to/tables.md
       - how-to/regression.md
-      - how-to/entities.md
-      - how-to/chats.md
-      - how-to/pictures.md
       - how-to/evaluate-and-predict.md
+  - Train with your own code:
       - how-to/training-loop.md
       - how-to/outputs.md
+  - Choose how sites learn:
       - how-to/global-model.md
       - how-to/own-model.md
       - how-to/sums.md
       - how-to/shared-examples.md
       - how-to/differential-privacy.md
+  - Run real sites:
       - how-to/deploying.md
       - how-to/manage-members.md
-      - how-to/lost-keys.md
       - how-to/watch-the-federation.md
       - how-to/firewalls.md
       - how-to/containers.md
       - how-to/jobs.md
       - how-to/troubleshooting.md
+  - Experiment and extend:
       - how-to/simulating.md
       - how-to/add-a-strategy.md
       - how-to/add-a-task.md
   - Explanations:
       - explanations/choosing.md
+      - explanations/codistillation.md
+      - explanations/topologies.md
       - explanations/global-model.md
       - explanations/results.md
+      - explanations/frames.md
       - explanations/what-leaves-a-site.md
       - explanations/security.md
-      - explanations/faults.md
-      - explanations/topologies.md
-      - explanations/frames.md
       - explanations/architecture.md
   - Reference:
       - reference/glossary.md

@@ -150,7 +150,8 @@ def test_toml_examples_are_valid(page: Path, text: str, tmp_path: Path) -> None:
 
 
 def test_the_defaults_of_fine_tuning_are_those_of_the_code() -> None:
-    (text,) = (block for block in blocks(ROOT / "docs/how-to/tasks.md", "toml") if "averaging_share" in block)
+    page = ROOT / "docs/how-to/fine-tuning.md"
+    (text,) = (block for block in blocks(page, "toml") if "averaging_share" in block)
     task = {"name": "text-classification", "pretrained": "some/model", "classes": ["a", "b"]}
     assert (
         tomllib.loads(text)

@@ -21,7 +21,7 @@ from typing import Any
 from tools.blocks import table, with_blocks
 
 ROOT = Path(__file__).parent.parent
-PAGES = ("docs/how-to/own-model.md", "docs/how-to/regression.md")
+PAGES = ("simulations/OWN_MODELS.md", "docs/how-to/regression.md")
 REGRESSIONS = {
     "ist": "International Stroke Trial",
     "gusto": "GUSTO-I",
@@ -92,7 +92,7 @@ def percent(share: float) -> str:
 
 def overview() -> Iterator[Sequence[str]]:
     yield (
-        *("data", "sites", "alone", "global", "own", "recommended"),
+        *("data", "sites", "alone", "alone, with scikit-learn", "global", "own", "recommended"),
         *("recommended beats alone at", "clearly loses at", 'told "gained"'),
     )
 
@@ -104,14 +104,13 @@ def overview() -> Iterator[Sequence[str]]:
             str(sum(fmean(bool(ends) and ends[1] < 0 for ends in of_site) > 0.5 for of_site in told)),
         ]
 
-    sites = [site for name in REGRESSIONS for site in sites_of(name)]
-    yield "[the exact regressions](regression.md#what-it-reaches)", str(len(sites)), *[""] * 4, *counts(sites)
-    for name, title in NETWORKS.items():
+    for name, title in DATA.items():
         sites = sites_of(name)
-        losses = (mean_of(sites, model) for model in ("lone", "global", "own", "recommended"))
-        yield title, str(len(sites)), *losses, *counts(sites)
+        alone, *together = (mean_of(sites, model) for model in ("lone", "global", "own", "recommended"))
+        outside = mean_of(sites, "scikit-learn") if name in REGRESSIONS else ""
+        yield title, str(len(sites)), alone, outside, *together, *counts(sites)
     sites = [site for name in DATA for site in sites_of(name)]
-    yield "all", str(len(sites)), *[""] * 4, *counts(sites)
+    yield "all", str(len(sites)), *[""] * 5, *counts(sites)
 
 
 def losers() -> Iterator[Sequence[str]]:
