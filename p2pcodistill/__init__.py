@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from p2pcodistill.strategies.base import Strategy as Strategy
     from p2pcodistill.strategies.shared_examples.predictions import Shared as Shared
     from p2pcodistill.tasks.table.saved import load_table_model as load_table_model
+    from p2pcodistill.teachers.head_logits import HeadLogits as HeadLogits
 
 __version__ = "0.2.0"
 
@@ -39,6 +40,7 @@ sys.meta_path.append(MovedModules())
 _HOMES = {
     "CodistillationConfig": "p2pcodistill.config.site",
     "Codistiller": "p2pcodistill.codistill.codistiller",
+    "HeadLogits": "p2pcodistill.teachers.head_logits",
     "OwnModel": "p2pcodistill.codistill.own_model",
     "PrivateTraining": "p2pcodistill.privacy.training",
     "Shared": "p2pcodistill.strategies.shared_examples.predictions",
@@ -54,6 +56,7 @@ _HOMES = {
 __all__ = [
     "CodistillationConfig",
     "Codistiller",
+    "HeadLogits",
     "OwnModel",
     "PrivateTraining",
     "Shared",

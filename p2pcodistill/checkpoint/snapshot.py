@@ -324,6 +324,8 @@ def _require_plain(name: str, value: Any) -> None:
         why = "is not in memory, but offloaded: load the model without device_map or offloading"
     elif value.layout != torch.strided:
         why = "is sparse, and only dense tensors can be published: register it with persistent=False"
+    elif hasattr(own_part(value), "fsdp_pre_all_gather") and "Float8" in type(own_part(value)).__name__:
+        why = "is gathered in FP8, and only plain tensors can be published: set enable_fsdp_float8_all_gather=False"
     elif type(own_part(value).data) is not Tensor:
         why = (
             f"is packed as {type(own_part(value).data).__name__}, and only plain tensors can be published: freeze it, "

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from types import MappingProxyType
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -27,7 +27,6 @@ from torch import Tensor, nn
 
 from p2pcodistill.checkpoint.ages import AgeClock
 from p2pcodistill.checkpoint.manifest import Version
-from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.codistill import preemption
 from p2pcodistill.codistill.calling import needs_targets
 from p2pcodistill.codistill.checks import (
@@ -55,6 +54,7 @@ from p2pcodistill.teachers.bank import Forward, TeacherBank, forward_stateless
 from p2pcodistill.teachers.criterion import Criterion
 from p2pcodistill.teachers.gate import Gate
 from p2pcodistill.teachers.gate_stats import NUM_COLUMNS
+from p2pcodistill.teachers.head_logits import HeadLogits, gather_logits
 from p2pcodistill.teachers.outputs import OutputKind, Outputs
 from p2pcodistill.teachers.part import ModelPart, Published
 from p2pcodistill.teachers.sharding import has_shards
@@ -139,6 +139,9 @@ class Codistiller:
         self._teaching = next((each for each in strategies if isinstance(each, Teaching)), Teaching())
         stand_in = next((each.stand_in for each in strategies if each.stand_in is not None), None)
         self._exchanges_weights = stand_in is None
+        self._are_logits_left_as_given = stand_in is None and all(
+            each.gathers_logits or type(each).loss is Strategy.loss for each in strategies
+        )
         mixes_weights = any(each.tries_weights for each in strategies)
         self._exchanging = next((each for each in strategies if isinstance(each, Exchanging)), None)
         self._sleep = sleep
@@ -384,7 +387,12 @@ class Codistiller:
         return self._teaching.last_loss
 
     def loss(
-        self, logits: Tensor | None, inputs: Any, targets: Any = None, *, mask: Tensor | None = None
+        self,
+        logits: Tensor | HeadLogits | None,
+        inputs: Any,
+        targets: Any = None,
+        *,
+        mask: Tensor | None = None,
     ) -> Tensor:
         """The term to add to the loss of this batch: weight * psi (Anil et al. 2018, Algorithm 1), a float32 scalar.
 
@@ -395,7 +403,7 @@ class Codistiller:
 
         Args:
             logits: The student's outputs, as `join` was told of them. In a global model, they may be None: the call then
-                only counts the `targets` as tokens.
+                only counts the `targets` as tokens. Beside a fused loss, pass `HeadLogits`.
             inputs: What `forward` takes.
             targets: What the criterion takes. With them, the gate compares each teacher's loss on this batch with the
                 student's. Without them, a teacher is only kept out if its predictions are not finite.
@@ -416,10 +424,11 @@ class Codistiller:
                 "loss got None instead of logits, but this site learns from the predictions of others: let the model "
                 "return its logits, or add the table [global_model] to the files of all sites"
             )
-        if not isinstance(logits, Tensor | None):
+        if not isinstance(logits, Tensor | HeadLogits | None):
             raise ConfigError(
                 f"loss got a {type(logits).__name__} instead of logits: pass the tensor alone, such as output.logits"
             )
+        logits = cast("Tensor | None", logits)  # from here on, `HeadLogits` pass for a tensor
         terms: list[Tensor | None] = []
         if torch.is_grad_enabled():
             self._progress.note_batch(logits, targets, self._gate.outputs.class_axis)
@@ -429,7 +438,8 @@ class Codistiller:
                     self._passes_targets = is_compared and needs_targets(self._model, logits, inputs, targets)
                 if self._passes_targets:
                     inputs = (inputs, targets)
-                batch = Batch(whole(logits), inputs, targets, mask)
+                given = logits if self._are_logits_left_as_given else gather_logits(logits, keeps_head=False)
+                batch = Batch(given, inputs, targets, mask)
                 terms = [strategy.loss(batch, self._num_steps) for strategy in self._strategies]
         if found := [term for term in terms if term is not None]:
             return sum(found[1:], found[0])

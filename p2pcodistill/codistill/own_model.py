@@ -115,6 +115,7 @@ class OwnModel:
 
 class _Teacher(Strategy):
     name = "own_model"
+    gathers_logits = True
 
     def __init__(self, part: ModelPart) -> None:
         self.part = part

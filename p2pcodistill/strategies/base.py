@@ -187,6 +187,8 @@ class Strategy:
     """What travels, if not the student's weights."""
     is_tied_to_run = False
     """Whether its state is about the versions of other sites, and so is not loaded in a run of another name."""
+    gathers_logits: bool = False
+    """Whether `loss` takes the logits as the script has given them, sharded or as `HeadLogits`, and gathers them itself."""
 
     @property
     def name(self) -> str:

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context, Teaching
 from p2pcodistill.strategies.checks.dry_run import dry_run
@@ -22,6 +21,7 @@ from p2pcodistill.strategies.checks.inference import Inference
 from p2pcodistill.strategies.offers import TakesShare
 from p2pcodistill.teachers.bank import State, map_tensors
 from p2pcodistill.teachers.batch_checks import keep_sound
+from p2pcodistill.teachers.head_logits import gather_like
 from p2pcodistill.teachers.outputs import Outputs
 from p2pcodistill.teachers.schedule import distillation_weight, teachers_due
 from p2pcodistill.teachers.staleness import weigh_by_age
@@ -58,7 +58,8 @@ def distil_from(teacher: nn.Module, context: Context, batch: Batch, state: State
     """The psi of a batch for a single teacher that needs no gate, and the state that this teacher carries on."""
     with torch.no_grad():
         theirs, state = context.forward(teacher, batch.inputs, state)
-    outputs, logits, theirs = context.gate.outputs, batch.logits, whole(theirs)
+    outputs, logits = context.gate.outputs, context.gate.comparable(batch.logits)
+    theirs = gather_like(theirs, logits)
     mask = None if batch.mask is None else outputs.spread(batch.mask, logits)
     if mask is not None:
         logits, theirs = _blank_out(logits, mask), _blank_out(theirs, mask)
@@ -101,6 +102,7 @@ class Distillation(Teaching):
     """The student learns from its teachers' predictions on its own batches. This also runs weights that are on trial."""
 
     name = "distillation"
+    gathers_logits = True
 
     def setup(self, context: Context) -> None:
         self._student, self._config, self._schedule = context.model, context.config, context.schedule
@@ -160,7 +162,10 @@ class Distillation(Teaching):
         if is_due or not self._has_dry_run:
             # What is not compared may be anything, such as the loss of the whole batch.
             share = 1.0 if self._gate.outputs.kind == "none" else self._config.teacher_batch_share
-            rows = _Batch.of(logits, inputs, targets, mask, share)
+            if self._has_dry_run and not self.running(step):  # nothing is compared, so nothing is gathered
+                rows = _Batch(logits, inputs, targets, None, None)
+            else:
+                rows = _Batch.of(self._gate.comparable(logits), inputs, targets, mask, share)
             if not self._has_dry_run:
                 parts = (self._student, self._bank, self._gate, self._config)
                 dry_run(*parts, logits=rows.logits, inputs=rows.inputs, targets=rows.targets)
@@ -177,6 +182,7 @@ class Distillation(Teaching):
         """The psi of this batch; None if nobody teaches. Also runs the teachers that are being probed."""
         weights, running = self._cast(step)
         predicted = self._bank.predict(batch.inputs, running)
+        predicted = {name: gather_like(theirs, batch.logits) for name, theirs in predicted.items()}
         if batch.mask is not None:
             predicted = {name: _blank_out(theirs, batch.mask) for name, theirs in predicted.items()}
         watched = self._gate.watch(batch.logits, predicted, batch.targets, batch.mask)

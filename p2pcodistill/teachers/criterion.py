@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeAlias
 
 from torch import Tensor
 from torch.nn import functional
 
+from p2pcodistill.teachers.head_logits import HeadLogits, chunks_of, computed
 from p2pcodistill.teachers.losses import in_parts
 
 Criterion: TypeAlias = Callable[[Tensor, Any], Tensor]
@@ -30,9 +31,14 @@ def cross_entropy(logits_C: Tensor, targets: Any) -> Tensor:
         targets_P = targets.flatten(0, -2).float()
     else:
         targets_P = targets.flatten().long().where(is_labelled_P, IGNORED_CLASS)
+    parts: Iterable[tuple[Tensor, ...]]
+    if isinstance(logits_PC, HeadLogits):
+        parts = ((computed(logits_PC[chunk]), targets_P[chunk]) for chunk in chunks_of(logits_PC))
+    else:
+        parts = in_parts(logits_PC, targets_P)
     first, *others = (
         functional.cross_entropy(part_PC.float(), labels_P, ignore_index=IGNORED_CLASS, reduction="sum")
-        for part_PC, labels_P in in_parts(logits_PC, targets_P)
+        for part_PC, labels_P in parts
     )
     return sum(others, first) / is_labelled_P.sum()
 

@@ -42,6 +42,7 @@ from torch import Tensor
 from p2pcodistill.teachers.batch_checks import Watched, compare_losses
 from p2pcodistill.teachers.criterion import Criterion
 from p2pcodistill.teachers.gate_stats import NUM_COLUMNS, Counts, Tally, count_as_earlier, read_counts
+from p2pcodistill.teachers.head_logits import gather_logits
 from p2pcodistill.teachers.losses import DistillationLoss
 from p2pcodistill.teachers.outputs import Baseline, Outputs
 
@@ -133,6 +134,14 @@ class Gate:
     def probed(self) -> frozenset[str]:
         """The gated teachers that have to run and be measured now."""
         return frozenset(teacher for teacher, rest_rounds in self._gated.items() if rest_rounds == 0)
+
+    def comparable(self, logits: Any) -> Any:
+        """The student's logits as they can be compared: whole, or as `HeadLogits` if those can be taken chunk by chunk."""
+        outputs = self.outputs
+        are_plain = outputs.are_classes and outputs.class_axis == -1 and self.criterion is None
+        return gather_logits(
+            logits, keeps_head=are_plain and not outputs.are_squared(self._distillation_loss)
+        )
 
     @torch.no_grad()
     def measure(self, logits: Tensor, targets: Any) -> Tensor | None:

@@ -24,6 +24,8 @@ from p2pcodistill.config.codistillation import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.teachers.batch_checks import MAX_LOGIT, are_finite_classes, are_finite_numbers
 from p2pcodistill.teachers.criterion import IGNORED_CLASS, cross_entropy, have_labels
+from p2pcodistill.teachers.head_logits import HeadLogits
+from p2pcodistill.teachers.head_loss import chunked_loss
 from p2pcodistill.teachers.losses import DistillationLoss, Weight, distillation_loss
 
 OutputKind: TypeAlias = Literal["classes", "multi-label", "numbers", "none"]
@@ -92,6 +94,8 @@ class Outputs:
 
     def are_finite(self, theirs: Tensor, own: Tensor, loss: DistillationLoss) -> Tensor:
         """Whether a teacher's outputs make a finite target and a finite loss for a student with these; a bool scalar."""
+        if isinstance(theirs, HeadLogits):
+            return theirs.bound() <= min(MAX_LOGIT, torch.finfo(theirs.weight.dtype).max)
         if self.kind != "none" and self.are_squared(loss):
             return are_finite_numbers(theirs, own)
         if self.are_classes:
@@ -112,6 +116,15 @@ class Outputs:
 
         Labels and numbers count one by one, as in PyTorch's losses for them.
         """
+        if isinstance(logits, HeadLogits):
+            return chunked_loss(
+                logits[:num_rows],
+                teacher_logits,
+                mask,
+                lambda own_PC, theirs_NPC, mask_P: self.distillation_loss(
+                    own_PC, theirs_NPC, weights, config, mask=None if mask_P is None else mask_P[:, None]
+                ),
+            )
         arrange: Callable[[Tensor], Tensor]
         if self.are_classes:
             arrange = self.classes_last

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import inspect
 import sys
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
@@ -70,7 +71,7 @@ def copy_sharded(model: nn.Module, *, shared: Collection[Tensor], dtype: torch.d
     ignored = {parameter for parameter in copied.parameters() if id(parameter) not in placements}
     for unit in units:
         fully_shard(
-            [twins[module] for module in unit.modules],
+            [twins.get(module, copied) for module in unit.modules],  # a copy has no wrapper
             mesh=unit.parameters[0].device_mesh if unit.parameters else sharded[0].device_mesh,
             reshard_after_forward=True,  # otherwise, the outermost stays gathered until a backward pass
             shard_placement_fn=lambda blank: placements[id(blank)],
@@ -171,12 +172,23 @@ def _groups_of(state: Any) -> list[Any]:
 
 def _fsdp_modules(model: nn.Module) -> list[Any]:
     kind = getattr(sys.modules.get(_FSDP), "FSDPModule", ())
-    return [module for module in model.modules() if isinstance(module, kind)] if kind else []
+    if not kind:
+        return []
+    return [module for module in (*_wrappers_of(model), *model.modules()) if isinstance(module, kind)]
+
+
+def _wrappers_of(model: nn.Module) -> list[nn.Module]:
+    """The wrapper of `torch.compile` around `model`, if `fully_shard` was applied to the wrapper, as accelerate does.
+    Nothing leads from a model to its wrapper, but PyTorch lists all modules that it has sharded."""
+    from torch.distributed._composable_state import _module_state_mapping
+
+    return [module for module in _module_state_mapping if module._modules.get("_orig_mod") is model]
 
 
 @contextlib.contextmanager
 def _as_plain_modules(model: nn.Module) -> Iterator[None]:
     """Meanwhile, modules are without the class and the state of FSDP2, which refuse to be copied."""
+    wrappers = _wrappers_of(model)
     hidden = [
         (
             module,
@@ -184,14 +196,22 @@ def _as_plain_modules(model: nn.Module) -> Iterator[None]:
             {key: value for key, value in vars(module).items() if key.startswith(_COMPOSABLE_KEYS)},
         )
         for module in _fsdp_modules(model)
+        if module not in wrappers
     ]
     for module, kind, states in hidden:
         module.__class__ = kind.__bases__[-1]
         for key in states:
             del vars(module)[key]
+    # Methods that were registered on the wrapper, as the `Trainer` does with `generate`, are kept by the model.
+    methods = {
+        key: vars(model).pop(key)
+        for key, value in [*vars(model).items()]
+        if inspect.ismethod(value) and value.__self__ in wrappers
+    }
     try:
         yield
     finally:
+        vars(model).update(methods)
         for module, kind, states in hidden:
             module.__class__ = kind
             vars(module).update(states)

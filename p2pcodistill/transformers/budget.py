@@ -24,9 +24,13 @@ ENDLESS = sys.maxsize
 
 
 class TokenCount:
-    """The tokens of the present update, without padding. A batch with one label for each row counts its rows."""
+    """The tokens of the present update, without padding. A batch with one label for each row counts its rows.
 
-    def __init__(self) -> None:
+    With tensor or context parallelism, `num_sharing_ranks` train on each batch together.
+    """
+
+    def __init__(self, num_sharing_ranks: int = 1) -> None:
+        self._num_sharing_ranks = num_sharing_ranks
         self._num_tokens: Tensor | int = 0
 
     def add(self, batch: Any) -> None:
@@ -37,10 +41,10 @@ class TokenCount:
         """On every rank: the tokens of all ranks since the last call. Without a budget, an estimate does."""
         ranks, num_tokens, self._num_tokens = codistiller.context.ranks, int(self._num_tokens), 0
         if not codistiller.has_budget:
-            return num_tokens * ranks.place[1]
+            return num_tokens * ranks.place[1] // self._num_sharing_ranks
         total = torch.tensor([num_tokens], device="cpu")
         ranks.add_up(total)
-        return int(total)
+        return int(total) // self._num_sharing_ranks
 
 
 def _size_of(batch: Any) -> Tensor | int:

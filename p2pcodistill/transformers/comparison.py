@@ -15,7 +15,7 @@ from __future__ import annotations
 import functools
 import logging
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, cast
 
 import torch
 from torch import Tensor, nn
@@ -28,6 +28,7 @@ from p2pcodistill.teachers.copying import in_eval_mode
 from p2pcodistill.teachers.criterion import IGNORED_CLASS
 from p2pcodistill.teachers.outputs import CHOICES, OutputKind, Outputs
 from p2pcodistill.teachers.sharding import has_shards
+from p2pcodistill.transformers.fused import has_plain_head, teach
 from p2pcodistill.transformers.logits import (
     Call,
     LogitsRecorder,
@@ -92,6 +93,9 @@ def answer(model: nn.Module, asked: Any, state: State) -> tuple[Tensor, State]:
         return asked.of(model), None
     if isinstance(asked, Mapping):
         return model(**asked)["logits"], None
+    if asked.is_fused and has_plain_head(inner := inner_model(model)):
+        logits = cast("Tensor", teach(model, inner, asked.arguments, asked.keywords))
+        return select(logits, asked.positions_P), None
     return select(model(*asked.arguments, **asked.keywords)["logits"], asked.positions_P), None
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -16,7 +16,9 @@ from p2pcodistill.checkpoint.snapshot import unwrap
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.distillation import first_rows
 from p2pcodistill.teachers.criterion import IGNORED_CLASS
+from p2pcodistill.teachers.head_logits import HeadLogits
 from p2pcodistill.teachers.sharding import has_shards
+from p2pcodistill.transformers.fused import has_plain_head, head_logits
 
 _FOR_THE_LOSS = (
     "labels",
@@ -40,7 +42,8 @@ class Call(NamedTuple):
 class TeacherInputs(NamedTuple):
     """What a teacher is asked: the arguments of the student's call, and the positions to compare, or None for all.
 
-    Positions count along all axes but that of the classes: `row_length` for each of the batch's `num_rows`.
+    Positions count along all axes but that of the classes: `row_length` for each of the batch's `num_rows`. If the
+    student `is_fused`, teachers need not compute their logits either.
     """
 
     arguments: tuple[Any, ...]
@@ -48,6 +51,7 @@ class TeacherInputs(NamedTuple):
     positions_P: Tensor | None
     num_rows: int
     row_length: int = 1
+    is_fused: bool = False
 
     def at_labels(self, logits_C: Tensor, labels: Tensor) -> tuple[Tensor, TeacherInputs, Tensor, int]:
         """The logits, the question and the labels at the positions that have a label, and how many these are.
@@ -69,12 +73,21 @@ class TeacherInputs(NamedTuple):
             positions_P = positions_P[positions_P < num_rows * self.row_length]
             num_compared = len(positions_P)
         arguments, keywords = first_rows((self.arguments, self.keywords), num_rows, of=self.num_rows)
-        return TeacherInputs(arguments, keywords, positions_P, num_rows, self.row_length), num_compared
+        return self._replace(
+            arguments=arguments, keywords=keywords, positions_P=positions_P, num_rows=num_rows
+        ), num_compared
 
 
 def select(logits_C: Tensor, positions_P: Tensor | None) -> Tensor:
     """The logits at these positions, one row each; all as they are without positions."""
-    return logits_C if positions_P is None else logits_C.flatten(0, -2).index_select(0, positions_P)
+    if positions_P is None:
+        return logits_C
+    logits_PC = logits_C.flatten(0, -2)
+    return (
+        logits_PC[positions_P]
+        if isinstance(logits_PC, HeadLogits)
+        else logits_PC.index_select(0, positions_P)
+    )
 
 
 @contextlib.contextmanager
@@ -97,8 +110,8 @@ class LogitsRecorder:
     """A model in training whose predictions are compared.
 
     Some trainers replace the model's `forward` by one that computes the loss without logits (TRL, Liger). Then `keep_hidden`
-    has to be called before training. The logits are computed from what the model's body has returned, so this costs little.
-    Only a sharded model has to run again: its weights are not at hand once its call has ended.
+    has to be called before training. The logits are then `HeadLogits` of what the model's body has returned. A model with
+    another kind of head computes them whole, and has to run again for that if it is sharded.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -132,7 +145,9 @@ class LogitsRecorder:
         if self._needs_labels(keywords) and "labels" in call.keywords:
             keywords["labels"] = call.keywords["labels"]
         logits = self._logits(call, keywords)
-        return logits, TeacherInputs(call.arguments, keywords, None, len(logits))
+        return logits, TeacherInputs(
+            call.arguments, keywords, None, len(logits), is_fused=isinstance(logits, HeadLogits)
+        )
 
     def align(self, call: Call, logits_C: Tensor, labels: Tensor) -> Tensor | None:
         """The class of each position of the logits; None if `labels` are something else."""
@@ -180,6 +195,8 @@ class LogitsRecorder:
                 f"the model returns a {type(output).__name__} without logits, which its teachers' predictions are compared "
                 'with: let it return a dict with "loss" and "logits", or pass codistil a forward='
             )
+        if has_plain_head(self._model):
+            return cast("Tensor", head_logits(self._model, self._hidden))
         if has_shards(self._outermost):
             again: Tensor = self._outermost(*call.arguments, **keywords)["logits"]
             return again

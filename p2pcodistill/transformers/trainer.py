@@ -331,7 +331,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self._restore_codistiller()
         with fit_to_copy(self.model):
             self.codistilled_updates = Updates(self.codistiller, self.state.global_step, self.state.max_steps)
-        self._tokens = TokenCount()
+        self._tokens = TokenCount(self.get_tp_size() * self.get_cp_size())
         if self.codistiller.has_budget:
             self._budget = Budget(self, self.codistiller)
         else:
@@ -432,7 +432,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             if self.args.average_tokens_across_devices and (
                 self.model_accepts_loss_kwargs or self.compute_loss_func
             ):
-                loss = loss * self.accelerator.num_processes
+                # Ranks that split tensors see the same batch.
+                loss = loss * (self.accelerator.num_processes // self.get_tp_size())
         return loss - loss.detach()
 
     def note_evaluation(self, loss: float, metrics: Mapping[str, float]) -> None:

@@ -14,6 +14,7 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -31,6 +32,7 @@ from p2pcodistill.checkpoint.shards import own_part, whole
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.config.site import FramesConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.teachers.head_logits import HeadLogits
 from p2pcodistill.teachers.part import ModelPart, Published
 from p2pcodistill.telemetry.training_events import WeightsAveraged
 
@@ -61,6 +63,18 @@ class Model(nn.Module):
 
     def forward(self, tokens: Tensor) -> Tensor:
         return self.head(self.norm(self.blocks(self.embedding(tokens))))
+
+
+class FusedModel(Model):
+    """Returns its own loss and the hidden states, and keeps its logits to itself."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.head.weight = nn.Parameter(self.head.weight.detach().clone())
+
+    def forward(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
+        hidden = self.norm(self.blocks(self.embedding(tokens)))
+        return functional.cross_entropy(self.head(hidden), tokens.roll(1)), hidden
 
 
 def mostly_frozen() -> Model:
@@ -264,6 +278,82 @@ def tensor_parallelism_works_with_a_function_that_builds_the_teacher() -> None:
     run.assert_like(usual(averaging_share=0.5))
 
 
+def fused_gradients(prepare: Callable[[Model], Model], **options: Any) -> list[Tensor]:
+    """The mean over the ranks of one step's gradients, beside a fused loss."""
+    model, exchange = prepare(FusedModel()), ScriptedExchange(ready=neighbour(FusedModel, "all", 1))
+    codistiller = Codistiller(
+        model,
+        EACH_STEP.model_copy(update={"gate_margin": 0.0, "weight": 30.0}),
+        exchange=exchange,
+        teachers=[{"tokyo": 1.0}],
+        forward=lambda teacher, tokens, _: (HeadLogits(teacher(tokens)[1], teacher.head.weight), None),
+        **options,
+    )
+    exchange.offer(1)
+    for _ in range(3):
+        codistiller.step()
+    seed = 0 if "make_teacher" in options else dist.get_rank()  # ranks that split tensors see one batch
+    tokens = torch.randint(NUM_TOKENS, (6,), generator=torch.Generator().manual_seed(seed))
+    loss, hidden = model(tokens)
+    (loss + codistiller.loss(HeadLogits(hidden, model.head.weight), tokens)).backward()
+    assert codistiller.last_distillation_loss > 0
+    gradients = [whole(own.grad).clone() for own in model.parameters()]
+    for gradient in gradients:
+        dist.all_reduce(gradient.div_(dist.get_world_size()))
+    return gradients
+
+
+def a_sharded_head_gets_its_gradient_beside_a_fused_loss() -> None:
+    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.tensor import Replicate
+    from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
+
+    def shard_head_alone(model: Model) -> Model:
+        fully_shard(model.head)
+        return shard(model)
+
+    def split_head(model: Model) -> Model:
+        mesh = dist.init_device_mesh("cpu", (2,))
+        return parallelize_module(model, mesh, {"head": ColwiseParallel(output_layouts=Replicate())})
+
+    expected = fused_gradients(lambda model: model)
+    for prepare in (shard, shard_head_alone, functools.partial(shard, reshard_after_forward=True)):
+        torch.testing.assert_close(fused_gradients(prepare), expected)
+    torch.testing.assert_close(
+        fused_gradients(split_head, make_teacher=lambda: split_head(FusedModel())),
+        fused_gradients(lambda model: model, make_teacher=FusedModel),
+    )
+
+
+def the_wrapper_of_torch_compile_may_be_what_is_sharded() -> None:
+    run = Run(lambda model: shard(torch.compile(model, backend="eager")), averaging_share=0.5)
+    run.assert_like(usual(averaging_share=0.5))
+
+
+def sharded_logits_are_only_gathered_for_a_teacher() -> None:
+    from torch.distributed.tensor import DTensor, Shard, distribute_tensor
+
+    model, tokens = Model(), torch.arange(6)
+    exchange = ScriptedExchange(ready=neighbour(Model, "all", 1))
+    codistiller = Codistiller(
+        model, EACH_STEP, exchange=exchange, teachers=[{"tokyo": 1.0}], outputs="classes"
+    )
+    logits = distribute_tensor(model(tokens).detach(), dist.init_device_mesh("cpu", (2,)), [Shard(1)])
+
+    def num_collectives() -> int:
+        with mock.patch.object(
+            DTensor, "full_tensor", autospec=True, side_effect=DTensor.full_tensor
+        ) as gather:
+            codistiller.loss(logits, tokens)
+        return gather.call_count
+
+    assert [num_collectives(), num_collectives()] == [1, 0], "the first batch tries a teacher"
+    exchange.offer(1)
+    for _ in range(3):
+        codistiller.step()
+    assert num_collectives() == 1 and codistiller.last_distillation_loss > 0
+
+
 def what_cannot_work_is_refused_at_once() -> None:
     for why, options in {
         "give p2pcodistill.join a make_teacher=": {"prepare": split},
@@ -292,6 +382,9 @@ CASES = {
         one_rank_may_save_for_all,
         activation_checkpointing_changes_nothing,
         tensor_parallelism_works_with_a_function_that_builds_the_teacher,
+        a_sharded_head_gets_its_gradient_beside_a_fused_loss,
+        the_wrapper_of_torch_compile_may_be_what_is_sharded,
+        sharded_logits_are_only_gathered_for_a_teacher,
         what_cannot_work_is_refused_at_once,
     )
 }

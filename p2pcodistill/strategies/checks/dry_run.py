@@ -17,6 +17,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.checks.inference import WHERE
 from p2pcodistill.teachers.bank import TeacherBank, map_tensors
 from p2pcodistill.teachers.gate import Gate
+from p2pcodistill.teachers.head_logits import HeadLogits, gather_like
 from p2pcodistill.teachers.outputs import Outputs
 
 _logger = logging.getLogger("p2pcodistill")
@@ -89,7 +90,7 @@ def _run_teacher(
     versions = [_version_of(tensor) for tensor in given]
     try:
         with torch.no_grad():
-            theirs = bank.dry_run(inputs, name)
+            theirs = gather_like(bank.dry_run(inputs, name), logits)
         if outputs.kind != "none":
             # With its gradient, because the memory for it must not be missing only after burn-in.
             psi = outputs.distillation_loss(logits.detach().requires_grad_(), [theirs], [1.0], config)
@@ -111,6 +112,7 @@ def _run_teacher(
     if (
         outputs.are_classes
         and config.loss != "squared-error"
+        and not isinstance(theirs, HeadLogits)
         and are_probabilities(outputs.classes_last(theirs))
     ):
         raise ConfigError(

@@ -14,9 +14,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
+from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.base import Batch, Context
 from p2pcodistill.strategies.checks.loss_gradient import LossGradient
+from p2pcodistill.teachers.head_logits import HeadLogits
 from p2pcodistill.teachers.outputs import CHOICES, Outputs
 from p2pcodistill.telemetry.training_events import WorkerWarned
 
@@ -55,8 +57,9 @@ class Inference:
 
     def check(self, batch: Batch) -> Batch:
         """Look at a batch, unless earlier ones have settled it. Returns the batch to distil on."""
-        if not self._num_left or self._gate.outputs.kind is not None:
+        if not self._num_left or self._gate.outputs.kind is not None or isinstance(batch.logits, HeadLogits):
             return batch
+        batch = batch._replace(logits=whole(batch.logits))
         self._num_left -= 1
         logits = batch.logits.detach()
         mask = None if batch.mask is None else self._gate.outputs.spread(batch.mask, logits)

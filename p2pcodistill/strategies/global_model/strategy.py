@@ -51,7 +51,7 @@ class GlobalModel(Exchanging):
     """All members of `roster` train one model; the package's docstring has the formula."""
 
     name = "global_model"
-    is_tied_to_run = True
+    is_tied_to_run = gathers_logits = True
     _tells_first_updates = True
 
     def __init__(self, config: GlobalModelConfig, roster: Roster, local: LocalTraining) -> None:
