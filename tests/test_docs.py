@@ -194,6 +194,25 @@ def test_links_lead_to_files_and_headings_that_exist(page: Path) -> None:
     assert broken == []
 
 
+def test_the_pages_that_messages_and_comments_name_exist() -> None:
+    folders = ("p2pcodistill", "examples", "nodes", "simulations")
+    suffixes = (".py", ".toml", ".yaml", ".service", ".sbatch")
+    files = [file for folder in folders for file in (ROOT / folder).rglob("*") if file.suffix in suffixes]
+    named = {page for file in files for page in re.findall(r"docs/[\w/-]+\.md", file.read_text())}
+    assert named and [page for page in named if not (ROOT / page).is_file()] == []
+
+
+def test_the_readme_quotes_the_stored_figures() -> None:
+    readme = (ROOT / "README.md").read_text()
+    losses = re.findall(r"\b1\.\d{3}\b", readme.partition("## Labs that pre-train")[2].partition("\n## ")[0])
+    measured = (ROOT / "benchmarks/RESULTS.md").read_text()
+    assert losses and [loss for loss in losses if f"| {loss} ± " not in measured] == []
+
+    headings, *_, all_sites = own_models.overview()
+    counts = dict(zip(headings, all_sites, strict=True))
+    assert f"{counts['recommended beats alone at']} of {counts['sites']} sites" in readme
+
+
 def test_each_promise_to_the_officer_names_tests_that_exist() -> None:
     page = (ROOT / "docs/explanations/what-leaves-a-site.md").read_text()
     promises = page.partition("| promise | test |\n|---|---|\n")[2].partition("\n\n")[0].splitlines()
