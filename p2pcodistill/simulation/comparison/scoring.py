@@ -1,4 +1,7 @@
-"""Tests the models that the arms of a comparison have left, site by site, and shows the result."""
+"""Tests the models that the arms of a comparison have left, site by site, and shows the result.
+
+The sites' own models are codistilled from the global one here, after the simulation.
+"""
 
 from __future__ import annotations
 
@@ -16,21 +19,24 @@ from pathlib import Path
 
 import torch
 
+from p2pcodistill.codistill.own_training import own_steps
 from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.federation.overview import metric_in_words
 from p2pcodistill.metrics.scores import Scores, few_rows_caveat, show
-from p2pcodistill.runfolder import RunPaths
+from p2pcodistill.runfolder import OWN_MODEL_FILE, RunPaths
 from p2pcodistill.simulation.comparison.layout import ALL_SITES
-from p2pcodistill.simulation.comparison.own_models import OWN_ARM, own_model_of, teaching_arm
-from p2pcodistill.simulation.files import node_files
+from p2pcodistill.simulation.files import NodeFiles, node_files
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.virtual.specs import spec_of_node
 from p2pcodistill.tasks.folder import saved_module
+from p2pcodistill.trainer.home.later import codistil_saved, with_its_length
 from p2pcodistill.trainer.model_file import saved_as
 
 _COLUMN = re.compile(r"(?<!\w)'[^']+'(?!\w)")
 _LOSSES = ("log_loss", "loss")
 _LOWER_IS_BETTER = ("loss", "error", "rmse", "mae", "perplexity", "deviance")
+OWN_ARM = "own-model"
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,3 +211,21 @@ def _cell(values: Sequence[float] | None) -> str:
         return "-"
     spread = f" ± {(max(values) - min(values)) / 2:.3f}" if len(values) > 1 else ""
     return show(statistics.fmean(values)) + spread
+
+
+def teaching_arm(scenario: ScenarioConfig) -> str | None:
+    """The name of the arm whose sites get own models: the first one with a global model, if any."""
+    if any(arm.name == OWN_ARM for arm in scenario.arms):
+        return None
+    return next((arm.name for arm in scenario.arms if scenario.of_arm(arm).global_model is not None), None)
+
+
+def own_model_of(place: NodeFiles, global_model: Path) -> Path | None:
+    """The own model of the simulated site at `place`, which is made unless it is there; None if it is to have none."""
+    file = place.run_folder / OWN_MODEL_FILE
+    if not saved_as(file).exists():
+        spec = with_its_length(spec_of_node(place))
+        share = spec.global_model.own_model_share if spec.global_model else 0.0
+        if num_steps := own_steps(share, spec.training.num_steps):
+            codistil_saved(spec, global_model, num_steps=num_steps, report=lambda _: None)
+    return saved_as(file) if saved_as(file).exists() else None

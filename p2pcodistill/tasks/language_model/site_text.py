@@ -3,19 +3,20 @@ Hugging Face data sets."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from p2pcodistill.config.table_format import TableFormat
 from p2pcodistill.config.tasks import LanguageModelConfig, is_hub_source
 from p2pcodistill.data.folders import files_in
-from p2pcodistill.data.left_out import warn_of_left_out
+from p2pcodistill.data.left_out import LeftOutRows, warn_of_left_out
 from p2pcodistill.data.plain_text import holds_rows, is_note, text_size, why_not_text
+from p2pcodistill.data.tables import Table, open_table, table_files
 from p2pcodistill.data.validation import key_of, warn_of_overlap
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.tasks.language_model.hub_text import hub_documents, split_stream
-from p2pcodistill.tasks.language_model.table_text import open_texts, table_documents, text_tables
+from p2pcodistill.tasks.language_model.hub_text import document_of, hub_documents, split_stream
 from p2pcodistill.tasks.language_model.text import (
     Documents,
     ShardBy,
@@ -30,6 +31,8 @@ from p2pcodistill.tasks.language_model.token_files import find_site_shards
 from p2pcodistill.tasks.language_model.vocabulary import read_vocabulary_file
 
 _HELD_OUT_SHARE_OF_TABLES = 8
+_CHATS = (("messages",), ("conversations",), ("prompt", "completion"), ("instruction", "output"))
+"""The columns of files that the task `chat` reads."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,3 +245,60 @@ def require_held_out(num_tokens: int, task: LanguageModelConfig) -> None:
     if num_tokens < 2:
         where = ", ".join(map(str, task.held_out)) or "the data"
         raise DataError(f"{where}: too little text to evaluate on: add more held-out text")
+
+
+def text_tables(paths: Sequence[Path]) -> list[Path]:
+    """The tables in `paths`, without the settings that lie beside shards, such as `dataset_info.json`. Raises DataError."""
+    named = set(paths)
+    return [table for table in table_files(paths) if table in named or not is_note(table)]
+
+
+def open_texts(path: Path, text_column: str, format: TableFormat | None, group_column: str | None) -> Table:
+    """Open a table that must have these columns. Raises DataError, which names the task `chat` if the table is for that."""
+    try:
+        table = open_table(path, format, {"task.text_column": text_column})
+    except DataError as error:
+        if not _holds_chats(path, format):
+            raise
+        raise DataError(f'{error}; for chats, and prompts with answers, set task.name = "chat"') from None
+    if (text_column.lower(),) in _CHATS and isinstance(
+        next(table.rows([text_column]), (0, [""]))[1][0], list
+    ):
+        raise DataError(f'{path}: the column {text_column!r} holds chats, not text: set task.name = "chat"')
+    if group_column is not None:
+        table.find(group_column, "task.group_column")
+    return table
+
+
+def _holds_chats(path: Path, format: TableFormat | None) -> bool:
+    with suppress(DataError):
+        table = open_table(path, format)
+        return any(all(map(table.has, columns)) for columns in _CHATS)
+    return False
+
+
+def table_documents(
+    paths: Sequence[Path], text_column: str, format: TableFormat | None, group_column: str | None
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield each row's document after what decides its part: its group, or else its text as the file has it.
+
+    Rows that lack a value are left out and counted. Raises DataError.
+    """
+    left_out, num_kept = LeftOutRows(format or TableFormat()), 0
+    columns = [text_column] if group_column is None else [text_column, group_column]
+    for path in text_tables(paths):
+        table = open_texts(path, text_column, format, group_column)
+        for row, values in table.rows(columns):
+            text = table.as_written(values[0], row, text_column)
+            document = None if table.is_missing(text) else document_of(text)
+            key = (
+                document
+                if group_column is None
+                else table.as_text(values[1], row, group_column).strip().encode()
+            )
+            if document and key:
+                num_kept += 1
+                yield key, document.replace(b"\r\n", b"\n")
+            else:  # without a text, nothing of an example is lost
+                left_out.add(table, row, columns[-1] if document else text_column, is_example=bool(document))
+    left_out.finish(num_kept)
