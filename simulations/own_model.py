@@ -65,7 +65,7 @@ class Site:
 
     @property
     def is_preparing(self) -> bool:
-        return self._training.seeks_sums
+        return self._training.is_summing
 
     def update(self) -> bool:
         training, start_s = self._training, time.process_time()

@@ -2,6 +2,7 @@
 
 It is an ordinary PyTorch loop with DDP and autocast, plus the three lines of codistillation (`join`, `loss`, `step`). The
 rest is what a run on unreliable machines needs: complete training checkpoints, an agreed stop, evaluation, events.
+Whatever waits for other sites before the first update or after the last is a `Phase`, of which `_plan_phases` has the list.
 
 On the CPU and without peers, a resumed run is bit-identical to one that never stopped, given the same processor and versions
 and at most two ranks. (With more ranks, the order of summation may differ in the first step after a resume.) On GPUs, a
@@ -10,9 +11,8 @@ resume is just as complete, but cuDNN may compute different last bits.
 
 from __future__ import annotations
 
-import functools
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import torch
 import torch.distributed as dist
@@ -24,15 +24,13 @@ from p2pcodistill.assembly.joining import join
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.codistill.ema import MovingAverage
 from p2pcodistill.config.length import budget_of, of_length
-from p2pcodistill.config.site import GroupSpec
+from p2pcodistill.config.site import GroupSpec, TrainingConfig
 from p2pcodistill.config.sums import takes_head
 from p2pcodistill.config.tasks import CustomTaskConfig
 from p2pcodistill.data.digest import digest_of_data
-from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.errors import GroupError
 from p2pcodistill.group.device import require_same_device
 from p2pcodistill.runfolder import CONFIG_FILE
-from p2pcodistill.sums.head import Head
-from p2pcodistill.sums.summing import Steps
 from p2pcodistill.tasks.base import Evaluation, Predictions
 from p2pcodistill.teachers.bank import State, map_tensors
 from p2pcodistill.telemetry.event import Event
@@ -48,21 +46,15 @@ from p2pcodistill.trainer.accumulation import accumulate_gradient
 from p2pcodistill.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 from p2pcodistill.trainer.corrected_data import load_fitting
 from p2pcodistill.trainer.ending import Ending
-from p2pcodistill.trainer.from_sums.class_counts import (
-    counts_to_add,
-    enter_class_sum,
-    pool_class_counts,
-    tell_pooled_counts,
-)
-from p2pcodistill.trainer.from_sums.convergence import Convergence
 from p2pcodistill.trainer.from_sums.fallback import Fallback
 from p2pcodistill.trainer.from_sums.head import HeadStart
-from p2pcodistill.trainer.from_sums.length import choose_length, offer_rows, rows_and_batch
+from p2pcodistill.trainer.from_sums.phases import ClosingSums, OpeningSums
 from p2pcodistill.trainer.kept_weights import kept_state, restore_weights
 from p2pcodistill.trainer.label_smoothing import LabelSmoothing
 from p2pcodistill.trainer.learner import Learner
 from p2pcodistill.trainer.meter import Meter
 from p2pcodistill.trainer.optimizer import make_optimizer, set_step
+from p2pcodistill.trainer.phases import AwaitingMembers, AwaitingTeacher, FinalMean, Phase
 from p2pcodistill.trainer.private import make_private
 from p2pcodistill.trainer.rng import random_states, restore_random_states, seed_random_states
 
@@ -70,7 +62,7 @@ MAX_SAVING_RATIO = 0.05
 """The time that training a large model may spend on writing checkpoints, divided by that for training."""
 LARGE_MODEL_PARAMETERS = 10_000_000
 SEEK_INTERVAL_S = 0.2
-"""How often to check whether a teacher's checkpoint has arrived to start from."""
+"""How often a phase looks for what it waits for."""
 
 
 class Training:
@@ -95,46 +87,45 @@ class Training:
         `may_diverge=False`, training ends with a GroupError before weights that are not finite could replace a sound
         checkpoint.
         """
-        self._clock, self._spec, self._control_group = clock, spec, control_group
-        self._config = config = spec.training
-        self._device = device
+        self._clock, self._device, self._control_group = clock, device, control_group
         self._rank = 0 if control_group is None else dist.get_rank(control_group)
-        self._num_ranks = 1 if control_group is None else dist.get_world_size(control_group)
-        self._num_workers = self._num_ranks if num_workers is None else num_workers
-        self._model_path = spec.model_path
-        reader, num_readers = share or (self._rank, self._num_ranks)
+        num_ranks = 1 if control_group is None else dist.get_world_size(control_group)
+        self.num_workers = num_ranks if num_workers is None else num_workers
+        self._may_diverge = may_diverge
+        self.saves_model = True
+        """Whether the final model is written; if not, the caller chooses what to keep."""
+
+        reader, num_readers = share or (self._rank, num_ranks)
         self.learner = learner = Learner(spec, device, reader=reader, num_readers=num_readers)
         self._task, self._offers, self._model = learner.task, learner.offers, learner.model
         head = HeadStart(learner) if spec.sums is not None and takes_head(spec.task) else None
-        self._optimizer = make_optimizer(config, self._model)
-        self._smoothing = LabelSmoothing(config)
-        self._average: MovingAverage | None = None
-        if config.average_decay > 0 and self._rank == 0:
-            self._average = MovingAverage(self._model, config.average_decay)
+        self._optimizer = make_optimizer(spec.training, self._model)
+        self._smoothing = LabelSmoothing(spec.training)
+        self._average = self._new_average()
         self._state: State = None
-        self._measures_diversity = spec.codistillation.measures_diversity
-        self._step = 0
-        self._has_budget = budget_of(spec.global_model) > 0
+        self._step, self._saved_step, self._rate, self._earlier_s = 0, 0, 0.0, 0.0
         self._progress = 0.0 if self._has_budget else None  # before the next update
-        self._rate = 0.0
-        self._saved_step = 0
-        self._may_diverge = may_diverge
-        self._earlier_s = 0.0
-        self._checkpoints = TrainingCheckpoints(
-            spec.training_folder,
-            control_group,
-            kept_interval_steps=spec.training.kept_checkpoint_interval_steps,
-            maps_files=device.type == "cuda",
-        )
-        checkpoint = load_fitting(self._checkpoints, self._model)
-        if checkpoint is not None and spec.group.device == "auto":
-            require_same_device(checkpoint.shared["device"], device)
-        if checkpoint is not None and config.num_passes:
-            self._take_length(checkpoint.shared.get("num_steps", config.num_steps))
-        self._private = (
-            None if spec.privacy is None else make_private(self._task, spec.task, self._model, spec.privacy)
-        )
-        self._codistiller = join(
+
+        checkpoint = self._open_checkpoints()
+        self._private = spec.privacy and make_private(self._task, spec.task, self._model, spec.privacy)
+        self._codistiller = self._join(join)
+        seed_random_states(spec.training.seed, reader)
+        if checkpoint is not None:
+            self._resume(checkpoint)
+        self.ending = Ending(learner, self._codistiller, is_lead=self.is_lead)
+        self._plan_phases(head, checkpoint)
+
+        self.student: nn.Module = self._model
+        if control_group is not None:
+            device_ids = [device.index] if device.type == "cuda" else None
+            self.student = DistributedDataParallel(self._model, device_ids=device_ids)
+        self._started_s = self._saved_s = clock()
+        self._saving_took_s = [0.0]
+        self.restart_meter()
+
+    def _join(self, join: Join) -> Codistiller:
+        spec = self.spec
+        codistiller = join(
             self._model,
             forward=self._task.forward,
             **self._offers.meaning(self._task, is_custom=isinstance(spec.task, CustomTaskConfig)),
@@ -142,48 +133,33 @@ class Training:
             optimizer=self._optimizer,
             weight=self.num_examples,
             class_counts=None if spec.task.is_balanced else self._offers.class_counts,
-            num_steps=self._config.num_steps,
+            num_steps=spec.training.num_steps,
             private=self._private,
             shared=self._offers.shared,
             teacher_models={
-                name: self._task.make_model(task)  # type: ignore[call-arg]  # only for built-in ones
+                name: self._task.make_model(task)  # type: ignore[call-arg]  # only for built-in tasks
                 for name, task in spec.teacher_tasks.items()
             },
         )
-        if self._rank == 0 and (exchanging := self._codistiller.exchanging) is not None:
-            exchanging.describe_data(digest_of_data(spec.task.data))
-        seed_random_states(config.seed, reader)
-        if checkpoint is not None:
-            self._resume(checkpoint)
-        # DDP is not involved, as all ranks copy the same weights.
-        self.seeks_start: bool = (
-            checkpoint is None and spec.codistillation.start == "teacher" and self._codistiller.has_teachers
-        )
-        """Whether training still waits for a teacher's checkpoint to start from."""
-        self.seeks_mean = False
-        """Whether training is over but for a mean with the teachers' last weights."""
-        self.seeks_members = self._codistiller.has_global_model
-        """Whether training still waits for the other members of the global model, and for their contributions."""
-        is_fresh = checkpoint is None and not self.seeks_start
-        self._fallback = Fallback(learner, self._codistiller) if head and config.num_steps else None
-        head = head if is_fresh else None
-        self._pooled_counts = None if checkpoint is None else checkpoint.shared.get("pooled_counts")
-        self._tell_pooled_counts()
-        sums_classes = self._summed_counts is not None and checkpoint is None
-        has_work = head is not None or self._config.num_passes or sums_classes
-        self._summing = self._prepare(head, sums_classes) if has_work else None
-        if not config.num_steps:  # nothing but sums leaves the site
-            self.seeks_members, self._codistiller.own_model_share = False, 0.0
-        self._ending = Ending(learner, self._codistiller, is_lead=self.is_lead)
-        self.saves_model = True
-        """Whether the final model is written; if not, the caller chooses what to keep."""
-        self.student: nn.Module = self._model
-        if control_group is not None:
-            device_ids = [device.index] if device.type == "cuda" else None
-            self.student = DistributedDataParallel(self._model, device_ids=device_ids)
-        self._started_s = self._saved_s = clock()
-        self._saving_took_s = [0.0]
-        self._meter = Meter(clock, self._codistiller.exchange_s)
+        if self._rank == 0 and codistiller.exchanging is not None:
+            codistiller.exchanging.describe_data(digest_of_data(spec.task.data))
+        if not spec.training.num_steps:  # the model comes from sums alone
+            codistiller.own_model_share = 0.0
+        return codistiller
+
+    def _plan_phases(self, head: HeadStart | None, checkpoint: TrainingCheckpoint | None) -> None:
+        """List the phases in their order. The updates are made while none of them is due."""
+        saved = None if checkpoint is None else checkpoint.shared
+        self._teacher = AwaitingTeacher(self, is_resumed=saved is not None)
+        self._members = AwaitingMembers(self)
+        fallback = Fallback(self.learner, self._codistiller) if head and self._config.num_steps else None
+        is_fresh = saved is None and not self._teacher.is_due
+        self._opening_sums = OpeningSums(self, head if is_fresh else None, fallback, saved)
+        self._closing_sums = ClosingSums(self, fallback)
+        self.final_mean = FinalMean(self, afterwards=self._closing_sums.judge_together)
+        self._phases = (self._opening_sums, self._members, self._teacher, self.final_mean, self._closing_sums)
+
+    # --- the loop ------------------------------------------------------------------------------------------------------
 
     def run(self, afterwards: Callable[[], None] | None = None) -> None:
         """Train until the last step or the agreed stop, save what a restart needs, and close the exchange.
@@ -196,7 +172,7 @@ class Training:
             self.begin()
             while self.is_under_way:
                 self.advance()
-                if self.seeks_sums or self.seeks_start or self.seeks_mean or self.seeks_members:
+                if self.phase is not None:
                     time.sleep(SEEK_INTERVAL_S)
             self.end()
             if afterwards is not None and not self._codistiller.stop_requested:
@@ -205,310 +181,57 @@ class Training:
         finally:
             self._codistiller.close()
 
-    def another(self, spec: GroupSpec, join: Join) -> Training:
-        """On every rank: a second training on the same devices."""
-        return Training(spec, self._device, self._control_group, join=join)
+    @property
+    def phase(self) -> Phase | None:
+        """The phase that takes the next turn; None if an update does, or if training is over."""
+        return next((phase for phase in self._phases if phase.is_due), None)
 
     @property
-    def codistiller(self) -> Codistiller:
-        """That of the model."""
-        return self._codistiller
-
-    @property
-    def is_lead(self) -> bool:
-        """Whether this is rank 0."""
-        return self._rank == 0
-
-    @property
-    def model(self) -> nn.Module:
-        """The model being trained."""
-        return self._model
-
-    def report(self, event: Event) -> None:
-        """Send an event to the node."""
-        self._codistiller.report(event)
-
-    @property
-    def num_steps(self) -> int:
-        """The number of completed updates."""
-        return self._step
-
-    @property
-    def num_examples(self) -> float | None:
-        """The site's training examples; None if its task does not tell."""
-        return self._offers.num_examples
-
-    def count_loss(self, loss: Tensor) -> None:
-        """Include a batch's loss in the next report, although its gradient was computed elsewhere."""
-        self._meter.add(loss, None)
-
-    @property
-    def seeks_sums(self) -> bool:
+    def is_summing(self) -> bool:
         """Whether training waits for sums: of the head, the length and the classes, or of the validation loss."""
-        return self._summing is not None
+        return self._opening_sums.is_due or self._closing_sums.is_due
+
+    @property
+    def is_trained(self) -> bool:
+        """Whether the last update has been made: the last of the site's steps, or of the run's budget of tokens."""
+        return self._step >= self._config.num_steps if self._progress is None else self._progress >= 1
 
     @property
     def is_under_way(self) -> bool:
         """Whether `advance` has more to do: training has not ended, and the ranks have not agreed to stop."""
-        is_over = self._is_trained and not (self.seeks_mean or self.seeks_members)
-        return (self.seeks_sums or not is_over) and not self._codistiller.stop_requested
-
-    @property
-    def _is_trained(self) -> bool:
-        """Whether the last update has been made: that of the site's steps, or of the run's budget of tokens."""
-        return self._step >= self._config.num_steps if self._progress is None else self._progress >= 1
-
-    def _follow_budget(self) -> None:
-        """Once the budget is spent, the length is known that the site's own model and its baseline go by."""
-        if self._has_budget:
-            self._progress = self._codistiller.progress
-            if self._is_trained:
-                self._take_length(max(1, self._step))
+        return (self.phase is not None or not self.is_trained) and not self._codistiller.stop_requested
 
     def begin(self) -> None:
         """Do what comes before the first update. `run` is this, then `advance` while training `is_under_way`, then `end`."""
-        if not self.seeks_sums:
-            self._offer_rows()
-            if (counts := self._summed_counts) is not None:
-                enter_class_sum(self._codistiller, counts, adds=False)
-        if (self.seeks_sums and not self.seeks_start) or self.seeks_members:
-            self._report_start()
-            return
-        if self._is_trained:
-            self._codistiller.publish()
-            self._evaluate()
-            # They may be missing, for example if only the checkpoints were restored from a backup.
-            self._save_results()
-            self.seeks_mean = self._may_take_mean
-            return
-        if self.seeks_start:
+        if not self.is_summing:
+            self._opening_sums.excuse_site()
+        if self._teacher.is_due:
             self.report(StartAwaited())
-            return
-        self._report_start()
-        if self._step > 0 and self._step % self._config.evaluation_interval_steps == 0:
-            # The last process may have been killed before its event reached the node. It evaluated before it saved.
-            states = random_states(self._device)
-            self._evaluate()
-            restore_random_states(states, self._device)
+        elif self.is_summing or self._members.is_due:
+            self._report_start()
+        elif self.is_trained:
+            self._codistiller.publish()
+            self.report_evaluation()
+            self.save_results()  # they may be missing, for example if only the checkpoints were restored from a backup
+            self.final_mean.is_due = self.final_mean.is_possible
+        else:
+            self._report_start()
+            if self._step > 0 and self._step % self._config.evaluation_interval_steps == 0:
+                # The last process may have been killed before its event reached the node. It evaluated before it saved.
+                states = random_states(self._device)
+                self.report_evaluation()
+                restore_random_states(states, self._device)
 
     def advance(self) -> None:
-        """Make one update, and do what is due after it. These are three calls, so that others can intervene in between.
-
-        While training waits for a teacher's checkpoint to start from, or after the last update for their last ones, this
-        looks for these instead.
-        """
-        if self._summing is not None:
-            if next(self._summing, True):
-                self._summing = None
+        """Give the present phase a turn, or else make one update. An update is three calls, so that the arms of a
+        simulation can intervene in between."""
+        if (phase := self.phase) is not None:
+            phase.advance()
             return
-        if self.seeks_members and not self._seek_members():
-            return
-        if self.seeks_mean:
-            self._seek_mean()
-            return
-        if self.seeks_start:
-            self._seek_start()
-            return
-        if (convergence := self._convergence) is not None:
-            convergence.before_step(self._step, self.kept_model)
+        self._closing_sums.before_update()
         self.compute_gradient()
         self.update()
         self.conclude_step()
-
-    def _prepare(self, head: HeadStart | None, sums_classes: bool) -> Steps[None]:
-        """The sums before the first step. The head comes first: its sums bring the members together."""
-        if head is not None:
-            self._take_head((yield from head.take(self._codistiller)))
-        codistiller, has_company = self._codistiller, True
-        if self._config.num_passes:
-            num_steps, has_company = yield from choose_length(codistiller, self._spec, self._rows_and_batch)
-            self._take_length(num_steps)
-            if codistiller.exchanging is not None:
-                codistiller.exchanging.describe_site(num_steps=num_steps)
-        else:
-            self._offer_rows()
-        if sums_classes and (counts := self._summed_counts) is not None:
-            if self._tells_classes and has_company:
-                self._pooled_counts = yield from pool_class_counts(codistiller, counts)
-                self._tell_pooled_counts()
-            else:
-                enter_class_sum(codistiller, counts, adds=head is not None and not self._tells_classes)
-        self._meter = Meter(self._clock, codistiller.exchange_s)
-
-    @functools.cached_property
-    def _summed_counts(self) -> Sequence[float] | None:
-        """The site's class counts, if the members have a sum of these."""
-        has_sum = self._codistiller.sums.config is not None and self._codistiller.has_global_model
-        return counts_to_add(self.learner) if has_sum and self._config.num_steps else None
-
-    @property
-    def _tells_classes(self) -> bool:
-        exchanging = self._codistiller.exchanging
-        return exchanging is not None and exchanging.wants_class_counts and not self._spec.task.is_balanced
-
-    def _tell_pooled_counts(self) -> None:
-        own, pooled = self._offers.class_counts, self._pooled_counts
-        if own is not None and pooled is not None and self._tells_classes:
-            tell_pooled_counts(self._codistiller, own, pooled)
-
-    def _offer_rows(self) -> None:
-        if self._codistiller.sums.config is not None and self._config.num_steps:
-            offer_rows(self._codistiller, self._rows_and_batch)
-
-    @property
-    def _rows_and_batch(self) -> tuple[int, int]:
-        return rows_and_batch(self._spec, self.num_examples, self._num_workers)
-
-    def _take_length(self, num_steps: int) -> None:
-        self._config = of_length(self._config, num_steps)
-        self._spec = self.learner.spec = self._spec.model_copy(update={"training": self._config})
-
-    def _take_head(self, head: Head) -> None:
-        if not head.members and not self._config.num_steps:
-            raise ConfigError(f"without a step, there is no model: {head.in_words}")
-        self.report(TaskDescribed([*self._offers.description_lines, head.in_words]))
-        if self._fallback is not None:
-            self._fallback.keep_start(has_head=bool(head.members))
-        self.note_replacement()
-        self._evaluate()
-        self._meter = Meter(self._clock, self._codistiller.exchange_s)
-        if not self._config.num_steps:
-            self._ending.save_head(self.kept_model, head)
-
-    def _seek_members(self) -> bool:
-        """Look for the other members of the global model. Returns whether training can begin."""
-        self._codistiller.poll()
-        if self._codistiller.is_held or self._codistiller.stop_requested:
-            return False
-        self.seeks_members = False
-        self._step = self._codistiller.skip_published_steps()
-        if not self._has_budget:
-            self._step = min(self._step, self._config.num_steps)
-        self._follow_budget()
-        self._meter = Meter(self._clock, self._codistiller.exchange_s)
-        self.seeks_mean = self._is_trained
-        return True
-
-    def _seek_start(self) -> None:
-        start_step = self._codistiller.start_from_teacher(last_step=self._config.num_steps - 1)
-        if start_step is None:
-            return
-        self.seeks_start = False
-        self._step = start_step
-        if self._average is not None:
-            self._average = MovingAverage(self._model, self._config.average_decay)
-        self._started_s = self._clock()
-        self._meter = Meter(self._clock, self._codistiller.exchange_s)
-        self._report_start()
-
-    @property
-    def _may_take_mean(self) -> bool:
-        # A moving average is kept in place of the weights that the mean would be taken of.
-        return self._config.average_decay == 0 and self._codistiller.may_take_final_mean
-
-    def _seek_mean(self) -> None:
-        is_taken = self._codistiller.try_final_mean(self._ending.measure_held_out_loss)
-        if is_taken is None:
-            return
-        self.seeks_mean = False
-        if is_taken:
-            if not self._codistiller.has_global_model:  # which its members' frames hold
-                self._saved_step = 0  # the checkpoint has other weights
-            self._evaluate()
-            self._save_results()
-        if self._codistiller.has_global_model and (convergence := self._convergence) is not None:
-            self._summing = None if self._codistiller.stop_requested else self._judge_together(convergence)
-
-    def _judge_together(self, convergence: Convergence) -> Steps[None]:
-        """The sums after the last step of a global model."""
-        yield from convergence.judge_together(self.model)
-        if self._fallback is not None:
-            yield from self._fallback.judge_together()
-
-    @functools.cached_property
-    def _convergence(self) -> Convergence | None:
-        """Only with `[sums]`, and if the steps are planned. It is first needed once the length is known."""
-        if self._codistiller.sums.config is None or self._has_budget:
-            return None
-        return Convergence(self.learner, self._codistiller)
-
-    def note_replacement(self) -> None:
-        """An arm has given the model other weights, which are no step of this training: its average begins anew."""
-        if self._average is not None:
-            self._average.restart()
-
-    def conclude_step(self) -> None:
-        """Do what is due after an update: average, publish, report, evaluate, save."""
-        config = self._config
-        if self._average is not None:
-            self._average.update()  # also with what an arm has made of the model since the update
-        is_last = self._is_trained
-        if is_last:
-            self._refuse_divergence()
-            self._codistiller.publish()
-        if is_last or self._step % config.report_interval_steps == 0:
-            self._report_progress()
-        if is_last or self._step % config.evaluation_interval_steps == 0:
-            self._evaluate()
-        if is_last and not self._codistiller.has_global_model:
-            self._save_results()
-            if self._convergence is not None:
-                self._convergence.judge_alone(self.kept_model)
-        if is_last or (self._step % config.checkpoint_interval_steps == 0 and self._may_save()):
-            self._save_checkpoint()
-        self.seeks_mean = is_last and (self._may_take_mean or self._codistiller.has_global_model)
-
-    def _may_save(self) -> bool:
-        """Whether a checkpoint is due that is worth the time for which all ranks wait; they agree on this."""
-        kept_interval_steps = self._config.kept_checkpoint_interval_steps
-        num_parameters = sum(parameter.numel() for parameter in self._model.parameters())
-        if num_parameters < LARGE_MODEL_PARAMETERS or (
-            kept_interval_steps and self._step % kept_interval_steps == 0
-        ):
-            return True
-        has_trained_s = self._clock() - self._saved_s
-        # The shorter of the last two: a disk may have hung once.
-        return self._checkpoints.all_agree(has_trained_s * MAX_SAVING_RATIO >= min(self._saving_took_s))
-
-    def _save_results(self) -> None:
-        if self.saves_model:
-            self._ending.save_results(self.kept_model)
-
-    def end(self) -> None:
-        """Do what comes after the last update of this process."""
-        self._save_checkpoint()
-        lacks_model = self._codistiller.has_global_model and (self.seeks_mean or self.seeks_members)
-        finished = self._is_trained and not (lacks_model or self.seeks_sums)
-        if finished and self.saves_model and self._fallback is not None:
-            self._keep_better(self._fallback)
-        exchange_s = self._codistiller.exchange_s
-        self.report(TrainingEnded(self._step, finished, exchange_s, self._duration_s))
-
-    def _keep_better(self, fallback: Fallback) -> None:
-        """Save the head from sums in place of the trained model, if the steps have not improved on it."""
-        if not self._codistiller.has_global_model:
-            fallback.judge_alone(self.kept_model)
-        if fallback.conclude():
-            self._average = None  # it is of the steps, too
-            self._evaluate()
-            self._ending.save_results(self.kept_model, has_steps=False)
-
-    def _report_start(self) -> None:
-        if self._offers.description_lines:
-            self.report(TaskDescribed(list(self._offers.description_lines)))
-        num_parameters = sum(parameter.numel() for parameter in self._model.parameters())
-        precision = str(self.learner.dtype).removeprefix("torch.")
-        self.report(
-            TrainingStarted(
-                self._step,
-                0 if self._config.num_passes or self._has_budget else self._config.num_steps,
-                num_parameters,
-                self._num_workers,
-                self._device.type,
-                precision,
-                num_frozen=sum(own.numel() for own in self._model.parameters() if not own.requires_grad),
-            )
-        )
 
     def compute_gradient(self) -> Tensor:
         """Compute the gradient of the next step's batches (Anil et al. 2018, Algorithm 1), and leave it in the parameters.
@@ -547,19 +270,168 @@ class Training:
         if self._config.max_gradient_norm and self._private is None:
             nn.utils.clip_grad_norm_(self._model.parameters(), self._config.max_gradient_norm)
         self._rate = set_step(
-            self._optimizer, self._config, self._step, num_workers=self._num_workers, progress=self._progress
+            self._optimizer, self._config, self._step, num_workers=self.num_workers, progress=self._progress
         )
         self._optimizer.step()
         self._codistiller.step(is_last=self._step + 1 == self._config.num_steps)
         self._step += 1
         self._follow_budget()
 
+    def conclude_step(self) -> None:
+        """Do what is due after an update: average, publish, report, evaluate, save."""
+        config = self._config
+        if self._average is not None:
+            self._average.update()  # also with what an arm has made of the model since the update
+        is_last = self.is_trained
+        if is_last:
+            self._refuse_divergence()
+            self._codistiller.publish()
+        if is_last or self._step % config.report_interval_steps == 0:
+            self._report_progress()
+        if is_last or self._step % config.evaluation_interval_steps == 0:
+            self.report_evaluation()
+        if is_last and not self._codistiller.has_global_model:
+            self.save_results()
+            self._closing_sums.judge_alone()
+        if is_last or (self._step % config.checkpoint_interval_steps == 0 and self._may_save()):
+            self._save_checkpoint()
+        self.final_mean.is_due = is_last and (
+            self.final_mean.is_possible or self._codistiller.has_global_model
+        )
+
+    def end(self) -> None:
+        """Do what comes after the last update of this process."""
+        self._save_checkpoint()
+        lacks_model = self._codistiller.has_global_model and (self.final_mean.is_due or self._members.is_due)
+        finished = self.is_trained and not (lacks_model or self.is_summing)
+        if finished and self.saves_model and self._closing_sums.restore_head():
+            self._average = None  # it is of the steps, too
+            self.report_evaluation()
+            self.ending.save_results(self.kept_model, has_steps=False)
+        self.report(TrainingEnded(self._step, finished, self._codistiller.exchange_s, self._duration_s))
+
+    # --- for phases, and for the arms of simulations ---------------------------------------------------------------------
+
+    @property
+    def spec(self) -> GroupSpec:
+        """What is trained, with the length of the run as far as it is known."""
+        return self.learner.spec
+
+    @property
+    def _config(self) -> TrainingConfig:
+        return self.spec.training
+
+    @property
+    def _has_budget(self) -> bool:
+        return budget_of(self.spec.global_model) > 0
+
+    def count_from(self, step: int) -> None:
+        """Go on after `step` updates, which the site has made in an earlier launch."""
+        self._step = step if self._has_budget else min(step, self._config.num_steps)
+        self._follow_budget()
+        self.restart_meter()
+
+    def start_anew(self, step: int) -> None:
+        """Begin training with the weights that the model has now, and count on from `step`."""
+        self._step, self._average, self._started_s = step, self._new_average(), self._clock()
+        self.restart_meter()
+        self._report_start()
+
+    def restart_meter(self) -> None:
+        """Leave the time that has passed so far out of the next report of speed."""
+        self._meter = Meter(self._clock, self._codistiller.exchange_s)
+
+    def outdate_checkpoint(self) -> None:
+        """The model has other weights than the training checkpoint of this step."""
+        self._saved_step = 0
+
+    def _new_average(self) -> MovingAverage | None:
+        decay = self._config.average_decay
+        return MovingAverage(self._model, decay) if decay > 0 and self._rank == 0 else None
+
+    def _follow_budget(self) -> None:
+        """Once the budget is spent, the length is known that the site's own model and its baseline go by."""
+        if self._has_budget:
+            self._progress = self._codistiller.progress
+            if self.is_trained:
+                self.take_length(max(1, self._step))
+
+    def take_length(self, num_steps: int) -> None:
+        """The run has turned out to have exactly `num_steps`."""
+        self.learner.spec = self.spec.model_copy(update={"training": of_length(self._config, num_steps)})
+
+    def note_replacement(self) -> None:
+        """An arm has given the model other weights, which are no step of this training: its average begins anew."""
+        if self._average is not None:
+            self._average.restart()
+
+    def save_results(self) -> None:
+        """Write the model and its predictions, if this training `saves_model`."""
+        if self.saves_model:
+            self.ending.save_results(self.kept_model)
+
+    def another(self, spec: GroupSpec, join: Join) -> Training:
+        """On every rank: a second training on the same devices."""
+        return Training(spec, self._device, self._control_group, join=join)
+
+    @property
+    def codistiller(self) -> Codistiller:
+        """The model's codistiller."""
+        return self._codistiller
+
+    @property
+    def is_lead(self) -> bool:
+        """Whether this is rank 0."""
+        return self._rank == 0
+
+    @property
+    def model(self) -> nn.Module:
+        """The model being trained."""
+        return self._model
+
+    def report(self, event: Event) -> None:
+        """Send an event to the node."""
+        self._codistiller.report(event)
+
+    @property
+    def num_steps(self) -> int:
+        """The number of completed updates."""
+        return self._step
+
+    @property
+    def num_examples(self) -> float | None:
+        """The site's training examples; None if its task does not tell."""
+        return self._offers.num_examples
+
+    def count_loss(self, loss: Tensor) -> None:
+        """Include a batch's loss in the next report, although its gradient was computed elsewhere."""
+        self._meter.add(loss, None)
+
+    # --- reports -------------------------------------------------------------------------------------------------------
+
+    def _report_start(self) -> None:
+        if self._offers.description_lines:
+            self.report(TaskDescribed(list(self._offers.description_lines)))
+        num_parameters = sum(parameter.numel() for parameter in self._model.parameters())
+        precision = str(self.learner.dtype).removeprefix("torch.")
+        self.report(
+            TrainingStarted(
+                self._step,
+                0 if self._config.num_passes or self._has_budget else self._config.num_steps,
+                num_parameters,
+                self.num_workers,
+                self._device.type,
+                precision,
+                num_frozen=sum(own.numel() for own in self._model.parameters() if not own.requires_grad),
+            )
+        )
+
     def _report_progress(self) -> None:
         if self._rank != 0:
             return
         self.report(self._meter.measure(self._step, self._rate, self._codistiller.exchange_s))
 
-    def _evaluate(self) -> None:
+    def report_evaluation(self) -> None:
         """Evaluate on rank 0, while the other ranks go on to the next all-reduce."""
         if self._rank != 0:
             return
@@ -569,7 +441,7 @@ class Training:
         metrics = evaluation.metrics
         if self._average is not None:
             metrics = metrics | {"unaveraged_loss": self.evaluate(self._model).loss}
-        if self._measures_diversity and (teachers := self._codistiller.teacher_models):
+        if self.spec.codistillation.measures_diversity and (teachers := self._codistiller.teacher_models):
             own = self.predict(self._model)
             distances = [own.distance_to(self.predict(teacher)) for teacher in teachers.values()]
             metrics = metrics | {"teacher_distance": sum(distances) / len(distances)}
@@ -593,6 +465,35 @@ class Training:
     def _duration_s(self) -> float:
         return self._earlier_s + self._clock() - self._started_s
 
+    # --- training checkpoints ------------------------------------------------------------------------------------------
+
+    def _open_checkpoints(self) -> TrainingCheckpoint | None:
+        """The checkpoint to resume from, if there is any. The length of the run that it holds counts from now on."""
+        self._checkpoints = TrainingCheckpoints(
+            self.spec.training_folder,
+            self._control_group,
+            kept_interval_steps=self._config.kept_checkpoint_interval_steps,
+            maps_files=self._device.type == "cuda",
+        )
+        checkpoint = load_fitting(self._checkpoints, self._model)
+        if checkpoint is not None and self.spec.group.device == "auto":
+            require_same_device(checkpoint.shared["device"], self._device)
+        if checkpoint is not None and self._config.num_passes:
+            self.take_length(checkpoint.shared.get("num_steps", self._config.num_steps))
+        return checkpoint
+
+    def _may_save(self) -> bool:
+        """Whether a checkpoint is due that is worth the time for which all ranks wait; they agree on this."""
+        kept_interval_steps = self._config.kept_checkpoint_interval_steps
+        num_parameters = sum(parameter.numel() for parameter in self._model.parameters())
+        if num_parameters < LARGE_MODEL_PARAMETERS or (
+            kept_interval_steps and self._step % kept_interval_steps == 0
+        ):
+            return True
+        has_trained_s = self._clock() - self._saved_s
+        # The shorter of the last two: a disk may have hung once.
+        return self._checkpoints.all_agree(has_trained_s * MAX_SAVING_RATIO >= min(self._saving_took_s))
+
     def _save_checkpoint(self) -> None:
         if self._saved_step == self._step:
             return
@@ -605,7 +506,7 @@ class Training:
             "duration_s": self._duration_s,
             "device": self._device.type,
             "num_steps": self._config.num_steps,
-            "pooled_counts": self._pooled_counts,
+            "pooled_counts": self._opening_sums.pooled_counts,
         }
         own = {
             "task": self._task.state_dict(),
@@ -627,7 +528,7 @@ class Training:
             raise GroupError(
                 f"training has diverged: weights are not finite after step {self._step}. To resume from the last training "
                 f"checkpoint (step {self._saved_step}), lower training.learning_rate, both in the site's file and in "
-                f"{self._model_path.with_name(CONFIG_FILE)}"
+                f"{self.spec.model_path.with_name(CONFIG_FILE)}"
             )
 
     def _resume(self, checkpoint: TrainingCheckpoint) -> None:

@@ -84,9 +84,9 @@ def test_harm_is_not_measured_on_few_rows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_rows: int, is_measured: bool
 ) -> None:
     training = Training(spec_of(task_of(tmp_path, "berlin", num_rows), tmp_path), torch.device("cpu"), None)
-    assert math.isfinite(training._ending.measure_held_out_loss())
+    assert math.isfinite(training.ending.measure_held_out_loss())
     monkeypatch.setattr(Codistiller, "has_global_model", True)
-    assert math.isfinite(training._ending.measure_held_out_loss()) == is_measured
+    assert math.isfinite(training.ending.measure_held_out_loss()) == is_measured
 
 
 def test_harm_is_measured_only_among_the_classes_that_the_site_has(tmp_path: Path) -> None:
@@ -94,7 +94,7 @@ def test_harm_is_measured_only_among_the_classes_that_the_site_has(tmp_path: Pat
     training = Training(spec_of(task, tmp_path), torch.device("cpu"), None, join=join_as_only_member)
     for parameter in training.model.parameters():  # it takes all three for equally likely
         parameter.detach().zero_()
-    assert training._ending.measure_held_out_loss() == pytest.approx(math.log(2), abs=0.01)
+    assert training.ending.measure_held_out_loss() == pytest.approx(math.log(2), abs=0.01)
     assert training.evaluate(training.model).loss == pytest.approx(math.log(3), abs=0.01)
 
 

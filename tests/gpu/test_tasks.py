@@ -179,7 +179,7 @@ def train(sites, folder, case, **tables):
 
     def wait():
         sites.wait(
-            lambda site: trainings[site].seeks_members or trainings[site].seeks_mean,
+            lambda site: trainings[site].phase is not None,
             lambda site: trainings[site].advance(),
         )
 

@@ -27,6 +27,7 @@ from p2pcodistill.strategies.global_model.events import ModelsCompared
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.topology.build import build_topology
 from p2pcodistill.trainer.loop import Join, Training
+from p2pcodistill.trainer.phases import AwaitingTeacher
 
 
 class ReferenceStudent:
@@ -44,12 +45,16 @@ class ReferenceStudent:
     @property
     def is_preparing(self) -> bool:
         """See `copies.Copies`. Without steps, the site never begins with the global model."""
-        return self._training.seeks_sums or not self._has_steps
+        return self._training.is_summing or not self._has_steps
 
     def update(self) -> bool:
         """See `copies.Student`."""
         if self._training.is_under_way:
-            if self._stale is None or self._training.seeks_start or self._training.seeks_sums:
+            if (
+                self._stale is None
+                or isinstance(self._training.phase, AwaitingTeacher)
+                or self._training.is_summing
+            ):
                 self._training.advance()
             else:
                 self._stale.advance()

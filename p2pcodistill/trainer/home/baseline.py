@@ -58,7 +58,7 @@ def train_baseline(finished: Training) -> Measured | None:
         best.try_model()
     while alone.is_under_way and not is_told_to_stop(finished.codistiller):
         alone.advance()
-        if alone.num_steps in lengths and alone.is_under_way and not alone.seeks_sums:
+        if alone.num_steps in lengths and alone.is_under_way and not alone.is_summing:
             best.try_model()
             finished.report(BaselineAdvanced(alone.num_steps, num_steps))
     alone.end()
