@@ -50,7 +50,14 @@ def lacking(function: Callable[..., Any]) -> list[str]:
 
 def test_each_function_lists_its_arguments_and_its_result() -> None:
     found = {function.__qualname__: lacking(function) for function in shown()}
-    assert found.keys() >= {"join", "Codistiller.loss", "Comparison.load", "Ranks.add_up", "OwnModel"}
+    assert found.keys() >= {
+        "join",
+        "CoreCodistiller.loss",
+        "Codistiller.sum",
+        "Comparison.load",
+        "Ranks.add_up",
+        "OwnModel",
+    }
     assert {name: what for name, what in found.items() if what} == {}
 
 

@@ -85,6 +85,7 @@ FUNCTIONS = {
     "lightning.Codistillation": "p2pcodistill.lightning.callback",
 }
 """What scripts call, with its module. These are parsed, not imported: that would take torch, transformers and Lightning."""
+CORE_CODISTILLER = "p2pcodistill.codistill.core"
 _REFERENCE_MARK = "<!-- `make docs` writes what follows from the code. -->\n"
 _INCLUDED = re.compile(
     r"^(<!-- (examples/\S+)(?: (\w+))? -->\n```python\n).*?^```$", re.MULTILINE | re.DOTALL
@@ -164,14 +165,22 @@ def _table_of_functions() -> Iterator[str]:
     """A row for each of `FUNCTIONS`; for the codistiller, which only `join` creates, one for each public member."""
     yield "\n## Functions\n\n| name | what it does |\n|---|---|\n"
     for name, module in FUNCTIONS.items():
-        source = (ROOT / module.replace(".", "/")).with_suffix(".py").read_text(encoding="utf-8")
-        found = _defined(name.rpartition(".")[2], ast.parse(source))
+        found = _parsed(name.rpartition(".")[2], module)
         if name != "Codistiller":
             yield _row_of_function(f"p2pcodistill.{name}", found)
             continue
-        for member in found.body:
-            if isinstance(member, ast.FunctionDef) and not member.name.startswith("_"):
-                yield _row_of_function(f"codistiller.{member.name}", member)
+        members = {
+            member.name: member
+            for member in (*_parsed("CoreCodistiller", CORE_CODISTILLER).body, *found.body)
+            if isinstance(member, ast.FunctionDef) and not member.name.startswith("_")
+        }
+        yield from (_row_of_function(f"codistiller.{key}", member) for key, member in members.items())
+
+
+def _parsed(name: str, module: str) -> ast.FunctionDef | ast.ClassDef:
+    """The definition of `name` in the source of `module`."""
+    source = (ROOT / module.replace(".", "/")).with_suffix(".py").read_text(encoding="utf-8")
+    return _defined(name, ast.parse(source))
 
 
 def _row_of_function(name: str, found: ast.FunctionDef | ast.ClassDef) -> str:

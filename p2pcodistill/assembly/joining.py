@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from types import MappingProxyType
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 import torch
 from torch import nn
@@ -27,9 +27,10 @@ from p2pcodistill.group import joining as core
 from p2pcodistill.group.exchange import GroupExchange
 from p2pcodistill.group.job.attach import told_in_one_line
 from p2pcodistill.group.job.key import is_in_job, read_job
-from p2pcodistill.privacy.selection import private_strategies
+from p2pcodistill.privacy.selection import private_global_model
 from p2pcodistill.privacy.training import PrivateTraining
 from p2pcodistill.strategies.base import Strategy
+from p2pcodistill.strategies.global_model.collaboration import GlobalCollaboration
 from p2pcodistill.strategies.global_model.member import Roster
 from p2pcodistill.strategies.global_model.strategy import GlobalModel, LocalTraining
 from p2pcodistill.strategies.global_model.training.optimizers import GivenOptimizers
@@ -139,7 +140,7 @@ def join(
         ```
     """
     local = LocalTraining(optimizer, weight, class_counts, num_steps, num_tokens)
-    codistiller = core.join(
+    joined = core.join(
         model,
         extension=_Features(model, local, strategies, private),
         optimizer=optimizer,
@@ -156,6 +157,7 @@ def join(
         num_steps=num_steps,
         num_tokens=num_tokens,
     )
+    codistiller = cast("Codistiller", joined)  # `_Features.make` has made it
     if codistiller.is_connected and (num_rows := counted_rows(weight)) is not None:
         codistiller.report(RowsCounted(num_rows))
     return codistiller if private is None else private.begin(codistiller)
@@ -173,35 +175,37 @@ class _Features(core.Extension):
     strategies: Sequence[Strategy]
     private: PrivateTraining | None
 
-    def keywords(self, part: ModelPart, exchange: GroupExchange | None) -> dict[str, Any]:
+    def make(
+        self, part: ModelPart, config: CodistillationConfig, exchange: GroupExchange | None, **options: Any
+    ) -> Codistiller:
         """See `Extension`."""
         if exchange is None:
-            return {"strategies": self.select(None, None, roster_of("", [], None))}
-        spec = exchange.spec
-        assert isinstance(spec, ExchangeSpec), "it was read as `spec_type` or `launch_type`"
-        privacy = spec.privacy if isinstance(spec, GroupSpec) else None
-        sums = spec.sums and SumSetup(
-            spec.sums, connect_sums(exchange), privacy is not None, self.local.weight
-        )
-        return {
-            "strategies": self.select(
-                privacy, spec.global_model, roster_of(spec.site, spec.teachers, spec.former)
-            ),
-            "sums": sums,
-            "own_model_share": _own_model_share(
+            options["collaboration"] = self.choose(None, None, roster_of("", [], None))
+        else:
+            spec = exchange.spec
+            assert isinstance(spec, ExchangeSpec), "it was read as `spec_type` or `launch_type`"
+            privacy = spec.privacy if isinstance(spec, GroupSpec) else None
+            roster = roster_of(spec.site, spec.teachers, spec.former)
+            options["collaboration"] = self.choose(privacy, spec.global_model, roster)
+            options["own_model_share"] = _own_model_share(
                 spec.global_model, part, is_asked_for=spec.asks_for_own_model
-            ),
-        }
+            )
+            if spec.sums is not None:
+                options["sums"] = SumSetup(
+                    spec.sums, connect_sums(exchange), privacy is not None, self.local.weight
+                )
+        return Codistiller(part, config, exchange=exchange, strategies=self.strategies, **options)
 
-    def select(
+    def choose(
         self, privacy: PrivacySpec | None, global_model: GlobalModelConfig | None, roster: Roster
-    ) -> Sequence[Strategy]:
-        """The script's strategies, after the global model if the site has that table. Raises ConfigError."""
-        added = self.strategies
-        guarded = private_strategies(
-            self.private, privacy, self.model, self.local.optimizer, added, global_model, roster
+    ) -> GlobalCollaboration | None:
+        """The global model, if the site has that table; None for a site that learns from teachers. Raises ConfigError."""
+        private = private_global_model(
+            self.private, privacy, self.model, self.local.optimizer, self.strategies, global_model, roster
         )
-        return guarded or add_global_model(added, global_model, roster, self.local)
+        if private is not None or global_model is None:
+            return private
+        return GlobalModel(global_model, roster, self.local)
 
 
 def roster_of(site: str, schedule: Sequence[Mapping[str, float]], former: FormerMembers | None) -> Roster:
@@ -209,15 +213,6 @@ def roster_of(site: str, schedule: Sequence[Mapping[str, float]], former: Former
     former = former or FormerMembers()
     others = [name for table in schedule[:1] for name in table if name not in former.revoked]
     return Roster(site, others, [name for name in others if name in former.retired], former.withdrawals)
-
-
-def add_global_model(
-    added: Sequence[Strategy], config: GlobalModelConfig | None, roster: Roster, local: LocalTraining
-) -> Sequence[Strategy]:
-    """The `added` strategies, after the global model if the site has that table. Raises ConfigError."""
-    if config is None or not isinstance(added, Sequence):
-        return added
-    return [GlobalModel(config, roster, local), *added]
 
 
 def make_codistiller(
@@ -237,7 +232,7 @@ def make_codistiller(
     """What `join` does without a node. `options` are its other keywords, and those of `Codistiller` about the exchange."""
     local = LocalTraining(**{field.name: options.pop(field.name, None) for field in fields(LocalTraining)})
     features = _Features(model, local, options.get("strategies", ()), private)
-    options["strategies"] = features.select(
+    options["collaboration"] = features.choose(
         privacy, global_model, roster_of(site, options["teachers"], former)
     )
     options |= {"progress": Progress(local.num_steps, local.num_tokens), "optimizer": local.optimizer}

@@ -8,7 +8,7 @@ from typing import TypeAlias
 from p2pcodistill.config.codistillation import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.averaging.strategy import Averaging
-from p2pcodistill.strategies.base import Exchanging, Strategy
+from p2pcodistill.strategies.base import Strategy
 from p2pcodistill.strategies.distillation import Distillation
 from p2pcodistill.strategies.shared_examples import SharedPredictions
 from p2pcodistill.strategies.shared_examples.strategy import SharedDistillation
@@ -24,9 +24,13 @@ _OWN_KEYS = frozenset(
 
 
 def select_strategies(
-    config: CodistillationConfig, shared: Predictions | None, added: Sequence[Strategy]
+    config: CodistillationConfig,
+    shared: Predictions | None,
+    added: Sequence[Strategy],
+    replacing: Strategy | None,
 ) -> list[Strategy]:
-    """The strategies that the settings ask for, then the `added` ones, in the order in which they are called.
+    """The strategies that the settings ask for, then the `added` ones, in the order in which they are called. A
+    strategy that is `replacing` the exchange with teachers also replaces the strategies that learn from teachers.
 
     Raises ConfigError for settings that do not go together, and for what cannot be added.
     """
@@ -35,7 +39,7 @@ def select_strategies(
         config.require_no_weights()
     if not isinstance(added, Sequence):
         raise ConfigError(f"strategies= takes a list: write strategies=[{type(added).__name__}(...)]")
-    if not any(isinstance(strategy, Exchanging) for strategy in added):
+    if replacing is None:
         strategies.append(Distillation() if shared is None else SharedDistillation(shared))
         if config.averaging_share > 0:
             strategies.append(Averaging())
@@ -43,6 +47,8 @@ def select_strategies(
         raise ConfigError(
             "with shared examples, no weights travel, but [global_model] needs them: remove one of the two"
         )
+    else:
+        strategies.append(replacing)
     for strategy in added:
         if not isinstance(strategy, Strategy):
             raise ConfigError(f"strategies= takes instances of p2pcodistill.Strategy, not {strategy!r}")

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import nn
 
 from p2pcodistill.codistill import preemption
-from p2pcodistill.codistill.codistiller import COLLECTIVE_TIMEOUT, Codistiller
+from p2pcodistill.codistill.core import COLLECTIVE_TIMEOUT, CoreCodistiller
 from p2pcodistill.codistill.progress import Progress
 from p2pcodistill.config.codistillation import CodistillationConfig
 from p2pcodistill.config.core import GROUP_SPEC_VARIABLE, CoreSpec, LaunchSpec
@@ -48,9 +48,11 @@ class Extension:
     spec_type: type[CoreSpec] = CoreSpec
     launch_type: type[LaunchSpec] = LaunchSpec
 
-    def keywords(self, part: ModelPart, exchange: GroupExchange | None) -> dict[str, Any]:
-        """Further keywords of the `Codistiller` of `part`. `exchange` is None without a node. Raises ConfigError."""
-        return {}
+    def make(
+        self, part: ModelPart, config: CodistillationConfig, exchange: GroupExchange | None, **options: Any
+    ) -> CoreCodistiller:
+        """The codistiller of `part`, with these `options`. `exchange` is None without a node. Raises ConfigError."""
+        return CoreCodistiller(part, config, exchange=exchange, **options)
 
 
 def join(
@@ -64,8 +66,8 @@ def join(
     num_steps: int | None = None,
     num_tokens: int | None = None,
     **options: Any,
-) -> Codistiller:
-    """Create this rank's `Codistiller`. `p2pcodistill.join` describes the arguments, of which the `options` go straight to
+) -> CoreCodistiller:
+    """Create this rank's codistiller. `p2pcodistill.join` describes the arguments, of which the `options` go straight to
     the codistiller."""
     extension = extension or Extension()
     refuse_opacus(model)
@@ -87,8 +89,7 @@ def join(
     options |= {"shared": predictions, "progress": Progress(num_steps, num_tokens)}
     if not has_node:
         _logger.warning("no p2pcodistill node has started this script: it trains alone, without teachers")
-        options |= extension.keywords(part, None)
-        return Codistiller(part, CodistillationConfig(), exchange=None, teachers=[], **options)
+        return extension.make(part, CodistillationConfig(), None, teachers=[], **options)
 
     is_lead = not dist.is_initialized() or dist.get_rank() == 0
     if published == "all" and predictions is None and is_lead:
@@ -103,17 +104,17 @@ def join(
     except ConfigError:
         exchange.close()
         raise
-    codistiller = Codistiller(
+    codistiller = extension.make(
         part,
         spec.codistillation,
-        exchange=exchange,
+        exchange,
         teachers=spec.teachers,
         num_students=spec.num_students,
         snapshots_on_device=spec.frames.device == "model",
         process_group=group,
         run=spec.run,
         teacher_models=others,
-        **options | extension.keywords(part, exchange),
+        **options,
     )
     preemption.listen()
     return codistiller

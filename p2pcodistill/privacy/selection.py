@@ -11,11 +11,12 @@ from p2pcodistill.config.privacy import PrivacySpec
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.privacy.training import PrivateTraining
 from p2pcodistill.strategies.base import Strategy
+from p2pcodistill.strategies.global_model.collaboration import GlobalCollaboration
 from p2pcodistill.strategies.global_model.member import Roster
 from p2pcodistill.strategies.global_model.training.optimizers import GivenOptimizers, Optimizers
 
 
-def private_strategies(
+def private_global_model(
     private: PrivateTraining | None,
     spec: PrivacySpec | None,
     model: nn.Module,
@@ -23,11 +24,11 @@ def private_strategies(
     added: Sequence[Strategy],
     config: GlobalModelConfig | None,
     roster: Roster,
-) -> list[Strategy]:
-    """All strategies of a private site; none for another. Raises ConfigError unless the site's file and its script both ask
-    for privacy, or neither does."""
+) -> GlobalCollaboration | None:
+    """The global model of a private site; None at any other site. Raises ConfigError unless the site's file and its script
+    both ask for privacy, or neither does."""
     if spec is None and private is None:
-        return []
+        return None
     if spec is None or config is None:
         raise ConfigError(
             "private= needs a node whose file has the tables [privacy] and [global_model], and this script has none: add "
@@ -47,4 +48,4 @@ def private_strategies(
         raise ConfigError(
             "with [privacy], one optimizer has to make each step: give it a group for each kind of weight"
         )
-    return [private.prepare(model, first, spec, config, roster)]
+    return private.prepare(model, first, spec, config, roster)

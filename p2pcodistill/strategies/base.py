@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
@@ -26,7 +25,6 @@ from torch import Tensor, nn
 from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.config.codistillation import CodistillationConfig
-from p2pcodistill.strategies.global_model.events import GlobalModelFinished
 from p2pcodistill.teachers.bank import Forward, TeacherBank
 from p2pcodistill.teachers.gate import Gate
 from p2pcodistill.teachers.part import ModelPart
@@ -148,7 +146,7 @@ class Context:
     forward: Forward
     """Runs a model like the student on the inputs of a batch."""
     exchange: Exchange | None
-    """The connection to the node, for an `Exchanging` strategy; None for all others."""
+    """The connection to the node, if a strategy has replaced the exchange with teachers; otherwise None."""
 
     def trusted_teachers(self) -> dict[str, nn.Module]:
         """The loaded teachers with the student's definition that are not gated, expired or revoked.
@@ -308,95 +306,3 @@ class Teaching(Strategy):
     def running(self, step: int) -> Collection[str]:
         """The models besides the student that run in the next update; the same on every rank."""
         return ()
-
-
-class Interim(NamedTuple):
-    """The global model at some step of a run. Of the members that are `behind`, it only has so many steps. The student
-    has it within the context of `in_place`, and its own weights again afterwards."""
-
-    behind: Mapping[str, int]
-    in_place: Callable[[], AbstractContextManager[None]]
-
-
-class Exchanging(Teaching):
-    """A strategy that decides by itself what travels, through `Context.exchange`, and may hold its site back.
-
-    The student then has no teachers, and the codistiller publishes nothing. All properties are the same on every rank.
-    """
-
-    result: GlobalModelFinished | None = None
-    """On rank 0, once `finish` is done: what went into the model."""
-
-    @property
-    def distils(self) -> bool:
-        """Whether it may need the student's outputs at any time."""
-        return False
-
-    @property
-    def is_held(self) -> bool:
-        """Whether the next update has to wait."""
-        return False
-
-    def poll(self) -> None:
-        """Called on every rank, again and again, while the site `is_held`."""
-
-    def stop(self) -> None:
-        """Called on every rank after an update, when the ranks have agreed to stop there."""
-
-    def close(self) -> None:
-        """Called before the exchange is closed: hand it what is still being worked on."""
-
-    @property
-    def stop_requested(self) -> bool:
-        """Whether the ranks have agreed to stop."""
-        return False
-
-    @property
-    def published_steps(self) -> int:
-        """The updates of this site that the others know of, including those of earlier launches."""
-        return 0
-
-    @property
-    def progress(self) -> float | None:
-        """The share of the run's budget of tokens that all members together have spent; None without a budget."""
-        return None
-
-    def count_tokens(self, num_tokens: int | None) -> None:
-        """Called before `after_update`, with the tokens of all ranks in that update; None if they are not known."""
-
-    @property
-    def logit_shift(self) -> Tensor | None:
-        """What is to be added to the logits of each class in the loss on labels; None: nothing."""
-        return None
-
-    @property
-    def wants_class_counts(self) -> bool:
-        """Whether it is worth counting the classes of the site's data."""
-        return False
-
-    def interim(self, step: int, *, is_urgent: bool) -> Interim | None:
-        """On rank 0, between two updates of a model that is not sharded: the global model with what all members have learnt
-        up to the exchange at `step`. None while some of that is still to come, unless it `is_urgent`; and None if the site
-        only knows one in which members are far ahead."""
-        return None
-
-    def global_weights(self) -> AbstractContextManager[None]:
-        """On every rank, between two updates: see `Codistiller.global_weights`."""
-        return nullcontext()
-
-    def describe_site(self, **known: Any) -> None:
-        """Before the first `poll`: replace the `optimizer`, `weight`, `class_counts`, `num_steps` or `num_tokens` of `join`.
-
-        A library's loop may only know them once training begins. Raises ConfigError like `join`.
-        """
-
-    def describe_data(self, digest: str) -> None:
-        """Before the first `poll`: a `digest` of the site's training data, by which it notices when they change. It stays at
-        the site."""
-
-    def take_start(self) -> None:
-        """Before the first `poll`, on every rank: the model's weights as they are now are the start, in place of those with
-        which it joined. All members need the same. A start that a training checkpoint holds is kept.
-
-        Such a start is taken to come from the members' data, so training begins again whenever one is revoked.
-        """

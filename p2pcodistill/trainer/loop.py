@@ -107,7 +107,9 @@ class Training:
         self._progress = 0.0 if self._has_budget else None  # before the next update
 
         checkpoint = self._open_checkpoints()
-        self._private = spec.privacy and make_private(self._task, spec.task, self._model, spec.privacy)
+        self._private = (
+            None if spec.privacy is None else make_private(self._task, spec.task, self._model, spec.privacy)
+        )
         self._codistiller = self._join(join)
         seed_random_states(spec.training.seed, reader)
         if checkpoint is not None:

@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from p2pcodistill.assembly.joining import read_group_spec
 from p2pcodistill.codistill import preemption
-from p2pcodistill.codistill.codistiller import COLLECTIVE_TIMEOUT
+from p2pcodistill.codistill.core import COLLECTIVE_TIMEOUT
 from p2pcodistill.config.site import MAY_DIVERGE_VARIABLE, GroupSpec
 from p2pcodistill.config.sums import EVALUATE_VARIABLE
 from p2pcodistill.config.tasks.table import DESCRIBE_VARIABLE, TableConfig

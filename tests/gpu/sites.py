@@ -12,6 +12,7 @@ import pytest
 from gpu import hardware
 from patience import GENEROUS_S
 
+from p2pcodistill.assembly import joining as assembled
 from p2pcodistill.assembly.events import from_record
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.config.site import GroupSpec
@@ -128,7 +129,7 @@ class Sites:
         monkeypatch.setattr(joining, "GroupExchange", functools.partial(Wire, self.wires))
         monkeypatch.setattr(exchange, "RankLink", _Link)
         # One thread makes the steps of both, so none may sleep until the other comes.
-        monkeypatch.setattr(joining, "Codistiller", functools.partial(joining.Codistiller, sleep=None))
+        monkeypatch.setattr(assembled, "Codistiller", functools.partial(assembled.Codistiller, sleep=None))
         monkeypatch.setattr(joining, "prepare_launch", lambda _: None)
         monkeypatch.setattr(joining, "_join_once", lambda _: None)
 

@@ -19,7 +19,7 @@ class Waiting(transformers.TrainerCallback):
     def on_step_end(self, _, state, *__, **___):
         # However busy the machine is, a teacher comes before training ends.
         while state.global_step == 10 and not trainer.codistiller.teacher_versions:
-            trainer.codistiller._exchanger.rounds.find_teachers(10)
+            trainer.codistiller._collaboration.rounds.find_teachers(10)
             time.sleep(0.05)
 
 trainer.add_callback(Waiting())

@@ -15,8 +15,8 @@ from types import TracebackType
 import torch
 import torch.distributed as dist
 
-from p2pcodistill.codistill.codistiller import COLLECTIVE_TIMEOUT
 from p2pcodistill.codistill.consensus import WAIT_TOLD_S
+from p2pcodistill.codistill.core import COLLECTIVE_TIMEOUT
 from p2pcodistill.config.core import JOB_KEY_VARIABLE, NODE_VARIABLE, CoreSpec
 from p2pcodistill.config.strict import parse_model
 from p2pcodistill.errors import AddressError, ConfigError, GroupError, IdentityError, MachineError, UserError

@@ -10,7 +10,7 @@ import contextlib
 import functools
 from collections.abc import Iterator
 
-from p2pcodistill.strategies.base import Interim
+from p2pcodistill.strategies.global_model.collaboration import Interim
 from p2pcodistill.strategies.global_model.contribution import Note
 from p2pcodistill.strategies.global_model.member import FAR_AHEAD_INTERVALS, Member
 from p2pcodistill.strategies.global_model.pace import leads
@@ -20,7 +20,7 @@ from p2pcodistill.teachers.part import ModelPart
 
 
 def interim_of(member: Member, part: ModelPart, step: int, *, is_urgent: bool) -> Interim | None:
-    """See `Exchanging.interim`. The `member` must not be at work, and `part` not be sharded."""
+    """See `GlobalCollaboration.interim`. The `member` must not be at work, and `part` not be sharded."""
     own, others = member.own.note, member.others
     reached = min(step, own.step)
     lead_of = leads(own, others, reached - own.step)

@@ -15,11 +15,12 @@ from torch import Tensor
 from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.strategies.base import Batch, Context, Evaluate, Exchanging, Interim, unmeasured
+from p2pcodistill.strategies.base import Batch, Context, Evaluate, unmeasured
 from p2pcodistill.strategies.checks.inference import Inference
 from p2pcodistill.strategies.counts import UNCOUNTED_TOKENS, steps_of
 from p2pcodistill.strategies.global_model import vectors
 from p2pcodistill.strategies.global_model.background import Background, background_for
+from p2pcodistill.strategies.global_model.collaboration import GlobalCollaboration, Interim
 from p2pcodistill.strategies.global_model.contribution import Layout, Note
 from p2pcodistill.strategies.global_model.correction import Correction
 from p2pcodistill.strategies.global_model.elastic import ElasticMember
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
     from p2pcodistill.codistill.exchange import MemberExchange
 
 
-class GlobalModel(Exchanging):
+class GlobalModel(GlobalCollaboration):
     """All members of `roster` train one model; the package's docstring has the formula."""
 
     name = "global_model"

@@ -21,7 +21,7 @@ from p2pcodistill.files.atomic import write_durably
 from p2pcodistill.metrics.convergence import NUM_NUMBERS, SHARES, Curve
 from p2pcodistill.metrics.intervals import Array
 from p2pcodistill.metrics.paired import RowLosses
-from p2pcodistill.strategies.base import Interim
+from p2pcodistill.strategies.global_model.collaboration import Interim
 from p2pcodistill.sums.asking import BRIEFLY, NO_WAIT
 from p2pcodistill.sums.summing import Steps
 from p2pcodistill.telemetry.sum_events import ConvergenceJudged

@@ -1,8 +1,4 @@
-"""What a student does between two updates if it has an exchange: it publishes, and agrees on teachers.
-
-Every `step` passed in is the number of completed updates. The methods are those of `codistiller.Codistiller` with the same
-names, which says when to call them.
-"""
+"""Collaboration through teachers: between two updates, the student is published, and the ranks agree on newer teachers."""
 
 from __future__ import annotations
 
@@ -22,21 +18,19 @@ from p2pcodistill.codistill.publishing import Publisher
 from p2pcodistill.codistill.sync import Sync
 from p2pcodistill.config.codistillation import CodistillationConfig
 from p2pcodistill.strategies.base import Strategy
+from p2pcodistill.strategies.collaboration import Collaboration
 from p2pcodistill.teachers.bank import TeacherBank
 from p2pcodistill.teachers.gate import Gate
 from p2pcodistill.teachers.schedule import agreement_is_due, exchange_is_due
 from p2pcodistill.teachers.staleness import Limits
 from p2pcodistill.telemetry.training_events import StartTaken
 
-NO_STATE = dict.fromkeys(("noted_held_out_loss", "average", "start"))
-"""What a student without an exchange saves in place of `Exchanger.state_dict`."""
 
-
-class Exchanger:
+class WithTeachers(Collaboration):
     """One rank's dealings with `exchange`, for the student of `bank`. All ranks create theirs at the same time.
 
-    It is the `Link` of the `strategies`, and calls those of their methods that concern the exchange. With `tells_start`,
-    what is published tells which weights the student began with.
+    This is also the `Link` of the `strategies`, and calls those of their methods that concern the exchange. With
+    `tells_start`, what is published tells which weights the student began with.
     """
 
     def __init__(
@@ -97,6 +91,15 @@ class Exchanger:
         """See `Link`."""
         return self.rounds.stop_requested
 
+    @property
+    def distils(self) -> bool:
+        """See `Collaboration`."""
+        return bool(self._bank.teachers) and self._config.weight > 0
+
+    def note_held_out_loss(self, loss: float) -> None:
+        """The gate learns of the loss at the next round."""
+        self.rounds.held_out_loss = loss
+
     def stop(self) -> None:
         """On every rank: the ranks have agreed to stop after this step."""
         self.rounds.stop_requested = True
@@ -112,11 +115,11 @@ class Exchanger:
             self._publisher.shift(amounts)
 
     @property
-    def published_step(self) -> int:
+    def earliest_resumed_step(self) -> int:
         """The last step that this rank has published; 0 before the first."""
         return 0 if self._publisher is None else self._publisher.last_step or 0
 
-    def step(self, step: int, *, is_last: bool = False) -> float:
+    def exchange(self, step: int, *, is_last: bool) -> float:
         """Do what is due after an update. Returns the seconds that it took."""
         is_due = exchange_is_due(self._config, step)
         if is_due or self.rounds.may_swap:
@@ -169,7 +172,7 @@ class Exchanger:
         self._exchange.report(StartTaken(name, *version))
         return first_step
 
-    def publish(self, step: int, *, has_changed: bool) -> float:
+    def publish_last(self, step: int, *, has_changed: bool) -> float:
         """Publish the student at the end of training. Returns the seconds that it took."""
         if self._publisher is None or (self.rounds.stop_requested and step < self._config.burn_in_steps):
             return 0.0
@@ -186,16 +189,16 @@ class Exchanger:
         self._publisher.publish(step, is_last=is_last)
         return time.perf_counter() - start_s
 
-    def state_dict(self) -> dict[str, Any]:
-        """Its entries in the codistiller's state."""
+    def saved_entries(self) -> dict[str, Any]:
+        """See `Collaboration`."""
         return {
             "noted_held_out_loss": self.rounds.held_out_loss,  # of this rank alone, until the next round
             "average": None if self._publisher is None else self._publisher.state_dict(),
             "start": self.start.state_dict(),
         }
 
-    def load_state_dict(self, state: Mapping[str, Any], *, had_teachers: bool) -> None:
-        """Continue from the codistiller's `state`. If it `had_teachers` of this run, wait until the node's are loaded."""
+    def resume(self, state: Mapping[str, Any], *, had_teachers: bool) -> None:
+        """See `Collaboration`."""
         self.rounds.held_out_loss = state.get("noted_held_out_loss", state["held_out_loss"])
         if self._publisher is not None:
             self._publisher.load_state_dict(state["average"])
