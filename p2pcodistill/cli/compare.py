@@ -84,7 +84,7 @@ def add_compare(commands: Commands) -> None:
         default=Path("runs"),
         help="where to keep everything (default: runs)",
     )
-    parser.set_defaults(call=_compare, folder=None)
+    parser.set_defaults(call=_compare, folder=None, is_brief=False)
 
 
 def _compare(options: argparse.Namespace) -> int:
@@ -117,5 +117,6 @@ def _compare(options: argparse.Namespace) -> int:
         seeds=options.seeds,
         overrides=options.set,
         folder=options.folder,
+        is_brief=options.is_brief,
     )
     return compare(comparison, run_root=options.runs, stream=sys.stdout)

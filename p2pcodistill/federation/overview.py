@@ -298,6 +298,7 @@ def _problems(state: SiteState, members: Sequence[Member]) -> Iterable[str]:
         yield printable(f"the workers of {site} {state.last_crash.how}{state.last_crash.last_words}")
     if state.unpublished is not None:
         yield f"{site} could not publish {state.unpublished}"
+    yield from (f"{site} has not reached a peer; {absence}" for absence in state.refusals.open_absences[-1:])
     if state.refusals.last_open:
         yield f"the last refusal at {site}: {state.refusals.last_open}"
     for member in members:

@@ -17,6 +17,7 @@ from typing import Any
 
 from p2pcodistill import errors
 from p2pcodistill.codistill.recommendation import forget
+from p2pcodistill.report.terminal.plain import WARNING_LABEL
 
 _PREFIX = "p2pcodistill: "
 _GLANCE_S = 0.2
@@ -31,14 +32,13 @@ def run_command(
     *,
     rows: Sequence[Path],
     reword: Callable[[str], str],
-    is_shown: Callable[[str], bool],
+    verbose: bool,
 ) -> None:
     """Parse `arguments`, replace the parsed `options`, and run that. Raises UserError, or KeyboardInterrupt once the command
     has stopped.
 
     The files and folders in `rows` are removed in the end, also if one of the two processes is killed. Each message passes
-    through `reword`, and a line is left out if that makes it empty. Of standard output, only warnings are passed on, and the
-    lines for which `is_shown`.
+    through `reword`. Unless `verbose`, only warnings are passed on of standard output.
     """
     try:
         with tempfile.TemporaryFile() as request, tempfile.TemporaryFile() as reply:
@@ -55,7 +55,7 @@ def run_command(
                 env=_environment(),
                 start_new_session=True,  # or it would get the interrupts of a terminal or of Jupyter twice
             ) as child:
-                last_words = _Output(child, reword, is_shown).follow()
+                last_words = _Output(child, reword, verbose).follow()
             reply.seek(0)
             told = reply.read()
     finally:
@@ -82,11 +82,9 @@ def _environment() -> dict[str, str]:
 class _Output:
     """Passes the lines of `child` on to this process's streams."""
 
-    def __init__(
-        self, child: subprocess.Popen[bytes], reword: Callable[[str], str], is_shown: Callable[[str], bool]
-    ) -> None:
+    def __init__(self, child: subprocess.Popen[bytes], reword: Callable[[str], str], verbose: bool) -> None:
         assert child.stdout is not None and child.stderr is not None
-        self._child, self._reword, self._is_shown = child, reword, is_shown
+        self._child, self._reword, self._verbose = child, reword, verbose
         self._errors = child.stderr.fileno()
         self._unfinished = {child.stdout.fileno(): b"", self._errors: b""}
         self._last_words = ""
@@ -130,9 +128,8 @@ class _Output:
                         self._write(line.decode(errors="replace"), is_error=key.fd == self._errors)
 
     def _write(self, line: str, *, is_error: bool) -> None:
-        if line and not (line := self._reword(line)):
-            return
+        line = self._reword(line)
         if is_error:
             self._last_words = line.removeprefix(_PREFIX) or self._last_words
-        if is_error or ": warning: " in line or self._is_shown(line):
+        if is_error or self._verbose or WARNING_LABEL in line:
             print(line, file=sys.stderr if is_error else sys.stdout, flush=True)

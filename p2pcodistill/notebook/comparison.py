@@ -32,8 +32,6 @@ from p2pcodistill.simulation.comparison.layout import (
 from p2pcodistill.simulation.files import create_run_folder
 
 _FLAGS = re.compile(r"--(site-column|split-column|dirichlet|sizes|sites|sample|seeds|test)\b")
-_PROGRESS = re.compile(r" of \d+ jobs? done|^Testing the models")
-"""The command also tells of each site, and prints the table that the result shows."""
 _FRAMES = "data-frames"
 
 
@@ -270,8 +268,6 @@ def compare(
     )
 
     def reword(message: str) -> str:
-        if "to resume: p2pcodistill simulate" in message:  # which would need the rows
-            return ""
         message = dealt.sub(lambda found: f"data of {found[1]}" if found[1] else "data", message)
         for frame in frames:
             message = frame.reword(message)
@@ -286,13 +282,13 @@ def compare(
         except OSError as error:
             raise RunFolderError(f"cannot write to {folder}: {error.strerror}") from None
         options = dealing.model_dump() | {"file": path, "folder": folder, "set": assignments}
-        options |= {"data": frames[0].paths, "test": frames[1].paths}
+        options |= {"data": frames[0].paths, "test": frames[1].paths, "is_brief": True}
         run_command(
             ["compare", "FILE", "--sizes=1"],
             options,
             rows=rows,
             reword=reword,
-            is_shown=lambda line: verbose and _PROGRESS.search(line) is not None,
+            verbose=verbose,
         )
     except (
         ConfigError,

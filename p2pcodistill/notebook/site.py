@@ -208,9 +208,7 @@ def run_site(
     with _written(frames, folder) as rows:
         paths = {name: [*map(str, frame.paths)] for name, frame in frames.items() if frame.paths}
         assignments += assignments_of({"task": paths}, {"task": {}}) + pictures_here({}, whole) * bool(rows)
-        run_command(
-            ["node"], {"file": path, "set": assignments}, rows=rows, reword=reword, is_shown=lambda _: verbose
-        )
+        run_command(["node"], {"file": path, "set": assignments}, rows=rows, reword=reword, verbose=verbose)
     return SiteRun(folder)
 
 

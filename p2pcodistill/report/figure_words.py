@@ -52,6 +52,13 @@ def byte_count(num_bytes: int) -> str:
     return decimal(num_bytes).replace("bytes", "B") if num_bytes else ABSENT
 
 
+def speed(steps_per_s: float | None) -> str:
+    """Steps per second, with a digit that is not 0 however slow they are; ABSENT for a run without steps."""
+    if not steps_per_s:
+        return ABSENT
+    return number(steps_per_s, 1) if steps_per_s >= 0.1 else f"{steps_per_s:.2g}"
+
+
 def reasons_in_words(refusals: Counter[str]) -> str:
     """The number of refusals for each reason, the most frequent first."""
     return ", ".join(f"{count} {reason}" for reason, count in refusals.most_common())

@@ -14,7 +14,6 @@ from p2pcodistill.report.figure_words import reasons_in_words
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words
 from p2pcodistill.telemetry.state.ending import tell_endings
-from p2pcodistill.telemetry.state.refusals import are_absences
 
 
 def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
@@ -87,11 +86,9 @@ def _on_exchange(history: SiteHistory) -> Iterator[str]:
     for teacher, count in history.num_expiries.items():
         yield f"did not learn from {count} version(s) of {teacher}: they exceeded a limit on staleness or age."
     refusals = history.state.refusals
-    if are_absences(refusals.by_reason):
-        yield from (f"has not reached a peer; {absence.sentence}." for absence in refusals.open)
-    else:
-        counts = refusals.by_reason
-        yield f"refused {counts.total()} thing(s) ({reasons_in_words(counts)}); the last: {refusals.last}."
+    yield from (f"has not reached a peer; {absence}." for absence in refusals.open_absences)
+    if counts := refusals.refused:
+        yield f"refused {counts.total()} thing(s) ({reasons_in_words(counts)}); the last: {refusals.last_refused}."
     for peer, about in history.peers.items():
         if about.num_quarantines:
             yield f"ignored {peer} for a while, {about.num_quarantines} time(s): it kept sending what was refused."

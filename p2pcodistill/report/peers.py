@@ -15,6 +15,7 @@ from p2pcodistill.telemetry.node_events import (
     Refused,
 )
 from p2pcodistill.telemetry.simulation_events import LinkCarried
+from p2pcodistill.telemetry.state.refusals import ABSENCES
 
 
 @dataclass(slots=True)
@@ -71,7 +72,7 @@ def note_peers(peers: dict[str, PeerHistory], event: Event, state: SiteState) ->
             _of(peers, event.peer).measure(event)
         case PeerDisconnected(has_finished=True):
             _of(peers, event.peer).leave_finished()
-        case Refused(peer=str(name)) if not state.is_expected(event):
+        case Refused(peer=str(name)) if event.reason not in ABSENCES:
             _of(peers, name).num_refusals += event.num_times
         case PeerQuarantined():
             _of(peers, event.peer).num_quarantines += 1

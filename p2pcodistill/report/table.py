@@ -15,6 +15,7 @@ from p2pcodistill.report.figure_words import (
     number,
     percent,
     score,
+    speed,
     times,
 )
 from p2pcodistill.report.main_metric import NAMED_LOSSES, loss_in_words
@@ -185,7 +186,7 @@ def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
         Column("sent", [byte_count(of["bytes_sent"]) for of in sites], leaves=7),
         Column("re-\nceived", [byte_count(of["bytes_received"]) for of in sites], leaves=1),
         Column("vs\nfp16", [times(of["bytes_vs_fp16_ratio"]) for of in sites], leaves=5),
-        Column("steps\n/s", [number(of["steps_per_s"], 1) for of in sites], leaves=2),
+        Column("steps\n/s", [speed(of["steps_per_s"]) for of in sites], leaves=2),
     ]
     if len(summary["seeds"]) > 1:
         columns.insert(0, Column("seed", [str(arm["seed"]) for arm, _, _, _ in rows]))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -177,6 +178,24 @@ def test_a_peer_that_has_finished_is_not_lost(tmp_path, has_finished):
     for trouble in ("tokyo: not connected", "lost once", "the address of tokyo"):
         assert (trouble in text) != has_finished
     assert (link["has_finished"], link["num_connection_losses"]) == (has_finished, int(not has_finished))
+
+
+def test_a_late_peer_is_not_refused_beside_a_peer_that_is(tmp_path):
+    refused, late = (
+        Refused("tokyo", "malformed", "tokyo sent x"),
+        Refused("lima", "unanswered", "is lima up?"),
+    )
+    lines = shown(write(tmp_path / "berlin", *TRAINING, refused, late)).splitlines()
+    [of_refusals] = [line for line in lines if "refused" in line]
+    assert "tokyo sent x" in of_refusals and "unanswered" not in of_refusals
+    assert any("is lima up?" in line for line in lines)
+
+
+@pytest.mark.parametrize(("steps_per_s", "told"), [(0.0, None), (0.031, "0.031"), (2.54, "2.5")])
+def test_no_speed_is_shown_as_zero(tmp_path, steps_per_s, told):
+    measured = StepMeasured(10, 1.0, None, 0.1, steps_per_s, 0.0, 1.0)
+    with lock_folder(folder := write(tmp_path / "berlin", *TRAINING, measured), "node"):
+        assert re.findall(r"(\S+) steps/s", shown(folder)) == ([told] if told else [])
 
 
 def test_a_node_that_has_ended_says_who_was_connected_until_then(tmp_path):

@@ -6,7 +6,6 @@ import datetime
 import json
 import math
 import numbers
-import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from decimal import Decimal
@@ -115,17 +114,19 @@ def plain(value: Any) -> Any:
 
 
 def index_names(frame: object) -> list[str]:
-    """The names that the levels of the index have, if `frame` is a data frame."""
-    return (
-        [str(name) for name in frame.index.names if name is not None] if isinstance(frame, DataFrame) else []
-    )
+    """The names of the levels of the index that no column has, if `frame` is a data frame."""
+    if not isinstance(frame, DataFrame):
+        return []
+    columns = {simplified(str(name)) for name, _ in frame.items()}
+    levels = [str(name) for name in frame.index.names if name is not None]
+    return [level for level in levels if simplified(level) not in columns]
 
 
 def index_advice(message: str, source: str, levels: Iterable[str]) -> str | None:
-    """What to say in place of a reader's `message`, if that misses a column which is among the `index_names` of `source`."""
-    lacking = re.search(r"has no column ([^:]*):|lacks columns of the model \((.*)\)", message)
+    """What to say in place of a reader's `message`, if it names one of the `index_names` of `source`. A reader has not seen
+    those names, so it can only have missed such a column."""
     for level in levels:
-        if lacking and repr(simplified(level)) in simplified(lacking[1] or lacking[2]):
+        if repr(simplified(level)) in simplified(message):
             return f"{level!r} is the index of {source}, and not a column: call reset_index() on it"
     return None
 

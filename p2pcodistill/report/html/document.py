@@ -17,7 +17,16 @@ from p2pcodistill.federation.overview import Overview, metric_in_words
 from p2pcodistill.federation.page import render_sections
 from p2pcodistill.metrics.scores import few_rows_caveat, proportion
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.figure_words import ABSENT, byte_count, is_smaller, number, percent, score, times
+from p2pcodistill.report.figure_words import (
+    ABSENT,
+    byte_count,
+    is_smaller,
+    number,
+    percent,
+    score,
+    speed,
+    times,
+)
 from p2pcodistill.report.html import figures
 from p2pcodistill.report.html.ages import MAX_PANELS, staleness_and_lag
 from p2pcodistill.report.html.edges import EdgeResults, edge_rows
@@ -205,7 +214,7 @@ def _training_figures(values: Mapping[str, Any], summary: Summary) -> dict[str, 
         "steps": str(values["num_steps"]) + ("" if values["finished"] else " (not finished)"),
         "data passes": number(values["data_passes"], 2),
         "steps to match alone": percent(values["steps_to_baseline_loss_ratio"]),
-        "steps/s": number(values["steps_per_s"], 1),
+        "steps/s": speed(values["steps_per_s"]),
     }
 
 

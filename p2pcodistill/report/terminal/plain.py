@@ -5,6 +5,7 @@ from __future__ import annotations
 import select
 import signal
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -51,7 +52,7 @@ from p2pcodistill.telemetry.node_events import (
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.telemetry.state.global_model import GLOBAL_MODEL_EVENTS, event_in_words
-from p2pcodistill.telemetry.state.refusals import are_absences
+from p2pcodistill.telemetry.state.refusals import ABSENCES
 from p2pcodistill.telemetry.state.site import printable
 from p2pcodistill.telemetry.sum_events import (
     LengthChosen,
@@ -77,6 +78,8 @@ from p2pcodistill.telemetry.training_events import (
 from p2pcodistill.trainer.events import BaselineAdvanced, BaselineCompared
 
 MAX_NEWS_CHARACTERS = 4000
+WARNING_LABEL = ": warning: "
+"""What stands between a site and its warning, for programs that filter these lines."""
 
 
 class PlainView:
@@ -137,7 +140,7 @@ class PlainView:
         if event is not None and (news := _news(event, shown.progress)) is not None:
             self._print(f"{group} {site}: {printable(news, max_characters=MAX_NEWS_CHARACTERS)}")
             if isinstance(event, Refused):
-                shown.num_told_refusals += event.num_times
+                shown.told_refusals[event.reason] += event.num_times
         if isinstance(event, ModelsCompared):
             self._print(f"{group} {site}: {advice_in_words(shown.progress)}")
         silent_s = now_s - shown.line_s
@@ -180,21 +183,32 @@ class PlainView:
 
     def _print_refusals(self, group: str, site: str, shown: _PlainSite) -> bool:
         refusals = shown.progress.refusals
-        count = refusals.by_reason.total()
-        if count == shown.num_told_refusals:
+        if refusals.by_reason == shown.told_refusals:
             return False
-        shown.num_told_refusals = count
-        if are_absences(refusals.by_reason):
-            self._print(f"{group} {site}: has not reached a peer; {refusals.last}")
-            return True
-        told = refusals_in_words(refusals.by_reason)
-        self._print(f"{group} {site}: {told} refused so far; the last: {refusals.last}")
+        news, shown.told_refusals = refusals.by_reason - shown.told_refusals, refusals.by_reason.copy()
+        if not ABSENCES.isdisjoint(news):
+            self._print(f"{group} {site}: has not reached a peer; {refusals.last_absence}")
+        if not ABSENCES.issuperset(news):
+            told = refusals_in_words(refusals.refused)
+            self._print(f"{group} {site}: {told} refused so far; the last: {refusals.last_refused}")
         return True
 
     def _print(self, line: str) -> None:
         if _takes_more(self._stream):
             self._stream.write(f"{self._stamp()}{line}\n")
             self._stream.flush()
+
+
+class BriefView(PlainView):
+    """Of the lines of a `PlainView`, only those on jobs, and the warnings."""
+
+    def _print_jobs(self, line: str) -> None:
+        self._jobs_line_s = self._clock()
+        super()._print(printable(line))
+
+    def _print(self, line: str) -> None:
+        if WARNING_LABEL in line:
+            super()._print(line)
 
 
 def time_stamp() -> str:
@@ -216,7 +230,7 @@ class _PlainSite:
     progress: SiteState = field(default_factory=SiteState)
     line_s: float = float("-inf")
     refusal_s: float = float("-inf")
-    num_told_refusals: int = 0
+    told_refusals: Counter[str] = field(default_factory=Counter)
 
 
 def _news(event: Event, progress: SiteState) -> str | None:

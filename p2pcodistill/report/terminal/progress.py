@@ -9,7 +9,7 @@ from p2pcodistill.federation.advice import Advice
 from p2pcodistill.federation.card import full_card
 from p2pcodistill.federation.overview import Member, metric_in_words
 from p2pcodistill.metrics.scores import few_rows_caveat, show
-from p2pcodistill.report.figure_words import ABSENT, against_fp16, byte_count, reasons_in_words
+from p2pcodistill.report.figure_words import ABSENT, against_fp16, byte_count, reasons_in_words, speed
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
 from p2pcodistill.telemetry.node_events import ConfigReloaded, GroupStalled, Refused
 from p2pcodistill.telemetry.simulation_events import SyntheticMeasured
@@ -107,7 +107,7 @@ def describe(progress: SiteState) -> str:
     if progress.frame_ratio is not None:
         parts.append(against_fp16(progress.frame_ratio))
     if progress.state == "training" and progress.steps_per_s:
-        parts.append(f"{progress.steps_per_s:.1f} steps/s")
+        parts.append(f"{speed(progress.steps_per_s)} steps/s")
     if progress.time_left_s is not None:
         parts.append(f"{duration(progress.time_left_s)} left")
     if progress.links and progress.state not in ENDED:

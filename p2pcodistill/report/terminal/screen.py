@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import textwrap
-from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
@@ -12,7 +11,7 @@ from rich.text import Text
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.federation.overview import metric_in_words
 from p2pcodistill.metrics.scores import FEW_ROWS, show
-from p2pcodistill.report.figure_words import ABSENT, byte_count, number, times
+from p2pcodistill.report.figure_words import ABSENT, byte_count, number, speed, times
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
 from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.terminal.averaging import wait_in_words
@@ -29,7 +28,6 @@ from p2pcodistill.report.terminal.progress import (
 )
 from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.telemetry.state.global_model import state_in_words
-from p2pcodistill.telemetry.state.refusals import are_absences
 from p2pcodistill.telemetry.state.scores import LOSS, ScoreState
 from p2pcodistill.telemetry.state.site import ENDED, State, printable
 
@@ -225,7 +223,7 @@ def _line(cells: Mapping[str, Text], widths: Mapping[str, int], gap: int) -> Tex
 
 def _cells(site: str, progress: SiteState) -> dict[str, Text]:
     is_cut_off = progress.state not in ENDED and not progress.relays.keys() >= {*progress.missing_neighbours}
-    name = Text("  " + site, style="bold red" if progress.refusals.last_open else "")
+    name = Text("  " + site, style="bold red" if progress.refusals.open else "")
     name.truncate(MAX_SITE_CHARACTERS, overflow="ellipsis")
     peers = connected_in_words(progress) if progress.neighbours else ABSENT
     is_training = progress.state == "training"
@@ -242,7 +240,7 @@ def _cells(site: str, progress: SiteState) -> dict[str, Text]:
         "sent": Text(byte_count(progress.num_bytes_sent)),
         "received": Text(byte_count(progress.num_bytes_received)),
         "frame_ratio": Text(times(progress.frame_ratio)),
-        "speed": Text(number(progress.steps_per_s or None, 1) if is_training else ABSENT),
+        "speed": Text(speed(progress.steps_per_s) if is_training and progress.shows_steps else ABSENT),
         "time_left": Text(ABSENT if progress.time_left_s is None else duration(progress.time_left_s)),
     }
 
@@ -487,19 +485,14 @@ def _link_lines(groups: Groups) -> list[Text]:
     return [Text(printable(f"~ {line}"), style=style) for line, style in styled[:MAX_LINK_LINES]]
 
 
-def _refused_in_words(counts: Counter[str]) -> str:
-    return (
-        "has not reached a peer;"
-        if are_absences(counts)
-        else f"refused {refusals_in_words(counts)}, the last:"
-    )
-
-
 def _refusal_lines(groups: Groups) -> list[Text]:
-    lines = [
-        f"! {site} ({group}) {_refused_in_words(progress.refusals.open_by_reason)} {last}"
-        for group, sites in groups.items()
-        for site, progress in sites.items()
-        if (last := progress.refusals.last_open) is not None
-    ]
+    lines = []
+    for group, sites in groups.items():
+        for site, progress in sites.items():
+            refusals, who = progress.refusals, f"! {site} ({group})"
+            if refusals.open_absences:
+                lines.append(f"{who} has not reached a peer; {refusals.open_absences[-1]}")
+            if refusals.last_open is not None:
+                told = refusals_in_words(refusals.open_by_reason)
+                lines.append(f"{who} refused {told}, the last: {refusals.last_open}")
     return [Text(line, style="red") for line in lines[-MAX_REFUSAL_LINES:]]

@@ -16,7 +16,7 @@ from typing import Any, TextIO
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.report.convergence import convergence_in_words
-from p2pcodistill.report.figure_words import byte_count, number
+from p2pcodistill.report.figure_words import byte_count, number, speed
 from p2pcodistill.report.link_words import link_sentence
 from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words, wait_in_words
@@ -34,7 +34,6 @@ from p2pcodistill.report.terminal.progress import (
 from p2pcodistill.runfolder import EVENTS_FILE, is_locked
 from p2pcodistill.telemetry.state.ending import ending_of
 from p2pcodistill.telemetry.state.global_model import state_in_words
-from p2pcodistill.telemetry.state.refusals import are_absences
 from p2pcodistill.telemetry.state.site import ENDED, printable
 from p2pcodistill.telemetry.state.teachers import TeacherState
 
@@ -178,12 +177,12 @@ class SiteStatus:
         of = "" if state.num_steps is None else f" of {state.num_steps}"
         if spent := state.budget.in_words:
             of = f", {spent}"
-        speed = (
-            f", {state.steps_per_s:.1f} steps/s" if state.steps_per_s and state.state == "training" else ""
+        pace = (
+            f", {speed(state.steps_per_s)} steps/s" if state.steps_per_s and state.state == "training" else ""
         )
         left = "" if state.time_left_s is None else f", {duration(state.time_left_s)} left"
         if not state.is_exact:
-            yield "step", f"{state.step}{of}{speed}{left}"
+            yield "step", f"{state.step}{of}{pace}{left}"
             yield "loss", f"{number(state.loss, 3)}, held-out {number(state.val_loss, 3)}"
         if metric := main_metric_in_words(state):
             yield "metric", metric
@@ -224,11 +223,10 @@ class SiteStatus:
             yield "link", f"{peer}: {self._link_in_words(peer)}"
         for reading in state.reading_relays.values():
             yield "warning", printable(reading.in_words(state.site))
-        refused = state.refusals
-        if are_absences(refused.by_reason):
-            yield from (("waiting", absence.sentence) for absence in refused.open)
-        else:
-            yield "refused", f"{refusals_in_words(refused.by_reason)}, the last: {refused.last}"
+        refusals = state.refusals
+        yield from (("waiting", absence) for absence in refusals.open_absences)
+        if refusals.refused:
+            yield "refused", f"{refusals_in_words(refusals.refused)}, the last: {refusals.last_refused}"
         if state.sum_wait_in_words is not None:
             yield "sum", state.sum_wait_in_words
         for warning in state.warnings:

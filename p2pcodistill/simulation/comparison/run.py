@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import io
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
@@ -18,6 +20,7 @@ from p2pcodistill.config.table_format import TableFormat, simplified
 from p2pcodistill.config.tasks import TaskConfig
 from p2pcodistill.config.tasks.common_keys import HasLabels, ReadsTables
 from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.report.terminal.plain import BriefView, time_stamp
 from p2pcodistill.simulation.comparison.dealing import Dealing, Row, SiteRows, deal
 from p2pcodistill.simulation.comparison.layout import ALL_SITES, OF_A_SCENARIO, RESULTS_FILE, TABLES
 from p2pcodistill.simulation.comparison.scoring import describe, model_places, score_arms
@@ -47,7 +50,9 @@ class Comparison:
     seeds: Sequence[int] = (0,)
     overrides: Sequence[str] = ()
     folder: Path | None = None
-    """One that the caller has made for it."""
+    """The folder of the comparison, if the caller has made it."""
+    is_brief: bool = False
+    """Whether to print only the progress and warnings: the caller shows the results itself, and cannot resume."""
 
 
 def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
@@ -90,7 +95,10 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     scenario |= {key: file[key] for key in OF_A_SCENARIO if file.get(key)}
     path = folder / "scenario.toml"
     path.write_text(tomli_w.dumps(scenario), encoding="utf-8")
-    if status := simulate(path, run_root=folder, stream=stream):
+    progress, show = stream, None
+    if comparison.is_brief:
+        stream, show = io.StringIO(), functools.partial(BriefView, stream=progress, stamp=time_stamp)
+    if status := simulate(path, run_root=folder, stream=stream, show=show):
         return status
 
     tests = {
@@ -101,7 +109,7 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     everything = [file for files in tests.values() for file in files]
     tests[ALL_SITES] = [write_rows(folder / "test.jsonl", common_test)] if common_test else everything
     loaded = load_scenario(path)
-    print("Testing the models of all arms on the test rows ...", file=stream, flush=True)
+    print("Testing the models of all arms on the test rows ...", file=progress, flush=True)
     results = score_arms(loaded, (folder / "latest").resolve(), loaded.task, tests)
     sizes = {name: len(rows.train) for name, rows in sites.items()}
     sizes[ALL_SITES] = sum(sizes.values())

@@ -13,14 +13,14 @@ import os
 import shlex
 import signal
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import TextIO
 
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.report.terminal.run_progress import JobProgress, RunProgress
-from p2pcodistill.report.terminal.view import make_view
+from p2pcodistill.report.terminal.view import View, make_view
 from p2pcodistill.runfolder import lock_folder
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import (
@@ -63,6 +63,7 @@ def simulate(
     stream: TextIO,
     node_command: Sequence[str] = NODE_COMMAND,
     in_namespaces: bool = False,
+    show: Callable[[str], View] | None = None,
 ) -> int:
     """Run the scenario `path`, a file or a name (see `find_scenario`), report on `stream`, and return the exit status: 0, or
     128 + signal if stopped.
@@ -70,7 +71,7 @@ def simulate(
     Everything is kept in a new folder in `run_root` (see `simulation/files.py`), where `resume` can continue. `data`
     replaces the scenario's data, and `overrides` are `key=value` assignments. `in_namespaces`: each site of a codistilled
     arm gets its own network namespace and address (Linux, root). `node_command` runs a node when the path of its file is
-    appended.
+    appended. `show` makes the view of the jobs from a title; by default, the view is on `stream`.
 
     Call it from the main thread: SIGINT and SIGTERM stop the nodes cleanly, and a second signal kills them. No process is
     left when this returns.
@@ -96,7 +97,7 @@ def simulate(
             (folder / SEARCH_FOLDER).mkdir()
             write_scenario(search_scenario(scenario), prepared, folder / SEARCH_FOLDER)
         write_scenario(scenario, prepared, folder)
-        return _Simulation(folder, stream, node_command).go_on()
+        return _Simulation(folder, stream, node_command, show).go_on()
 
 
 def resume(run: Path, *, run_root: Path, stream: TextIO, node_command: Sequence[str] = NODE_COMMAND) -> int:
@@ -113,7 +114,14 @@ def resume(run: Path, *, run_root: Path, stream: TextIO, node_command: Sequence[
 class _Simulation:
     """The simulation in the run folder `folder`, which this process has locked."""
 
-    def __init__(self, folder: Path, stream: TextIO, node_command: Sequence[str]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        stream: TextIO,
+        node_command: Sequence[str],
+        show: Callable[[str], View] | None = None,
+    ) -> None:
+        self._show = show or (lambda title: make_view(title, stream))
         self._folder, self._stream, self._node_command = folder, stream, node_command
         self._setup = read_setup(folder)
         self._num_cores = available_cores()
@@ -188,7 +196,7 @@ class _Simulation:
             print(f"{folder} is complete", file=self._stream)
             return None
         note_start(self._folder, self._num_cores)
-        with make_view(title, self._stream) as view:
+        with self._show(title) as view:
             watch = JobWatch(scenario, stage, progress=progress, finished=finished, view=view)
             if scenario.mode == "virtual":
                 virtual = VirtualJobs(scenario, folder, watch=watch)

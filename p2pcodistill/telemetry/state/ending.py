@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pcodistill.errors import HelloMismatchError, NoRoomError, ProxyError, RevokedError, UnknownPeerError
+from p2pcodistill.telemetry.state.refusals import ABSENCES
 from p2pcodistill.telemetry.state.site import CoreState, Shortfall, printable
 from p2pcodistill.telemetry.state.teachers import TeacherState
 
@@ -120,8 +121,9 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
         return Shortfall(f"{never}its first checkpoint came into use after the last step", is_fault=False)
     refusal = state.refusals.last_from(name)
     if teacher.announced is not None and refusal is not None:
+        label = "" if refusal.reason in ABSENCES else "the last refusal: "
         return Shortfall(
-            f"{never}none of its checkpoints arrived; the last refusal: {refusal.sentence}",
+            f"{never}none of its checkpoints arrived; {label}{refusal.sentence}",
             refusal.reason in _TO_CORRECT,
         )
     if teacher.announced is not None:

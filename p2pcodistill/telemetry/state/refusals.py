@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from p2pcodistill.errors import (
@@ -32,9 +31,8 @@ _OVER_ONCE_CONNECTED = frozenset(
 has."""
 
 
-def are_absences(reasons: Iterable[str]) -> bool:
-    """Whether these `reasons` only say that peers were out of reach, as when they start late."""
-    return {*reasons} <= {UnansweredError.reason, UnresolvedError.reason}
+ABSENCES = frozenset({UnansweredError.reason, UnresolvedError.reason})
+"""These reasons only say that a peer is out of reach, as when it starts late. People are never told that it was refused."""
 
 
 @dataclass(slots=True)
@@ -53,6 +51,9 @@ class Refusals:
 
     by_reason: Counter[str] = field(default_factory=Counter)
     last: str | None = None
+    last_refused: str | None = None
+    """The last sentence that was not about an absence."""
+    last_absence: str | None = None
     open: list[OpenRefusal] = field(default_factory=list)
     """What still matters, by peer and reason, the newest last."""
     _outdated: str | None = None
@@ -61,6 +62,10 @@ class Refusals:
         """Something was refused from `peer`; None: from somebody unknown."""
         self.by_reason[reason] += num_times
         self.last = sentence
+        if reason in ABSENCES:
+            self.last_absence = sentence
+        else:
+            self.last_refused = sentence
         if sentence != self._outdated:
             before = self._take(peer, reason)
             self.open.append(
@@ -92,14 +97,25 @@ class Refusals:
         return next((refusal for refusal in reversed(self.open) if refusal.peer == peer), None)
 
     @property
+    def refused(self) -> Counter[str]:
+        """`by_reason`, without the absences."""
+        return Counter({reason: count for reason, count in self.by_reason.items() if reason not in ABSENCES})
+
+    @property
+    def open_absences(self) -> list[str]:
+        """A sentence for each peer that is still out of reach."""
+        return [each.sentence for each in self.open if each.reason in ABSENCES]
+
+    @property
     def open_by_reason(self) -> Counter[str]:
-        """How many refusals still matter, by reason."""
+        """How many refusals still matter, by reason. Absences do not count."""
         counts: Counter[str] = Counter()
         for refusal in self.open:
-            counts[refusal.reason] += refusal.num_times
+            if refusal.reason not in ABSENCES:
+                counts[refusal.reason] += refusal.num_times
         return counts
 
     @property
     def last_open(self) -> str | None:
-        """The latest refusal that still matters."""
-        return self.open[-1].sentence if self.open else None
+        """The latest refusal that still matters, and is no absence."""
+        return next((each.sentence for each in reversed(self.open) if each.reason not in ABSENCES), None)

@@ -14,7 +14,7 @@ from p2pcodistill.telemetry.node_events import StateSaved
 from p2pcodistill.telemetry.records import Record
 from p2pcodistill.telemetry.state.site import CoreState, StateT
 
-FORMAT = 1
+FORMAT = 2
 """Raise it when a field of the state changes its meaning: older ones are then computed afresh from the events."""
 
 

@@ -12,7 +12,6 @@ import re
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Literal, TypeAlias, TypeVar
 
-from p2pcodistill.errors import UnansweredError, UnresolvedError
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     AdmissionAwaited,
@@ -43,7 +42,7 @@ from p2pcodistill.telemetry.node_events import (
 )
 from p2pcodistill.telemetry.records import CORE_EVENTS, EventTypes, Record
 from p2pcodistill.telemetry.state.fetched import Fetched, fp16_ratio, note_fetched
-from p2pcodistill.telemetry.state.refusals import Refusals
+from p2pcodistill.telemetry.state.refusals import ABSENCES, Refusals
 from p2pcodistill.telemetry.state.scores import ScoreState
 from p2pcodistill.telemetry.state.teachers import TeacherTracker
 from p2pcodistill.telemetry.state.totals import TrafficTotals
@@ -363,8 +362,7 @@ class CoreState:
 
     def is_expected(self, refused: Refused) -> bool:
         """Whether this only says that a peer which has finished is no longer there."""
-        is_absence = refused.reason in (UnansweredError.reason, UnresolvedError.reason)
-        return is_absence and refused.peer in self.finished_peers
+        return refused.reason in ABSENCES and refused.peer in self.finished_peers
 
     @property
     def state_in_words(self) -> str:
