@@ -248,7 +248,7 @@ def _check_node(options: argparse.Namespace) -> int:
 def _node_config(options: argparse.Namespace) -> tuple[NodeConfig, Path]:
     from p2pcodistill.config.site import NodeConfig
     from p2pcodistill.config.strict import parse_model
-    from p2pcodistill.consortium.standing import among_members
+    from p2pcodistill.consortium.membership import among_members
 
     table, base_folder, source = _node_table(options)
     return among_members(parse_model(NodeConfig, table, source=source), base_folder), base_folder
@@ -259,7 +259,7 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
     from p2pcodistill.config.site import parse_peer
     from p2pcodistill.config.strict import load_toml, override
     from p2pcodistill.config.tasks import entry_in
-    from p2pcodistill.consortium.standing import with_run_file
+    from p2pcodistill.consortium.membership import with_run_file
     from p2pcodistill.topology.build import map_files
 
     require_file_first(options.file, options.peers, options.data)

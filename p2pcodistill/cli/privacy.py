@@ -42,7 +42,7 @@ def _privacy(options: argparse.Namespace) -> int:
     from p2pcodistill.config.privacy import privacy_spec_of
     from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
     from p2pcodistill.config.strict import load_toml, override, parse_model
-    from p2pcodistill.consortium.standing import among_members, with_run_file
+    from p2pcodistill.consortium.membership import among_members, with_run_file
     from p2pcodistill.privacy.ledger import all_ledgers, read_ledger
     from p2pcodistill.privacy.statement import describe
     from p2pcodistill.privacy.traces import other_runs

@@ -63,8 +63,8 @@ class Member(StrictModel):
         return PublicIdentity.parse(self.public_identity)
 
     @property
-    def seat(self) -> tuple[str, str, bool]:
-        """Who it is, wherever it can be reached."""
+    def entry(self) -> tuple[str, str, bool]:
+        """Who the member is, wherever it can be reached."""
         return self.name, self.public_identity, self.only_relays
 
     def __str__(self) -> str:
@@ -174,7 +174,7 @@ class MemberList(StrictModel):
     @property
     def digest(self) -> str:
         """Of who the members are, wherever they can be reached. This is what a site pins."""
-        return short_digest([member.seat for member in self.members])
+        return short_digest([member.entry for member in self.members])
 
     def find(self, name: str) -> Member | None:
         """The member of this name."""
@@ -185,7 +185,7 @@ class MemberList(StrictModel):
         return any(member.identity.has_key_of(public) for member in (*self.revoked, *self.retired))
 
     def revocations_since(self, former: MemberList) -> dict[str, bool]:
-        """The names that have lost their seat or their contribution since `former`, and whether the contribution stays."""
+        """The names that have lost their place or their contribution since `former`, and whether the contribution stays."""
         withdrawn = [member.name for member in self.revoked if member not in former.revoked]
         kept = {member.name for member in self.retired}
         return {name: name in kept for name in former.without(self)} | dict.fromkeys(withdrawn, False)

@@ -10,7 +10,7 @@ from typing import Any, Literal, Self
 from p2pcodistill.codistill.recommendation import find_recommended, forget
 from p2pcodistill.config.site import NodeConfig, run_folder_of
 from p2pcodistill.config.strict import load_toml, override, parse_model
-from p2pcodistill.consortium.standing import with_run_file
+from p2pcodistill.consortium.membership import with_run_file
 from p2pcodistill.errors import ConfigError, FolderInUseError, RunFolderError
 from p2pcodistill.notebook.command import run_command
 from p2pcodistill.notebook.frames import Data

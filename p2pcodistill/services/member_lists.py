@@ -16,8 +16,8 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.config.roster import Status
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.consortium.members import MemberList
+from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.consortium.run_file import RunFile
-from p2pcodistill.consortium.standing import Standing
 from p2pcodistill.errors import NotAgreedError, ReplayedError, UnknownPeerError, UserError
 from p2pcodistill.gossip import events as gossip
 from p2pcodistill.gossip.messages import Statement
@@ -43,10 +43,10 @@ DELIVERY_GRACE_S = 1.0
 
 
 class MemberListService(Service[NodeConfig, SiteState]):
-    """Looks for newer lists than that of `standing`: from peers, and in the site's copy of the run's file."""
+    """Looks for newer lists than that of `membership`: from peers, and in the site's copy of the run's file."""
 
-    def __init__(self, standing: Standing) -> None:
-        self.standing = standing
+    def __init__(self, membership: MembershipState) -> None:
+        self.membership = membership
         self._seen: tuple[int, int] | None = None
         self._seen_beside: Statement | None = None
         self._judged: set[Statement] = set()
@@ -55,21 +55,21 @@ class MemberListService(Service[NodeConfig, SiteState]):
     @classmethod
     def of(cls, config: NodeConfig, base_folder: Path) -> MemberListService | None:
         """See `ServiceFactory`."""
-        return None if config.consortium is None else cls(Standing(config, base_folder))
+        return None if config.consortium is None else cls(MembershipState(config, base_folder))
 
     @property
     def topics(self) -> Mapping[str, Topic]:
         """The topics on which lists travel."""
-        return self.standing.topics
+        return self.membership.topics
 
     @property
     def awaited(self) -> str | None:
         """The site waits until the lead has admitted it, and enough other members."""
-        return self.standing.awaited
+        return self.membership.awaited
 
     def configure(self, config: NodeConfig) -> NodeConfig:
         """`config` with the members of the list. Raises ConfigError if the lead has revoked this site."""
-        return self.standing.among_members(config)
+        return self.membership.among_members(config)
 
     def explain(self, rejected: Rejected) -> Rejected | None:
         """Where peers are listed by hand, an unknown key or other members are a mistake. With a lead, they may pass."""
@@ -88,7 +88,7 @@ class MemberListService(Service[NodeConfig, SiteState]):
 
     def _describe(self, stranger: Stranger) -> str:
         """Why `stranger` was refused, with whose key it has. The transport only knows the keys of today's peers."""
-        listed = self.standing.listed
+        listed = self.membership.listed
         for member in (*listed.revoked, *listed.retired):
             if member.identity.curve_key == stranger.curve_key:
                 return stranger.in_words(f"the key of {member.name}, which {listed.lead_name} has revoked")
@@ -101,13 +101,13 @@ class MemberListService(Service[NodeConfig, SiteState]):
 
     async def apply_list(self, former: MemberList, trust: Trust[NodeConfig]) -> None:
         """Replace the `former` list: addresses and revocations count at once, and other members after a restart."""
-        standing = self.standing
-        listed, found = standing.listed, None
-        if (listed.digest, listed.revoked) == (former.digest, former.revoked) and not standing.is_revoked:
-            found = compare(trust.config, standing.among_members(trust.config))
+        membership = self.membership
+        listed, found = membership.listed, None
+        if (listed.digest, listed.revoked) == (former.digest, former.revoked) and not membership.is_revoked:
+            found = compare(trust.config, membership.among_members(trust.config))
         restarts = found is None or bool(found.needs_restart) or found.restarts
         revoked = listed.revocations_since(former)
-        trust.report(MembersChanged(standing.newest.number, listed.without(former), [*revoked], restarts))
+        trust.report(MembersChanged(membership.newest.number, listed.without(former), [*revoked], restarts))
         for name, is_kept in revoked.items():
             if name not in trust.plan.endpoints:
                 continue
@@ -122,18 +122,20 @@ class MemberListService(Service[NodeConfig, SiteState]):
 
     async def _next_list(self) -> MemberList:
         """Wait until the site holds a newer list, and let that list count. Returns the list before it."""
-        standing, site = self.standing, self.site
-        standing.save_list()  # the last node may have been stopped just as it came
-        await site.feed(gossip.StatementFound(standing.statement))
-        if standing.objection is not None:
-            self.site.world.report(Refused(None, NotAgreedError.reason, standing.objection))
-        former = standing.listed
+        membership, site = self.membership, self.site
+        membership.save_list()  # the last node may have been stopped just as it came
+        await site.feed(gossip.StatementFound(membership.statement))
+        if membership.objection is not None:
+            self.site.world.report(Refused(None, NotAgreedError.reason, membership.objection))
+        former = membership.listed
         while True:
             await self._look_at_file()
             await self._look_beside_file()
-            held = {one for topic in standing.topics for one in site.gossip.statements.newest(topic).values()}
+            held = {
+                one for topic in membership.topics for one in site.gossip.statements.newest(topic).values()
+            }
             news, self._judged = held - self._judged, held
-            if [statement for statement in news if standing.adopt(statement)]:
+            if [statement for statement in news if membership.adopt(statement)]:
                 return former
             self._report_disagreements()
             await asyncio.sleep(LOOK_INTERVAL_S)
@@ -150,36 +152,36 @@ class MemberListService(Service[NodeConfig, SiteState]):
     async def _look_beside_file(self) -> None:
         """Beside the run's file, `accept` leaves a list of which a pinned site only takes the revocations."""
         with contextlib.suppress(OSError):
-            seen, self._seen_beside = self._seen_beside, self.standing.remembered()
+            seen, self._seen_beside = self._seen_beside, self.membership.remembered()
             if self._seen_beside is not None and self._seen_beside != seen:
                 await self.site.feed(gossip.StatementFound(self._seen_beside))
 
     async def _look_at_file(self) -> None:
-        standing = self.standing
+        membership = self.membership
         try:
-            status = standing.path.stat()
+            status = membership.path.stat()
         except OSError:  # it is being replaced, or its disk is away: the list in force stays
             return
         seen, self._seen = self._seen, (status.st_mtime_ns, status.st_size)
         if seen == self._seen:
             return
         try:
-            signed = (await asyncio.to_thread(RunFile.read, standing.path)).signed
+            signed = (await asyncio.to_thread(RunFile.read, membership.path)).signed
         except UserError as error:
             self.site.world.report(Refused(None, "configuration", f"not reloaded: {error}"))
             return
-        if seen is not None and signed.rank < standing.newest.rank and signed != standing.run_file.signed:
-            why = f"{standing.path} now has list {signed.number}, but this site has number {standing.newest.number}"
+        if seen is not None and signed.rank < membership.newest.rank and signed != membership.run_file.signed:
+            why = f"{membership.path} now has list {signed.number}, but this site has number {membership.newest.number}"
             self.site.world.report(Refused(None, ReplayedError.reason, why))
         await self.site.feed(gossip.StatementFound(signed.statement))
 
 
 async def deliver(
-    standing: Standing, config: NodeConfig, plan: SitePlan, wanted: Collection[str]
+    membership: MembershipState, config: NodeConfig, plan: SitePlan, wanted: Collection[str]
 ) -> list[str]:
-    """Send the list of `standing` to the members that can be reached now, and return those of the `wanted` that were sent
+    """Send the list of `membership` to the members that can be reached now, and return those of the `wanted` that were sent
     it, or had it. No session begins, so they train on undisturbed. Raises AddressError if the site cannot listen."""
-    statement = standing.statement
+    statement = membership.statement
     role = Role(
         config.name,
         config.run,
@@ -192,7 +194,7 @@ async def deliver(
         max_frame_bytes=0,
         mismatch_advice=plan.mismatch_advice,
     )
-    protocol = Gossip(role, StoredState(statements=[statement]), topics=standing.topics)
+    protocol = Gossip(role, StoredState(statements=[statement]), topics=membership.topics)
     endpoints = {peer.name: PeerEndpoint(plan.keys[peer.name], peer.address) for peer in config.peers}
     transport = ZeroMQTransport(
         plan.identity, config.listen, endpoints, denied=plan.roster.refused, run=CHECK_RUN, proxy=plan.proxy

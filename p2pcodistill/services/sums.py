@@ -22,18 +22,18 @@ from p2pcodistill.sums.asking import Joiner, SumAnswered, SumAsked, sliced
 from p2pcodistill.sums.party import Action, Blame, Party, Send, Serve
 from p2pcodistill.sums.records import MAX_NUMBER, is_text
 from p2pcodistill.sums.rules import Rules
-from p2pcodistill.sums.shelf import FolderShelf, Shelf
+from p2pcodistill.sums.store import FolderSumStore, SumStore
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import PeerConnected, PeerDisconnected, Refused
 
 
 class SumService(Service[NodeConfig, SiteState]):
-    """Takes part in sums by these `rules`, and keeps them on `shelf`. The party runs aside, since it masks and adds."""
+    """Takes part in sums by these `rules`, and keeps them in `store`. The party runs aside, since it masks and adds."""
 
     party: Party
 
-    def __init__(self, rules: Rules, shelf: Shelf) -> None:
-        self._rules, self._shelf = rules, shelf
+    def __init__(self, rules: Rules, store: SumStore) -> None:
+        self._rules, self._store = rules, store
         self._joiner: Joiner[SumAsked] = Joiner()
 
     @classmethod
@@ -42,13 +42,13 @@ class SumService(Service[NodeConfig, SiteState]):
         if config.sums is None or config.only_relays:
             return None
         rules = Rules.of(config.sums, config.global_model, config.training_members, config.roster.withdrawals)
-        return cls(rules, FolderShelf(RunPaths(run_folder_of(config, base_folder)).store / "sums"))
+        return cls(rules, FolderSumStore(RunPaths(run_folder_of(config, base_folder)).store / "sums"))
 
     def attach(self, site: Site) -> None:
         """Make the party, and serve its pieces."""
         super().attach(site)
         role = site.role
-        self.party = Party(role.name, role.run, role.identity, role.members, self._rules, self._shelf)
+        self.party = Party(role.name, role.run, role.identity, role.members, self._rules, self._store)
         site.uploads.read_piece = lambda body_id, index: self.party.piece(bytes.fromhex(body_id), index)
 
     def is_delivered(self) -> bool:

@@ -10,30 +10,30 @@ from collections.abc import Iterable
 from functools import cached_property
 
 from p2pcodistill.sums.records import SumId
-from p2pcodistill.sums.shelf import FirstSums, Kept, Own, Shelf
+from p2pcodistill.sums.store import FirstSums, Kept, Own, SumStore
 
 _KEY = SumId("", "contributors", 0)
 """No sum has an empty scope."""
 
 
 class Contributors:
-    """Those that are noted on `shelf`. Its methods raise OSError."""
+    """Those that are noted in `store`. Its methods raise OSError."""
 
-    def __init__(self, shelf: Shelf) -> None:
-        self._shelf = shelf
+    def __init__(self, store: SumStore) -> None:
+        self._store = store
 
     @cached_property
     def _first_sums(self) -> dict[str, SumId]:
-        """If the note is damaged, or the shelf is of 0.2.0, all sums on the shelf count."""
-        if isinstance(noted := self._shelf.get(_KEY), FirstSums):
+        """If the note is damaged, or the store is of 0.2.0, all sums in the store count."""
+        if isinstance(noted := self._store.get(_KEY), FirstSums):
             return dict(noted.by_member)
         found: dict[str, SumId] = {}
-        for kept in self._shelf.values():
+        for kept in self._store.values():
             if isinstance(kept, Kept):
                 found |= dict.fromkeys(kept.says.members, kept.total.sum)
             elif isinstance(kept, Own) and kept.published is not None:
                 found = dict.fromkeys(kept.published.members, kept.entry.sum) | found
-        self._shelf[_KEY] = FirstSums(dict(found))
+        self._store[_KEY] = FirstSums(dict(found))
         return found
 
     def before(self, sum_id: SumId) -> set[str]:
@@ -44,5 +44,5 @@ class Contributors:
         """These `members` have added to this sum, or may have."""
         known = self._first_sums
         if news := {name: sum_id for name in members if name not in known}:
-            self._shelf[_KEY] = FirstSums(known | news)
+            self._store[_KEY] = FirstSums(known | news)
             known.update(news)

@@ -39,9 +39,12 @@ def mask(
     own = X25519PrivateKey.from_private_bytes(secret)
     purpose = msgpack.packb(("p2pcodistill mask 1", run, *sum_id, proposal.rank))
     streams = [
-        (member < seat.member, _stream(own.exchange(X25519PublicKey.from_public_bytes(seat.key)), purpose))
-        for seat in proposal.seats
-        if seat.member != member
+        (
+            member < mask_key.member,
+            _stream(own.exchange(X25519PublicKey.from_public_bytes(mask_key.key)), purpose),
+        )
+        for mask_key in proposal.mask_keys
+        if mask_key.member != member
     ]
     masked = []
     for piece in pieces:

@@ -11,10 +11,20 @@ from p2pcodistill.identity import KEY_BYTES
 from p2pcodistill.sums import masks
 from p2pcodistill.sums.asking import BRIEFLY, FOR_ALL, SumAnswered, SumAsked
 from p2pcodistill.sums.contributors import Contributors
-from p2pcodistill.sums.records import MAX_NUMBER, Entry, Part, Proposal, Record, Seat, SumId, Total, pieces_of
+from p2pcodistill.sums.records import (
+    MAX_NUMBER,
+    Entry,
+    MaskKey,
+    Part,
+    Proposal,
+    Record,
+    SumId,
+    Total,
+    pieces_of,
+)
 from p2pcodistill.sums.rules import BRIEF_WAIT_S, MIN_WAIT_S, Rules
-from p2pcodistill.sums.shelf import Own, Shelf
-from p2pcodistill.sums.spreading import Bodies
+from p2pcodistill.sums.spreading import BodyTransfers
+from p2pcodistill.sums.store import Own, SumStore
 from p2pcodistill.sums.tally import Tally
 from p2pcodistill.telemetry.sum_events import SumAwaited
 
@@ -45,8 +55,8 @@ class OwnParts:
     run: str
     sign: Callable[[SumId, Entry | Part], Record]
     rules: Rules
-    shelf: Shelf
-    bodies: Bodies
+    store: SumStore
+    bodies: BodyTransfers
     members: set[str]
     given_up: set[str]
     contributors: Contributors
@@ -59,18 +69,23 @@ class OwnParts:
         if asked.patience == FOR_ALL:
             min_members = max(min_members, len(asked.among.split()))
         terms = asked.form, min_members if adds else 0, asked.is_private
-        seats = [entry.seat for entry in (None if own is None else own.says, held) if entry is not None]
+        mask_keys = [
+            entry.mask_key for entry in (None if own is None else own.says, held) if entry is not None
+        ]
         is_published = own is not None and own.published is not None
         if (
             own is None
-            or own.says.seat < max(seats)  # the others hold an entry from a disk that was lost
-            or own.says != Entry(own.says.seat, *terms)  # with a new key, what it has published is void
+            or own.says.mask_key < max(mask_keys)  # the others hold an entry from a disk that was lost
+            or own.says != Entry(own.says.mask_key, *terms)  # with a new key, what it has published is void
         ):
-            secret, serial = os.urandom(KEY_BYTES), max((seat.serial for seat in seats), default=0) + 1
-            seat = Seat(self.name, min(serial, MAX_NUMBER), masks.public_key(secret))
+            secret, serial = (
+                os.urandom(KEY_BYTES),
+                max((mask_key.serial for mask_key in mask_keys), default=0) + 1,
+            )
+            mask_key = MaskKey(self.name, min(serial, MAX_NUMBER), masks.public_key(secret))
             numbers = own.numbers if own is not None and is_published else asked.data
             own = Own(
-                self.sign(sum_id, Entry(seat, *terms)),
+                self.sign(sum_id, Entry(mask_key, *terms)),
                 secret,
                 numbers,
                 None if own is None else own.published,
@@ -78,17 +93,17 @@ class OwnParts:
         elif not is_published and own.numbers != asked.data:
             own = replace(own, numbers=asked.data)
         if own is not tally.own:
-            self.shelf[sum_id] = tally.own = own
+            self.store[sum_id] = tally.own = own
         if tally.is_news(own.entry):
             tally.add(own.entry)
 
     def answer_alone(self, sum_id: SumId, asked: SumAsked) -> SumAnswered:
         """For the only member that is left. The total is its own part, so it is kept apart from those that others get."""
         kept_id = sum_id._replace(scope=f"{sum_id.scope}/alone")
-        kept = self.shelf.get(kept_id)
+        kept = self.store.get(kept_id)
         if not isinstance(kept, Own):
-            entry = Entry(Seat(self.name, 0, bytes(KEY_BYTES)), asked.form, 0, asked.is_private)
-            self.shelf[kept_id] = kept = Own(self.sign(kept_id, entry), b"", asked.data)
+            entry = Entry(MaskKey(self.name, 0, bytes(KEY_BYTES)), asked.form, 0, asked.is_private)
+            self.store[kept_id] = kept = Own(self.sign(kept_id, entry), b"", asked.data)
         if kept.says.form != asked.form:
             why = other_form(sum_id, asked.form, f"before, it added {kept.says.form}")
             return SumAnswered(asked.name, asked.number, error=why)
@@ -217,14 +232,14 @@ class OwnParts:
         assert own is not None, "it has entered"
         if last is not None and last.proposal == proposal and self.bodies.has(last.body):
             return False
-        is_in = own.says.seat in proposal.seats and bool(own.numbers)
-        is_enough = len(proposal.seats) >= self._min_members
+        is_in = own.says.mask_key in proposal.mask_keys and bool(own.numbers)
+        is_enough = len(proposal.mask_keys) >= self._min_members
         if not (is_in and is_enough and tally.is_signed(proposal, asked.form)):
             return False
         if asked.awaits_contributors:
             self.contributors.note(sum_id, proposal.members)
         if own.published != proposal:
-            self.shelf[sum_id] = tally.own = replace(own, published=proposal)
+            self.store[sum_id] = tally.own = replace(own, published=proposal)
         pieces = masks.mask(pieces_of(own.numbers), own.secret, self.name, self.run, sum_id, proposal)
         tally.add(self.sign(sum_id, Part(proposal, self.bodies.put(pieces))))
         return True

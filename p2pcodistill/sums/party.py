@@ -1,7 +1,7 @@
 """A node's part in sums: it enters those that its ranks ask for, and passes on the records of all.
 
 It has no clock and no socket. Each call takes the time, and `drain` returns what is to be sent and told. Nothing that a peer
-sends makes it raise; a failure of its shelf raises OSError.
+sends makes it raise; a failure of its store raises OSError.
 
 Nobody is told of closed sums unasked. A member that comes late, or has lost its disk, enters as usual, and the first node
 that knows the total answers with that.
@@ -25,9 +25,9 @@ from p2pcodistill.sums.own_parts import QUIET_S, OwnParts, changed_form, other_f
 from p2pcodistill.sums.records import (
     Body,
     Entry,
+    MaskKey,
     Part,
     Record,
-    Seat,
     SumId,
     Total,
     Wanted,
@@ -37,8 +37,8 @@ from p2pcodistill.sums.records import (
     sign_record,
 )
 from p2pcodistill.sums.rules import MAX_OPEN_SUMS, Rules, scope_of
-from p2pcodistill.sums.shelf import Kept, Own, Shelf
-from p2pcodistill.sums.spreading import STALL_S, Bodies
+from p2pcodistill.sums.spreading import STALL_S, BodyTransfers
+from p2pcodistill.sums.store import Kept, Own, SumStore
 from p2pcodistill.sums.tally import Tally
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import Refused
@@ -93,26 +93,26 @@ class Party:
         identity: Identity,
         keys: Mapping[str, PublicIdentity],
         rules: Rules,
-        shelf: Shelf,
+        store: SumStore,
     ) -> None:
         self._name, self._run, self._identity, self._keys = name, run, identity, keys
-        self._rules, self._shelf = rules, shelf
+        self._rules, self._store = rules, store
         self._members = set(rules.members)
         self._given_up: set[str] = set()
         self._peers: list[str] = []
         self._open: dict[SumId, Tally] = {}
-        self._closed: dict[SumId, _Closed] = {}  # the last ones; the shelf has all that were asked for
+        self._closed: dict[SumId, _Closed] = {}  # the last ones; the store has all that were asked for
         self._last_parts: deque[list[Body]] = deque(maxlen=2)  # of closed sums: peers may be fetching them
-        self._bodies = Bodies()
+        self._bodies = BodyTransfers()
         self._actions: list[Action] = []
         self._reminded_s = -STALL_S
-        self._contributors = Contributors(shelf)
+        self._contributors = Contributors(store)
         self._own = OwnParts(
             name,
             run,
             self._sign,
             rules,
-            shelf,
+            store,
             self._bodies,
             self._members,
             self._given_up,
@@ -217,7 +217,7 @@ class Party:
             self._fail(asked, f"at most {MAX_OPEN_SUMS} sums can be under way at a time: wait for some first")
         else:
             tally = self._open.setdefault(sum_id, Tally(now_s))
-            stored = tally.own or self._shelf.get(sum_id)
+            stored = tally.own or self._store.get(sum_id)
             tally.own = stored if isinstance(stored, Own) else None
             if why := changed_form(sum_id, tally.own, asked.form):
                 self._fail(asked, why)
@@ -289,7 +289,7 @@ class Party:
             self._actions.append(Refused(peer, error.reason, str(error)))
             return False
         if isinstance(record.says, Entry):
-            masks.check_key(record.says.seat.key)
+            masks.check_key(record.says.mask_key.key)
         return True
 
     def _require_room(self, record: Record) -> None:
@@ -431,10 +431,10 @@ class Party:
             self._answer(tally.asked, closed)
 
     def _keep(self, closed: _Closed, own_numbers: bytes) -> None:
-        """Sign a total that the site's ranks have asked for, and put it on the shelf."""
+        """Sign a total that the site's ranks have asked for, and put it in the store."""
         sum_id, total = closed.record.sum, closed.total
         closed.record, closed.own_digest = self._sign(sum_id, total), blake3(own_numbers).digest()
-        self._shelf[sum_id] = Kept(
+        self._store[sum_id] = Kept(
             closed.record, b"".join(self._bodies.held[total.body.id]), closed.own_digest
         )
         self._actions.append(
@@ -453,7 +453,7 @@ class Party:
             self._keep(closed, asked.data)
             if self._name in total.absent:  # so that all wait for it again
                 entry = Entry(
-                    Seat(self._name, 0, self._identity.public.curve_key), asked.form, 0, asked.is_private
+                    MaskKey(self._name, 0, self._identity.public.curve_key), asked.form, 0, asked.is_private
                 )
                 self._tell(self._peers, [self._sign(sum_id, entry)])
         has_changed = self._name in total.members and closed.own_digest != blake3(asked.data).digest()
@@ -478,7 +478,7 @@ class Party:
 
     def _find_closed(self, sum_id: SumId) -> _Closed | None:
         if sum_id not in self._closed and sum_id not in self._open:
-            kept = self._shelf.get(sum_id)
+            kept = self._store.get(sum_id)
             if isinstance(kept, Kept) and isinstance(total := kept.total.says, Total):
                 self._bodies.put(pieces_of(kept.numbers))
                 # Signed anew, since the site may have another key by now.

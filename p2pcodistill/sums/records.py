@@ -51,8 +51,8 @@ class SumId(NamedTuple):
         return repr(self.name) + (f" (number {self.number})" if self.number else "")
 
 
-class Seat(NamedTuple):
-    """A member's public `key` for one sum. Of two seats of a member, the greater one counts."""
+class MaskKey(NamedTuple):
+    """A member's public `key` for one sum. Of two keys of a member, the greater one counts."""
 
     member: str
     serial: int
@@ -67,18 +67,18 @@ class Proposal:
     """Who is in a sum, in the order of their names."""
 
     round: int
-    seats: tuple[Seat, ...]
+    mask_keys: tuple[MaskKey, ...]
 
     @cached_property
     def members(self) -> tuple[str, ...]:
         """Their names."""
-        return tuple(seat.member for seat in self.seats)
+        return tuple(mask_key.member for mask_key in self.mask_keys)
 
     @cached_property
     def rank(self) -> Rank:
         """All follow the proposal of the highest rank. Within a round, that is the smaller set: whoever proposed it will not
         publish a part for the larger one, so there are no two totals whose difference gives a part away."""
-        return self.round, -len(self.seats), hashlib.sha256(msgpack.packb(self.seats)).digest()
+        return self.round, -len(self.mask_keys), hashlib.sha256(msgpack.packb(self.mask_keys)).digest()
 
 
 @dataclass(frozen=True)
@@ -119,7 +119,7 @@ def pieces_of(data: bytes) -> list[bytes]:
 class Entry:
     """A member is ready for a sum of a tensor of this `form`, among at least `min_members`; 0: it adds nothing."""
 
-    seat: Seat
+    mask_key: MaskKey
     form: str
     min_members: int
     is_private: bool = False
@@ -177,10 +177,10 @@ def sign_record(
     """The record that `signer` makes in `run`, where `sign` signs with its identity."""
     fields: tuple[object, ...]
     match says:
-        case Entry(seat, form, min_members, is_private):
-            kind, fields = 0, (seat.serial, seat.key, form, min_members, is_private)
+        case Entry(mask_key, form, min_members, is_private):
+            kind, fields = 0, (mask_key.serial, mask_key.key, form, min_members, is_private)
         case Part(proposal, body):
-            kind, fields = 1, (proposal.round, proposal.seats, body.num_bytes, body.hashes)
+            kind, fields = 1, (proposal.round, proposal.mask_keys, body.num_bytes, body.hashes)
         case Total(rank, members, form, absent, private, body, roster):
             kind, fields = 2, (rank[0], members, rank[2], form, absent, private, body.num_bytes, body.hashes)
             fields += (roster,)
@@ -224,13 +224,13 @@ def read_record(header: object, signature: object) -> Record:
     match _unpack(header):
         case [0, scope, name, number, signer, serial, key, form, least, is_private]:
             says = Entry(
-                _seat([signer, serial, key]),
+                _mask_key([signer, serial, key]),
                 _text(form),
                 _number(least, MAX_MEMBERS),
                 _exactly(is_private, bool),
             )
-        case [1, scope, name, number, signer, round_, list(seats), num_bytes, hashes]:
-            proposal = Proposal(_number(round_), tuple(map(_seat, seats)))
+        case [1, scope, name, number, signer, round_, list(mask_keys), num_bytes, hashes]:
+            proposal = Proposal(_number(round_), tuple(map(_mask_key, mask_keys)))
             if signer not in _names(list(proposal.members)):
                 raise MalformedError("a part is for a set of members without its signer")
             says = Part(proposal, _body(num_bytes, hashes))
@@ -313,11 +313,11 @@ def _names(value: object) -> tuple[str, ...]:
     return tuple(names)
 
 
-def _seat(value: object) -> Seat:
+def _mask_key(value: object) -> MaskKey:
     match value:
         case [member, serial, key]:
-            return Seat(_text(member), _number(serial), _raw(key, KEY_BYTES))
-    raise MalformedError("a seat in a sum is a member, a serial number and a key")
+            return MaskKey(_text(member), _number(serial), _raw(key, KEY_BYTES))
+    raise MalformedError("a key for masks is a member, a serial number and a key")
 
 
 def _body(num_bytes: object, hashes: object) -> Body:

@@ -24,8 +24,8 @@ class _Download:
     pieces: dict[int, bytes] = field(default_factory=dict)
 
 
-class Bodies:
-    """Those that a node holds, and those that its peers have told it of."""
+class BodyTransfers:
+    """The bodies that a node holds, and its downloads of the bodies that its peers have told it of."""
 
     def __init__(self) -> None:
         self.held: dict[bytes, list[bytes]] = {}

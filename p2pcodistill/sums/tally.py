@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from p2pcodistill.sums.asking import SumAsked
 from p2pcodistill.sums.records import MAX_NUMBER, Body, Entry, Part, Proposal, Record, Total
-from p2pcodistill.sums.shelf import Own
+from p2pcodistill.sums.store import Own
 
 
 @dataclass(slots=True)
@@ -38,8 +38,8 @@ class Tally:
         """Whether it counts in place of what its signer has said before."""
         signer = record.signer
         match record.says:
-            case Entry(seat):
-                return signer not in self.entries or seat > self.entries[signer].seat
+            case Entry(mask_key):
+                return signer not in self.entries or mask_key > self.entries[signer].mask_key
             case Part(proposal):
                 return signer not in self.parts or proposal.rank > self.parts[signer].proposal.rank
         return signer not in self.totals
@@ -90,9 +90,11 @@ class Tally:
         """
         assert self.own is not None, "the site has entered"
         published, owed = self.own.published, set(earlier)
-        if published == proposal or self.own.says.seat not in proposal.seats:
+        if published == proposal or self.own.says.mask_key not in proposal.mask_keys:
             return set()
-        if published and not (published.round == proposal.round and {*proposal.seats} <= {*published.seats}):
+        if published and not (
+            published.round == proposal.round and {*proposal.mask_keys} <= {*published.mask_keys}
+        ):
             owed |= among.intersection(published.members)
         owed.difference_update(proposal.members)
         fuller = self.propose(entered & {*owed, *proposal.members})
@@ -101,19 +103,19 @@ class Tally:
     def is_void(self, proposal: Proposal, members: Collection[str]) -> bool:
         """Whether it names somebody who is none of the `members`, or who has lost its key and has entered anew."""
         return any(
-            seat.member not in members
-            or (seat.member in self.entries and self.entries[seat.member].seat > seat)
-            for seat in proposal.seats
+            mask_key.member not in members
+            or (mask_key.member in self.entries and self.entries[mask_key.member].mask_key > mask_key)
+            for mask_key in proposal.mask_keys
         )
 
     def is_signed(self, proposal: Proposal, form: str) -> bool:
         """Whether each of its members has entered with that key, to add a tensor of this `form` to so many others."""
-        entries = [self.entries.get(seat.member) for seat in proposal.seats]
+        entries = [self.entries.get(mask_key.member) for mask_key in proposal.mask_keys]
         return all(
             entry is not None
-            and (entry.seat, entry.form) == (seat, form)
+            and (entry.mask_key, entry.form) == (mask_key, form)
             and 0 < entry.min_members <= len(entries)
-            for entry, seat in zip(entries, proposal.seats, strict=True)
+            for entry, mask_key in zip(entries, proposal.mask_keys, strict=True)
         )
 
     def parts_for(self, rank: object) -> dict[str, Body]:
@@ -130,7 +132,7 @@ class Tally:
         last_round = 0 if (best := self.best) is None else best.round
         if not adding or last_round == MAX_NUMBER:
             return None
-        return Proposal(last_round + 1, tuple(entry.seat for entry in adding))
+        return Proposal(last_round + 1, tuple(entry.mask_key for entry in adding))
 
     def total_to_take(self, *, is_overdue: bool) -> str | None:
         """The member whose total this node takes. One for an earlier proposal only counts if the present one cannot be

@@ -333,7 +333,7 @@ class JobAwaited(Event):
 
 @dataclass(frozen=True, slots=True)
 class GroupStarted(Event):
-    """The site's workers were launched; `attempt` counts from 0 at each start of the node."""
+    """The site's workers were launched. `attempt` counts their restarts since the node was started."""
 
     name: ClassVar[str] = "group-started"
     attempt: int

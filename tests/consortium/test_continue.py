@@ -9,7 +9,7 @@ from consortium.conftest import Desks
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.config.site import NodeConfig
 from p2pcodistill.config.strict import load_toml, parse_model
-from p2pcodistill.consortium.standing import Standing
+from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.identity import Identity
 from p2pcodistill.node.attempts import Attempts
@@ -27,8 +27,8 @@ label_column = "label"
 def start_once(file: Path) -> SitePlan:
     """What a node does with its run folder."""
     if "consortium" in load_toml(file):
-        config, standing = Standing.of_file(file)
-        config = standing.among_members(config)
+        config, membership = MembershipState.of_file(file)
+        config = membership.among_members(config)
     else:
         config = parse_model(NodeConfig, load_toml(file), source="test")
     plan = SitePlan(config, base_folder=file.parent)

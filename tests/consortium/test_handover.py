@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from consortium.standings import config_of, edit, gossip, standing_of
+from consortium.memberships import config_of, edit, gossip, membership_of
 
 from p2pcodistill.consortium.handover import Handover
 from p2pcodistill.consortium.members import NEWER, MemberList, fingerprint
@@ -33,7 +33,7 @@ def key_of(desks: Any, name: str) -> Identity:
 
 
 def names_at(desks: Any, name: str) -> list[str]:
-    return [member.name for member in standing_of(desks, name).listed.members]
+    return [member.name for member in membership_of(desks, name).listed.members]
 
 
 def test_a_site_that_was_away_follows_all_handovers_at_once(desks: Any, begun: RunFile) -> None:
@@ -80,7 +80,7 @@ def test_a_machine_with_only_the_run_file_and_the_key_replaces_the_lead_s_lost_s
     assert "No member has list 5 yet" in desks.do("safe", f"admit trial.run.toml {line} --key lead.key").err
 
     desks.accept("tokyo", "")
-    assert standing_of(desks, "tokyo").listed.lead.identity == key_of(desks, "berlin").public
+    assert membership_of(desks, "tokyo").listed.lead.identity == key_of(desks, "berlin").public
     assert config_of(desks, "tokyo").departures.former_keys == {"berlin": (begun.listed.keys[0],)}
 
 
@@ -97,18 +97,18 @@ def test_a_key_that_was_handed_on_signs_nothing_more(desks: Any, begun: RunFile,
         stale = RunFile.sign(begun.settings, listed, 999, old)
     stale.write(desks.folder("tokyo") / "stale.toml")
     desks.do("berlin", "hand-over berlin.toml --new-key lead.key")
-    assert standing_of(desks, "tokyo").adopt(RunFile.read(desks.run_file).statement)
+    assert membership_of(desks, "tokyo").adopt(RunFile.read(desks.run_file).statement)
 
     with pytest.raises(ReplayedError, match="handed over in list 3"):
-        standing_of(desks, "tokyo").check(stale.statement)
+        membership_of(desks, "tokyo").check(stale.statement)
     assert "somebody uses that key" in desks.refuse("tokyo", "accept stale.toml --name tokyo")
     stale.write(desks.folder("tokyo") / "trial.run.toml")
     assert len(names_at(desks, "tokyo")) == 4
 
     # A site that took it before it had heard of the handover comes back, unless it was led to another key.
-    assert standing_of(desks, "lima").adopt(stale.statement)
+    assert membership_of(desks, "lima").adopt(stale.statement)
     desks.do("berlin", "revoke berlin.toml tokyo --key lead.key")
-    assert standing_of(desks, "lima").adopt(RunFile.read(desks.run_file).statement) != forks
+    assert membership_of(desks, "lima").adopt(RunFile.read(desks.run_file).statement) != forks
 
 
 @pytest.mark.parametrize("forks", [False, True])
@@ -119,7 +119,7 @@ def test_a_former_successor_cannot_pose_as_the_run_s_first_key(
     desks.do("berlin", "revoke berlin.toml oslo --key old.key")
     desks.accept("tokyo", "")  # it trusts old.key from now on
     desks.do("berlin", "hand-over berlin.toml --new-key new.key --key old.key")
-    assert standing_of(desks, "tokyo").adopt(RunFile.read(desks.run_file).statement)
+    assert membership_of(desks, "tokyo").adopt(RunFile.read(desks.run_file).statement)
     key = Identity.load(desks.folder("berlin") / "old.key")
     first = begun.listed.members[0].model_copy(update={"public_identity": str(key.public)})
     listed = begun.listed.model_copy(update={"members": (first, *begun.listed.members[1:])})
@@ -135,7 +135,7 @@ def test_a_former_successor_cannot_pose_as_the_run_s_first_key(
 
 
 def test_a_handover_only_counts_from_the_lead_and_for_its_run(desks: Any, begun: RunFile) -> None:
-    heir, stranger, standing = key_of(desks, "lima"), Identity.generate(), standing_of(desks, "tokyo")
+    heir, stranger, membership = key_of(desks, "lima"), Identity.generate(), membership_of(desks, "tokyo")
 
     def after(handover: Handover, number: int, key: Identity) -> RunFile:
         return RunFile.sign(
@@ -144,9 +144,9 @@ def test_a_handover_only_counts_from_the_lead_and_for_its_run(desks: Any, begun:
 
     elsewhere = after(Handover.sign("other", 1, "lima", key_of(desks, "berlin"), heir.public), 3, heir)
     with pytest.raises(ReplayedError, match="another run"):
-        standing.check(elsewhere.statement)
+        membership.check(elsewhere.statement)
     with pytest.raises(SignatureError, match="does not go back"):
-        standing.check(after(Handover.sign("trial", 2, "lima", stranger, heir.public), 3, heir).statement)
+        membership.check(after(Handover.sign("trial", 2, "lima", stranger, heir.public), 3, heir).statement)
     with pytest.raises(MalformedError, match="forged"):
         MemberList.decode(elsewhere.statement.body.replace(b'"other"', b'"trial"'))
 

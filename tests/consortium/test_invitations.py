@@ -7,15 +7,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from consortium.standings import config_of, edit, gossip, standing_of
+from consortium.memberships import config_of, edit, gossip, membership_of
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.consortium.members import MAX_MEMBERS, MemberList, fingerprint
+from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.consortium.request import PREFIX, Request, parse_requests, terms_of
 from p2pcodistill.consortium.run_file import RunFile
-from p2pcodistill.consortium.standing import Standing
 from p2pcodistill.consortium.terms import describe_terms
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.identity import Identity
@@ -37,7 +37,7 @@ def test_what_must_be_equal_is_typed_once_and_what_is_own_stays_at_the_site(desk
     desks.lead()
     tokyo = desks.accept("tokyo", "--data notes.csv --address tokyo.example --set training.batch_size=4")
     lima = desks.accept("lima")
-    assert "waits to hear from berlin that it is admitted" in (standing_of(desks, "lima").awaited or "")
+    assert "waits to hear from berlin that it is admitted" in (membership_of(desks, "lima").awaited or "")
 
     desks.admit(tokyo, lima)
     for name in ("tokyo", "lima"):
@@ -84,7 +84,7 @@ def test_paths_in_flags_start_from_the_current_folder_and_stay_with_the_lead(des
     desks.do("berlin", f"new deep/second --lead berlin {flags}")
     folder = desks.folder("berlin") / "deep/second"
 
-    task = Standing.of_file(folder / "berlin.toml")[0].task
+    task = MembershipState.of_file(folder / "berlin.toml")[0].task
     assert (task.data, task.pretrained) == ((Path("../../notes.csv"),), "../../model")
     accept = f"accept {folder / 'second.run.toml'} --name tokyo --data notes.csv"
     assert "its own copy for task.pretrained" in desks.refuse("tokyo", accept)
@@ -187,15 +187,15 @@ def test_a_revoked_member_stays_out_when_the_run_folder_is_deleted(desks: Any) -
     desks.admit(desks.accept("tokyo"), desks.accept("lima"))
     desks.do("tokyo", f"accept {desks.mail('tokyo')} --name tokyo")
     desks.do("berlin", "revoke berlin.toml lima")
-    standing = standing_of(desks, "tokyo")
+    membership = membership_of(desks, "tokyo")
 
-    standing.adopt(RunFile.read(desks.run_file).statement)
+    membership.adopt(RunFile.read(desks.run_file).statement)
 
     assert not (desks.folder("tokyo") / "runs").exists()
     assert [peer.name for peer in config_of(desks, "tokyo").peers] == ["berlin"]
     sign(desks, training={"num_steps": 50})
     desks.do("tokyo", f"accept {desks.mail('tokyo')} --name tokyo")
-    standing.save_list()  # as the node does that still runs with the old settings
+    membership.save_list()  # as the node does that still runs with the old settings
     assert config_of(desks, "tokyo").training.num_steps == 50
 
 
@@ -224,7 +224,7 @@ def test_other_settings_only_count_where_they_are_accepted_again(desks: Any) -> 
     assert "as agreed by phone" in desks.run_file.read_text()
     assert "other settings" in desks.refuse("berlin", f"admit berlin.toml {lima}")
     gossip(desks, "tokyo")
-    assert "other settings" in (standing_of(desks, "tokyo").objection or "")
+    assert "other settings" in (membership_of(desks, "tokyo").objection or "")
     assert config_of(desks, "tokyo").training.num_steps == 40
     said = desks.do("tokyo", f"accept {desks.mail('tokyo')} --name tokyo")
     assert "+ training.num_steps = 4000" in said.err and not said.out
@@ -244,7 +244,7 @@ def test_a_site_that_has_pinned_its_members_refuses_others(desks: Any) -> None:
     assert "pinned" in desks.refuse("tokyo", f"accept {desks.mail('tokyo')} --name tokyo")
     gossip(desks, "tokyo")
     assert [peer.name for peer in config_of(desks, "tokyo").peers] == ["berlin"]
-    assert "not pinned (lima)" in (standing_of(desks, "tokyo").objection or "")
+    assert "not pinned (lima)" in (membership_of(desks, "tokyo").objection or "")
     assert "lima" in desks.do("tokyo", "members tokyo.toml --unpin").out
     assert (desks.folder("tokyo") / "tokyo.toml").read_text() == unpinned
 
@@ -274,9 +274,10 @@ def test_a_stranger_may_wait_to_be_admitted_but_a_revoked_key_does_not(desks: An
     desks.admit(desks.accept("tokyo"), desks.accept("lima"))
     desks.accept("oslo")
     desks.do("berlin", f"revoke berlin.toml lima {flags}")
-    service = MemberListService(standing_of(desks, "berlin"))
+    service = MemberListService(membership_of(desks, "berlin"))
     strangers = [
-        Stranger("somebody", standing_of(desks, name).identity.public.curve_key) for name in ("oslo", "lima")
+        Stranger("somebody", membership_of(desks, name).identity.public.curve_key)
+        for name in ("oslo", "lima")
     ]
     waiting, revoked = (service.explain(Rejected(None, "unknown-peer", "", cause=one)) for one in strangers)
     assert "admitted" in waiting.why and "revoked" not in waiting.why

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from consortium.conftest import TEXT_RUN
-from consortium.standings import config_of, edit, gossip, standing_of
+from consortium.memberships import config_of, edit, gossip, membership_of
 
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest, Version, digest_chunks, sign_manifest
@@ -80,7 +80,7 @@ def test_a_kept_member_is_refused_but_teaches_on_until_it_is_revoked_in_full(des
     assert "train again without oslo" in desks.do("berlin", "revoke berlin.toml oslo").err
 
     gossip(desks, "lima")
-    config = standing_of(desks, "lima").among_members(config)  # as the successor of a running node does
+    config = membership_of(desks, "lima").among_members(config)  # as the successor of a running node does
     assert (config.retired, config.roster.withdrawn) == (("tokyo",), ("oslo",))
     assert config.roster.withdrawals == (f"oslo/{fingerprint(key_of(desks, 'oslo').public)}",)
     assert "cannot be brought back" in desks.refuse("berlin", "revoke berlin.toml oslo --keep")
@@ -112,7 +112,7 @@ def test_a_site_comes_back_under_its_name_with_a_new_key(desks: Any, keeps: bool
     before = config_of(desks, "berlin")
     assert ("takes over" in desks.admit(desks.accept("lima")).err) == keeps
 
-    config, keys = standing_of(desks, "berlin").among_members(before), plan_of(desks, "berlin").keys
+    config, keys = membership_of(desks, "berlin").among_members(before), plan_of(desks, "berlin").keys
     assert not config.roster.refused and config.roster.withdrawn == (() if keeps else ("lima",))
     store = FrameStore(folder, site="berlin", keys=keys, former_keys=config.roster.former_keys)
     assert [stored.signed for stored in store.chain("lima") if not stored.is_local] == [frame] * keeps
@@ -142,12 +142,12 @@ def test_a_former_key_vouches_for_nothing_newer_than_its_successor() -> None:
 def test_the_last_site_trains_again_alone_but_does_not_begin_alone(desks: Any) -> None:
     begin(desks, "tokyo")
     desks.do("berlin", "revoke berlin.toml tokyo")
-    assert "second site" in (standing_of(desks, "berlin").awaited or "")
+    assert "second site" in (membership_of(desks, "berlin").awaited or "")
 
     (frames := desks.folder("berlin") / "runs/trial-berlin/store/frames").mkdir(parents=True)
     (frames / "own.frame").touch()
 
-    assert standing_of(desks, "berlin").awaited is None
+    assert membership_of(desks, "berlin").awaited is None
 
 
 @pytest.mark.parametrize("how", ["gossip", "mail"])
@@ -165,7 +165,7 @@ def test_a_revocation_counts_at_a_pinned_site_whatever_else_the_list_says(
     desks.do("berlin", "revoke berlin.toml oslo")
 
     if how == "gossip":
-        assert standing_of(desks, "tokyo").adopt(RunFile.read(desks.run_file).statement)
+        assert membership_of(desks, "tokyo").adopt(RunFile.read(desks.run_file).statement)
     else:
         said = desks.type("tokyo", f"accept {desks.mail('tokyo')} --name tokyo")
         assert said.status == (2 if first == "admit" else 0) and "oslo" in said.err
@@ -200,7 +200,7 @@ def test_a_site_s_own_revocation_outlasts_the_lead_s(desks: Any) -> None:
 
     desks.admit(desks.accept("oslo"))
 
-    assert (running.revoked, standing_of(desks, "berlin").among_members(running).revoked) == ((), ("oslo",))
+    assert (running.revoked, membership_of(desks, "berlin").among_members(running).revoked) == ((), ("oslo",))
 
 
 def test_a_site_withholds_its_frames_from_a_member_that_the_next_list_may_make_its_student(
@@ -221,7 +221,11 @@ def test_a_site_withholds_its_frames_from_a_member_that_the_next_list_may_make_i
 
 def test_a_revocation_counts_at_once_while_the_node_stops_for_an_earlier_one(desks: Any) -> None:
     begin(desks, "tokyo", "oslo", "lima")
-    config, plan, standing = config_of(desks, "tokyo"), plan_of(desks, "tokyo"), standing_of(desks, "tokyo")
+    config, plan, membership = (
+        config_of(desks, "tokyo"),
+        plan_of(desks, "tokyo"),
+        membership_of(desks, "tokyo"),
+    )
     lists = []
     for name in ("oslo", "lima"):
         desks.do("berlin", f"revoke berlin.toml {name}")
@@ -241,9 +245,9 @@ def test_a_revocation_counts_at_once_while_the_node_stops_for_an_earlier_one(des
         stop=asyncio.Event(),
     )
     for statement in lists:
-        former = standing.listed
-        assert standing.adopt(statement)
-        asyncio.run(MemberListService(standing).apply_list(former, trust))
+        former = membership.listed
+        assert membership.adopt(statement)
+        asyncio.run(MemberListService(membership).apply_list(former, trust))
 
     assert trust.stop.is_set() and [call.args for call in transport.deny.call_args_list] == [
         ("oslo",),

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from consortium.standings import config_of, standing_of
+from consortium.memberships import config_of, membership_of
 
 from p2pcodistill.consortium.revocations import Revocations
 from p2pcodistill.consortium.run_file import RunFile
@@ -30,7 +30,7 @@ def revoke_oslo_but_not_on_the_stick(desks: Any, flags: str = "") -> Path:
 
 
 def names_at(desks: Any, name: str) -> list[str]:
-    return [member.name for member in standing_of(desks, name).listed.members]
+    return [member.name for member in membership_of(desks, name).listed.members]
 
 
 @pytest.mark.parametrize(("way", "flags"), [("accept", ""), ("gossip", "--keep"), ("copied", "")])
@@ -45,16 +45,16 @@ def test_a_newer_list_from_an_old_copy_counts_but_brings_nobody_back(
         said = desks.do("tokyo", f"accept {old} --name tokyo").err
         assert "revocation of oslo" in said and "oslo (key" not in said
     elif way == "gossip":
-        assert standing_of(desks, "tokyo").adopt(RunFile.read(old).statement)
+        assert membership_of(desks, "tokyo").adopt(RunFile.read(old).statement)
     else:
         shutil.copy(old, desks.folder("tokyo"))
-    standing = standing_of(desks, "tokyo")
-    assert names_at(desks, "tokyo") == ["berlin", "tokyo"] and "oslo" in standing.objection
+    membership = membership_of(desks, "tokyo")
+    assert names_at(desks, "tokyo") == ["berlin", "tokyo"] and "oslo" in membership.objection
     assert config_of(desks, "tokyo").roster.withdrawals == before
 
     desks.do("stick", f"revoke trial.run.toml oslo {flags} --key second.key")
     desks.do("tokyo", f"accept {old} --name tokyo")
-    assert standing_of(desks, "tokyo").objection is None
+    assert membership_of(desks, "tokyo").objection is None
 
 
 def test_a_contribution_that_was_taken_out_is_not_kept_again(desks: Any) -> None:
@@ -62,7 +62,7 @@ def test_a_contribution_that_was_taken_out_is_not_kept_again(desks: Any) -> None
     for name in ("oslo", "lima"):
         desks.do("stick", f"revoke trial.run.toml {name} --keep --key lead.key")
     desks.do("tokyo", f"accept {old} --name tokyo")
-    listed = standing_of(desks, "tokyo").listed
+    listed = membership_of(desks, "tokyo").listed
     assert [[one.name for one in some] for some in (listed.revoked, listed.retired)] == [["oslo"], ["lima"]]
 
 
@@ -72,7 +72,7 @@ def test_an_old_copy_cannot_make_the_revoked_member_the_lead(desks: Any) -> None
     desks.do("stick", "hand-over trial.run.toml --to oslo --key lead.key")
     assert "oslo, which has been revoked" in desks.refuse("tokyo", f"accept {old} --name tokyo")
     with pytest.raises(ReplayedError, match="oslo"):
-        standing_of(desks, "tokyo").check(RunFile.read(old).statement)
+        membership_of(desks, "tokyo").check(RunFile.read(old).statement)
 
 
 def test_a_lead_whose_file_is_replaced_by_an_old_copy_signs_the_revocation_again(desks: Any) -> None:

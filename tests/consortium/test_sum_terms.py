@@ -6,7 +6,7 @@ import tomllib
 from typing import Any
 
 import pytest
-from consortium.standings import config_of
+from consortium.memberships import config_of
 
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.config.site import NodeConfig

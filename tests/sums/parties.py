@@ -19,14 +19,14 @@ class Parties:
     """`links` are pairs of names, by default all. Nodes that are no `members` only relay."""
 
     def __init__(
-        self, members, links=None, *, seed=0, min_members=None, allows_pair=False, shelf=lambda _name: {}
+        self, members, links=None, *, seed=0, min_members=None, allows_pair=False, store=lambda _name: {}
     ):
         self.members, self.min_members = tuple(members), min_members or {}
         self.allows_pair = allows_pair
         self.links = links or [(a, b) for a in members for b in members if a < b]
         names = sorted({*members, *(name for link in self.links for name in link)})
         self.identities = {name: seeded_identity(0, name) for name in names}
-        self.shelves = {name: shelf(name) for name in names}
+        self.shelves = {name: store(name) for name in names}
         self.up, self.wires, self.cut = {}, {}, set()
         self.answers, self.events, self.blamed = defaultdict(dict), defaultdict(list), []
         self.published = defaultdict(list)

@@ -11,7 +11,7 @@ from sums.test_party import PARTS, asked, records_of, totals
 
 from p2pcodistill.sums.asking import UNTIL_OVERDUE
 from p2pcodistill.sums.records import Part
-from p2pcodistill.sums.shelf import FolderShelf
+from p2pcodistill.sums.store import FolderSumStore
 from p2pcodistill.telemetry.sum_events import SumAwaited, sum_in_words
 
 
@@ -51,7 +51,7 @@ def test_a_member_whose_part_is_still_on_its_way_is_awaited_and_the_others_are_t
 def test_a_member_that_has_added_is_awaited_in_all_later_sums_and_after_restarts(
     title, number, change, tmp_path
 ):
-    net = asked(shelf=lambda name: FolderShelf(tmp_path / name))
+    net = asked(store=lambda name: FolderSumStore(tmp_path / name))
     net.run()
     for name in "abc":
         net.kill(name)
@@ -115,10 +115,10 @@ def test_sums_with_a_limited_wait_neither_await_contributors_nor_make_any():
 
 
 @pytest.mark.parametrize("stored", ["stored", "stored-contributors"])
-def test_contributors_are_known_from_a_stored_shelf_with_or_without_their_note(stored, tmp_path):
+def test_contributors_are_known_from_a_stored_store_with_or_without_their_note(stored, tmp_path):
     """b has added to a's sums."""
     shutil.copytree(Path(__file__).with_name(stored), tmp_path, dirs_exist_ok=True)
-    net = Parties("abc", shelf=lambda name: FolderShelf(tmp_path / name))
+    net = Parties("abc", store=lambda name: FolderSumStore(tmp_path / name))
     net.start("a", "c")
     ask_all(net, "ac", "later")
     net.run(3 * WAIT_S)

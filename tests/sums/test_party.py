@@ -14,8 +14,8 @@ from p2pcodistill.errors import RefusedError
 from p2pcodistill.simulation.virtual.run import seeded_identity
 from p2pcodistill.sums import masks, numbers, records
 from p2pcodistill.sums.asking import UNTIL_OVERDUE
-from p2pcodistill.sums.records import Entry, Part, Proposal, Seat, SumId, Total, Wanted
-from p2pcodistill.sums.shelf import FolderShelf
+from p2pcodistill.sums.records import Entry, MaskKey, Part, Proposal, SumId, Total, Wanted
+from p2pcodistill.sums.store import FolderSumStore
 from p2pcodistill.telemetry.sum_events import SCORES_SUM, SumAwaited, SumTaken, sum_in_words
 
 PARTS = {name: torch.tensor([10**place]) for place, name in enumerate("abcde")}
@@ -163,7 +163,7 @@ def test_a_wait_is_told_to_be_over_if_the_last_other_member_is_revoked():
 
 
 def test_a_part_stays_as_it_was_published(tmp_path):
-    net = asked("ab", asking="b", shelf=lambda name: FolderShelf(tmp_path / name))
+    net = asked("ab", asking="b", store=lambda name: FolderSumStore(tmp_path / name))
     net.run()
     net.kill("b")
     net.ask("a", PARTS["a"])
@@ -218,7 +218,7 @@ def test_a_total_stays_when_a_member_retires_and_reaches_it_under_a_new_key():
 
 
 def test_a_damaged_total_is_fetched_again(tmp_path):
-    net = asked("ab", shelf=lambda name: FolderShelf(tmp_path / name))
+    net = asked("ab", store=lambda name: FolderSumStore(tmp_path / name))
     net.run()
     net.kill("a")
     for file in (tmp_path / "a").iterdir():
@@ -295,11 +295,11 @@ def test_the_member_with_another_shape_is_told_and_can_correct_it():
 def test_no_part_is_masked_with_a_key_that_its_member_has_not_signed():
     net = asked(asking="ab")
     net.run()
-    seats = {each.signer: each.says.seat for each in records_of(net, Entry)}
-    own, false = (Seat(name, 9, masks.public_key(name.encode() * 32)) for name in "cb")
+    mask_keys = {each.signer: each.says.mask_key for each in records_of(net, Entry)}
+    own, false = (MaskKey(name, 9, masks.public_key(name.encode() * 32)) for name in "cb")
     says = [
         Entry(own, "int64 [1]", 2),
-        Part(Proposal(5, (seats["a"], false, own)), records.Body.of([bytes(8)])),
+        Part(Proposal(5, (mask_keys["a"], false, own)), records.Body.of([bytes(8)])),
     ]
     signed = [
         records.sign_record(net.identities["c"].sign, "run", SumId("1", "x", 0), "c", each) for each in says
@@ -321,7 +321,7 @@ def test_forged_records_wrong_pieces_and_useless_keys_are_refused():
 
     tell("c", "b", total)
     tell("b", "c", total)
-    tell("c", "c", Entry(Seat("c", 1, bytes(32)), "int64 [1]", 2))
+    tell("c", "c", Entry(MaskKey("c", 1, bytes(32)), "int64 [1]", 2))
     tell("c", "c", total)
     net.up["a"].receive("c", body.id, 0, b"12345678", 0.0)
     net.ask("a", ONE)
@@ -398,7 +398,7 @@ def test_a_damaged_message_is_read_or_refused(messages, which, at, inserted, num
 def test_stored_sums_of_version_1_are_read(tmp_path):
     """a has published its part of 'open', for which b has entered; both have the total of 'x'."""
     shutil.copytree(Path(__file__).with_name("stored"), tmp_path, dirs_exist_ok=True)
-    net = asked("ab", shelf=lambda name: FolderShelf(tmp_path / name))
+    net = asked("ab", store=lambda name: FolderSumStore(tmp_path / name))
     assert totals(net, "ab") == [([11], "ab")] * 2
     net.ask("a", torch.tensor([7]), "open")
     net.ask("b", PARTS["b"], "open")

@@ -45,7 +45,7 @@ def test_a_curious_member_recovers_no_row_from_its_totals_after_kills_and_repeat
         keep(party, closed, own_numbers)
         if party._name == "berlin" and closed.total.members:
             assert closed.total.members == SITES
-            sum_id, data = closed.record.sum, party._shelf.get(closed.record.sum).numbers
+            sum_id, data = closed.record.sum, party._store.get(closed.record.sum).numbers
             total = numbers.decode(data, len(SITES), torch.zeros(len(data) // 16, dtype=torch.float64))
             series[sum_id.scope, sum_id.number][sum_id.name.split("-", 2)[2]] = total.numpy()
 

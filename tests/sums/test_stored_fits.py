@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 from tasks.table.test_exact import LOGISTIC, Sites, assert_pooled
 
-from p2pcodistill.sums.shelf import FolderShelf, Kept
+from p2pcodistill.sums.store import FolderSumStore, Kept
 
 NAMES = ("berlin", "lima", "tokyo")
 
@@ -24,9 +24,9 @@ def test_a_stored_fit_opens_and_its_members_fit_anew_under_the_thresholds(state:
         assert_pooled(folder, NAMES, frame)
     sites = Sites(folder, frame, LOGISTIC)
     for name, site in sites.copies.network.sites.items():
-        for held in FolderShelf(folder / name / "store/sums").values():
-            site._shelf[(held.total if isinstance(held, Kept) else held.entry).sum] = held
-        assert len(site._shelf) > 3
+        for held in FolderSumStore(folder / name / "store/sums").values():
+            site._store[(held.total if isinstance(held, Kept) else held.entry).sum] = held
+        assert len(site._store) > 3
     sites.copies.run()
 
     assert_pooled(folder, NAMES, frame)

@@ -20,7 +20,7 @@ from p2pcodistill.config.strict import parse_or_list
 from p2pcodistill.config.sums import fits_exactly
 from p2pcodistill.config.tasks.common_keys import pretrained_of, trains_adapters
 from p2pcodistill.consortium.last_day import require_not_over
-from p2pcodistill.consortium.standing import Standing, among_members
+from p2pcodistill.consortium.membership import MembershipState, among_members
 from p2pcodistill.consortium.sum_terms import how_long, what_is_missed, what_is_summed
 from p2pcodistill.errors import AddressError, ConfigError, RunFolderError, UserError
 from p2pcodistill.group.host_memory import require_memory
@@ -173,11 +173,11 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         yield "its node is running now: stop it first, or restart it for changes to take effect"
     yield from (*data, *columns.lines, *columns.warnings)
     if config.consortium is not None:
-        standing = Standing(config, base_folder)
-        names = ", ".join(member.name for member in standing.listed.members)
-        yield f"members, by list {standing.statement.serial} of {standing.listed.lead_name}: {names}"
-        if standing.awaited is not None:
-            yield f"it {standing.awaited}"
+        membership = MembershipState(config, base_folder)
+        names = ", ".join(member.name for member in membership.listed.members)
+        yield f"members, by list {membership.statement.serial} of {membership.listed.lead_name}: {names}"
+        if membership.awaited is not None:
+            yield f"it {membership.awaited}"
     is_known = (plan.run_folder / CONFIG_FILE).exists()
     yield f"run folder: {plan.run_folder}, {'whose run it continues' if is_known else 'with a new run'}"
     if training:

@@ -18,18 +18,18 @@ from p2pcodistill.config.strict import load_toml, override, parse_model
 from p2pcodistill.config.tasks.base import DATA_FRAME
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import Member, MemberList, fingerprint
-from p2pcodistill.consortium.request import PREFIX, Request, terms_of
-from p2pcodistill.consortium.revocations import Revocations
-from p2pcodistill.consortium.run_file import SUFFIX, RunFile
-from p2pcodistill.consortium.settings import merge_settings
-from p2pcodistill.consortium.site_file import full_address, listen_for, set_key, write_site_file
-from p2pcodistill.consortium.standing import (
+from p2pcodistill.consortium.membership import (
     remember,
     require_lead,
     require_newest,
     require_own_part,
     require_place,
 )
+from p2pcodistill.consortium.request import PREFIX, Request, terms_of
+from p2pcodistill.consortium.revocations import Revocations
+from p2pcodistill.consortium.run_file import SUFFIX, RunFile
+from p2pcodistill.consortium.settings import merge_settings
+from p2pcodistill.consortium.site_file import full_address, listen_for, set_key, write_site_file
 from p2pcodistill.consortium.terms import changed_settings, describe_terms
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.identity import Identity, check_site_name
@@ -264,7 +264,7 @@ def _require_pinned(
 ) -> None:
     """Raise ConfigError if `run_file` has members that are not pinned. Whom it revokes is out all the same."""
     pinned = old.listed.members if old is not None and old.listed.digest == before.pinned else ()
-    if {member.seat for member in run_file.listed.members} <= {member.seat for member in pinned}:
+    if {member.entry for member in run_file.listed.members} <= {member.entry for member in pinned}:
         return
     why = f"{options.run_file} has other members than are pinned: `p2pcodistill members {path} --unpin` allows it"
     gone = old.listed.without(run_file.listed) if old is not None and old.run == run_file.run else []

@@ -9,11 +9,11 @@ from p2pcodistill.cli.output import tell
 from p2pcodistill.config.site import run_folder_of
 from p2pcodistill.config.strict import load_toml
 from p2pcodistill.consortium.members import fingerprint
+from p2pcodistill.consortium.membership import (
+    MembershipState,
+)
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.site_file import set_key
-from p2pcodistill.consortium.standing import (
-    Standing,
-)
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.runfolder import is_locked
 
@@ -23,19 +23,21 @@ def show_members(options: argparse.Namespace) -> None:
     path: Path = options.file
     if options.unpin and isinstance(load_toml(path).get("consortium"), dict):
         set_key(path, "consortium.pinned", None)
-    config, standing = Standing.of_file(path)
-    listed = standing.listed
+    config, membership = MembershipState.of_file(path)
+    listed = membership.listed
     if options.pin:
-        if standing.awaited is not None:
-            raise ConfigError(f"there are no members to pin yet: {config.name} {standing.awaited}")
-        if standing.objection is not None:
-            raise ConfigError(standing.objection)
-        if standing.statement != standing.run_file.statement:  # the pinned list has to outlast the run folder
-            RunFile(standing.run_file.settings, listed, standing.statement).write(standing.path)
+        if membership.awaited is not None:
+            raise ConfigError(f"there are no members to pin yet: {config.name} {membership.awaited}")
+        if membership.objection is not None:
+            raise ConfigError(membership.objection)
+        if (
+            membership.statement != membership.run_file.statement
+        ):  # the pinned list has to outlast the run folder
+            RunFile(membership.run_file.settings, listed, membership.statement).write(membership.path)
         set_key(path, "consortium.pinned", listed.digest)
     handovers = listed.handovers
     print(
-        f"run {config.run}, list {standing.statement.serial}, {'led' if handovers else 'signed'} by {listed.lead_name}"
+        f"run {config.run}, list {membership.statement.serial}, {'led' if handovers else 'signed'} by {listed.lead_name}"
     )
     for member in listed.members:
         print(f"  {member}")
@@ -52,9 +54,9 @@ def show_members(options: argparse.Namespace) -> None:
             f"{config.name} has pinned these members: it follows revocations, but exchanges nothing with sites that go on "
             "to further members"
         )
-    elif standing.awaited is not None and not standing.is_revoked:
-        print(f"{config.name} {standing.awaited}")
-    if standing.objection is not None:
-        print(standing.objection)
+    elif membership.awaited is not None and not membership.is_revoked:
+        print(f"{config.name} {membership.awaited}")
+    if membership.objection is not None:
+        print(membership.objection)
     if (options.pin or options.unpin) and is_locked(run_folder_of(config, path.parent)):
         tell("Its node is running: restart it for this to take effect.")

@@ -20,17 +20,17 @@ from p2pcodistill.config.consortium import ConsortiumConfig
 from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.consortium.members import MemberList, fingerprint
-from p2pcodistill.consortium.revocations import Revocations
-from p2pcodistill.consortium.run_file import RunFile, is_run_file
-from p2pcodistill.consortium.settings import check_settings, merge_settings
-from p2pcodistill.consortium.site_file import set_key
-from p2pcodistill.consortium.standing import (
-    Standing,
+from p2pcodistill.consortium.membership import (
+    MembershipState,
     require_fit,
     require_lead,
     require_newest,
     require_own_part,
 )
+from p2pcodistill.consortium.revocations import Revocations
+from p2pcodistill.consortium.run_file import RunFile, is_run_file
+from p2pcodistill.consortium.settings import check_settings, merge_settings
+from p2pcodistill.consortium.site_file import set_key
 from p2pcodistill.errors import ConfigError, RefusedError, UserError
 from p2pcodistill.identity import Identity
 from p2pcodistill.runfolder import is_locked
@@ -57,11 +57,15 @@ class Signing:
         elif is_edited:
             self.run_file, self.revocations = self._read_edited()
         else:
-            self.config, standing = Standing.of_file(path)
-            self.run_path, newest, self.revocations = standing.path, standing.newest, standing.revocations
-            self.run_file = RunFile(standing.run_file.settings, newest.listed, newest.statement)
-            if newest.listed.settings != standing.run_file.listed.settings:
-                raise ConfigError(str(standing.objection))
+            self.config, membership = MembershipState.of_file(path)
+            self.run_path, newest, self.revocations = (
+                membership.path,
+                membership.newest,
+                membership.revocations,
+            )
+            self.run_file = RunFile(membership.run_file.settings, newest.listed, newest.statement)
+            if newest.listed.settings != membership.run_file.listed.settings:
+                raise ConfigError(str(membership.objection))
         self.former = self.run_file.listed
         """The list before this command."""
         self.key = self._load_key(key_path)
@@ -153,20 +157,20 @@ class Signing:
                 "NAME. Its node passes the list on."
             )
             return
-        config, standing = Standing.of_file(path)
-        standing.save_list()
+        config, membership = MembershipState.of_file(path)
+        membership.save_list()
         if is_locked(run_folder_of(config, path.parent)):
             tell(
                 f"The node of {config.name} is running, and passes {what} on to the members that are connected."
             )
             return
-        wanted = _known_to_both(standing.listed, self.former, config.name)
+        wanted = _known_to_both(membership.listed, self.former, config.name)
         if not wanted:
             tell(f"The members get {what} when this site's node runs: p2pcodistill node {path}")
             return
         try:
-            config = standing.among_members(config)
-            told = asyncio.run(deliver(standing, config, SitePlan(config, base_folder=path.parent), wanted))
+            config = membership.among_members(config)
+            told = asyncio.run(deliver(membership, config, SitePlan(config, base_folder=path.parent), wanted))
         except UserError as error:  # the list is signed all the same
             tell(f"The members cannot be called: {error}")
             told = []

@@ -205,11 +205,11 @@ class Supervisor:
             num_restarts += 1
 
     async def _run_once(
-        self, spec: LaunchSpec, attempt: int, ask_to_stop: Callable[[], Awaitable[bool]]
+        self, spec: LaunchSpec, num_restarts: int, ask_to_stop: Callable[[], Awaitable[bool]]
     ) -> GroupEnd:
         self._silent_s = 0.0
         group = await Group.start(spec, self._spec_path, self._log_path)
-        self._events.write(GroupStarted(attempt=attempt, num_ranks=spec.group.num_ranks, pid=group.pid))
+        self._events.write(GroupStarted(attempt=num_restarts, num_ranks=spec.group.num_ranks, pid=group.pid))
         ended = asyncio.create_task(group.wait(), name="group")
         try:
             hung = asyncio.create_task(self._wait_until_hung(group), name="hung")

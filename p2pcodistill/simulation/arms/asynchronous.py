@@ -34,9 +34,9 @@ from p2pcodistill.telemetry.training_events import StepMeasured
 def run(arm: ArmRun) -> None:
     """See `run.ArmModule`."""
     precision = arm.config.precision or "float32"
-    workers = make_workers(arm, has_lead=False)
+    workers = make_workers(arm, first_reports=False)
     tell = _told_in_rounds(arm.tell(), len(workers))
-    server = arm.learner(arm.sites[0], is_lead=True, tell=tell, **_stretched(arm.training, len(workers)))
+    server = arm.learner(arm.sites[0], is_result=True, tell=tell, **_stretched(arm.training, len(workers)))
     server.name, server.traffic_of = "server", (server, *workers)
     common = weights_of(server.model)
     fetched_at: dict[int, int] = {}

@@ -130,7 +130,7 @@ class ArmRun:
         site: str,
         *,
         name: str | None = None,
-        is_lead: bool = False,
+        is_result: bool = False,
         tell: Tell | None = None,
         num_workers: int = 1,
         share: tuple[int, int] = (0, 1),
@@ -143,13 +143,13 @@ class ArmRun:
         """A learner that trains on the data of `site` (see `ScenarioConfig.shards_of`).
 
         If a site has several learners, each has its own `name` and a `share` of the site's data, in the site's order. In
-        arms with one site for all, the model of the lead is the arm's result. Events go to `tell`, by default to the site's
-        log if it has one. `training` overrides keys of `[training]`. For the other arguments, see `Learner`.
+        arms with one site for all, the model that `is_result` is saved as the arm's. Events go to `tell`, by default to the
+        site's log if it has one. `training` overrides keys of `[training]`. For the other arguments, see `Learner`.
         """
         name = name or site
         place = self._places.get(site) or self._places[POOLED_SITE]
         spec = spec_of_node(place)
-        has_place = is_lead or place.site == site
+        has_place = is_result or place.site == site
         folder = place.run_folder if has_place else place.run_folder / "workers" / name
         (folder / "training").mkdir(parents=True, exist_ok=True)
         shards = self.scenario.shards_of(self.config, site)

@@ -23,22 +23,22 @@ from p2pcodistill.simulation.arms.workers import make_workers
 def run(arm: ArmRun) -> None:
     """See `run.ArmModule`."""
     precision = arm.config.precision or "float32"
-    workers = make_workers(arm, has_lead=True)
-    lead, *others = workers
-    lead.traffic_of = workers
-    common = weights_of(lead.model)
+    workers = make_workers(arm, first_reports=True)
+    first, *others = workers
+    first.traffic_of = workers
+    common = weights_of(first.model)
     for other in others:
         put(common, weights_of(other.model))
-    lead.training.begin()
+    first.training.begin()
     for _ in range(arm.training.num_steps):
         for worker in workers:
             worker.compute_gradient()
         wait_for_each_other(workers)
         gradients = [gradients_of(worker.model) for worker in workers]
         count_all_reduce(workers, num_bytes(gradients[0], precision))
-        set_gradients(mean([rounded(tensors, precision) for tensors in gradients]), lead.model)
-        lead.training.update()
+        set_gradients(mean([rounded(tensors, precision) for tensors in gradients]), first.model)
+        first.training.update()
         for other in others:
             put(common, weights_of(other.model))
-        lead.training.conclude_step()
-    lead.training.end()
+        first.training.conclude_step()
+    first.training.end()

@@ -29,7 +29,7 @@ def run(arm: ArmRun) -> None:
     student = arm.learner(
         arm.sites[0],
         name=_STUDENT,
-        is_lead=True,
+        is_result=True,
         tell=lambda time_s, event: tell(time_s, count_steps(event, lambda step: step + teacher_steps)),
         teachers={member.name: 1.0 for member in members},
         board=board,

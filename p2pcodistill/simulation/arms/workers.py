@@ -6,10 +6,10 @@ from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.arms.run import ArmRun
 
 
-def make_workers(arm: ArmRun, *, has_lead: bool) -> list[Learner]:
+def make_workers(arm: ArmRun, *, first_reports: bool) -> list[Learner]:
     """One worker for each site, or `num_workers` of them, assigned to the sites in turn.
 
-    Workers at the same site share its data. With `has_lead`, the first worker writes the arm's log and model.
+    Workers at the same site share its data. With `first_reports`, the first worker writes the arm's log and model.
     """
     num_workers = arm.config.num_workers or len(arm.sites)
     workers = []
@@ -21,8 +21,8 @@ def make_workers(arm: ArmRun, *, has_lead: bool) -> list[Learner]:
             arm.learner(
                 site,
                 name=f"{site}+{turn}" if turn else site,
-                is_lead=index == 0 and has_lead,
-                tell=arm.tell() if index == 0 and has_lead else None,
+                is_result=index == 0 and first_reports,
+                tell=arm.tell() if index == 0 and first_reports else None,
                 num_workers=num_workers,
                 share=(turn, num_at_site),
             )

@@ -34,7 +34,7 @@ from p2pcodistill.simulation.virtual.transport import VirtualTransport
 from p2pcodistill.simulation.virtual.wires import VirtualLink
 from p2pcodistill.sums.records import SumId
 from p2pcodistill.sums.rules import Rules
-from p2pcodistill.sums.shelf import Shelved
+from p2pcodistill.sums.store import Shelved
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import (
     FrameFetched,
@@ -67,7 +67,7 @@ class VirtualNode:
         """To be set before the run."""
         self.sum_rules: Rules | None = None
         """To be set before the run, for a site with `[sums]`."""
-        self._shelf: dict[SumId, Shelved] = {}
+        self._sum_store: dict[SumId, Shelved] = {}
         self.num_starts = 0
         self.shut_out: dict[str, bool] = {}
         """The members that it refuses from its next start on, each with whether it has retired."""
@@ -109,7 +109,7 @@ class VirtualNode:
             sign=around.sign,
             verify=around.verify,
         )
-        services = [] if self.sum_rules is None else [SumService(self.sum_rules, self._shelf)]
+        services = [] if self.sum_rules is None else [SumService(self.sum_rules, self._sum_store)]
         self._site = Site(self._role, world, services)
         neighbours = list(dict.fromkeys((*self.teachers, *self.students)))
         self.report(NodeStarted(self.name, self._role.run, "virtual", self.store.incarnation, neighbours, 0))
@@ -137,7 +137,7 @@ class VirtualNode:
         """Replace the machine, whose node is down, with a new one with an empty disk."""
         assert self._site is None, "the node is down"
         self.store = empty_store(self.name)
-        self._shelf = {}
+        self._sum_store = {}
         self.ranks.forget()
 
     def leave(self) -> None:

@@ -1,7 +1,7 @@
 """What a node keeps of its sums across restarts, in `sums/` of its store: a file for each sum of its ranks.
 
 A file is the BLAKE3 hash of the rest, and a msgpack array. While the sum is open, that is `[1, "own", header and signature
-of the entry, secret key, numbers, round and seats of the last proposal that a part was published for]`. Then it becomes
+of the entry, secret key, numbers, round and keys of the last proposal that a part was published for]`. Then it becomes
 `[1, "total", header, signature, numbers, hash of the site's own numbers]`. Parts of others are never written down.
 
 One further file is `[1, "contributors", [[member, scope, name, number], ...]]`: see `contributors`.
@@ -19,7 +19,7 @@ import msgpack
 from blake3 import blake3
 
 from p2pcodistill.files.atomic import write_durably
-from p2pcodistill.sums.records import Entry, Proposal, Record, Seat, SumId, Total, read_record
+from p2pcodistill.sums.records import Entry, MaskKey, Proposal, Record, SumId, Total, read_record
 
 _VERSION = 1
 _HASH_BYTES = 32
@@ -66,7 +66,7 @@ class FirstSums:
 Shelved: TypeAlias = Own | Kept | FirstSums
 
 
-class Shelf(Protocol):
+class SumStore(Protocol):
     """A `dict` is one, for virtual time."""
 
     def get(self, sum_id: SumId, /) -> Shelved | None:
@@ -78,8 +78,8 @@ class Shelf(Protocol):
     def __setitem__(self, sum_id: SumId, value: Shelved, /) -> None: ...
 
 
-class FolderShelf:
-    """The shelf in `folder`, which need not exist yet. Its methods raise OSError."""
+class FolderSumStore:
+    """The store in `folder`, which need not exist yet. Its methods raise OSError."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -101,8 +101,12 @@ class FolderShelf:
         if blake3(content[_HASH_BYTES:]).digest() != content[:_HASH_BYTES]:
             return None
         match msgpack.unpackb(content[_HASH_BYTES:]):
-            case [1, "own", header, signature, secret, numbers, round_, seats]:
-                published = Proposal(round_, tuple(Seat(*seat) for seat in seats)) if seats else None
+            case [1, "own", header, signature, secret, numbers, round_, mask_keys]:
+                published = (
+                    Proposal(round_, tuple(MaskKey(*mask_key) for mask_key in mask_keys))
+                    if mask_keys
+                    else None
+                )
                 return Own(read_record(header, signature), secret, numbers, published)
             case [1, "total", header, signature, numbers, own_digest]:
                 return Kept(read_record(header, signature), numbers, own_digest)
@@ -114,7 +118,15 @@ class FolderShelf:
         fields: tuple[object, ...]
         if isinstance(value, Own):
             entry, last = value.entry, value.published or Proposal(0, ())
-            fields = "own", entry.header, entry.signature, value.secret, value.numbers, last.round, last.seats
+            fields = (
+                "own",
+                entry.header,
+                entry.signature,
+                value.secret,
+                value.numbers,
+                last.round,
+                last.mask_keys,
+            )
         elif isinstance(value, FirstSums):
             fields = "contributors", [(member, *first) for member, first in value.by_member.items()]
         else:

@@ -1,4 +1,4 @@
-"""Where the sites at the `desks` stand, without nodes."""
+"""The memberships of the sites at the `desks`, without nodes."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.consortium.run_file import RunFile
-from p2pcodistill.consortium.standing import Standing
 from p2pcodistill.statement_store import StatementStore
 
 
-def standing_of(desks: Any, name: str) -> Standing:
-    return Standing.of_file(desks.folder(name) / f"{name}.toml")[1]
+def membership_of(desks: Any, name: str) -> MembershipState:
+    return MembershipState.of_file(desks.folder(name) / f"{name}.toml")[1]
 
 
 def config_of(desks: Any, name: str) -> NodeConfig:
-    config, standing = Standing.of_file(desks.folder(name) / f"{name}.toml")
-    return standing.among_members(config)
+    config, membership = MembershipState.of_file(desks.folder(name) / f"{name}.toml")
+    return membership.among_members(config)
 
 
 def gossip(desks: Any, name: str) -> None:

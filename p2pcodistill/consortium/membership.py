@@ -1,4 +1,4 @@
-"""Where one site stands in its run: what it has agreed to, and the newest list of members that it accepts.
+"""A site's membership in its run: what it has agreed to, and the newest list of members that it accepts.
 
 Lists reach a site in its copy of the run's file, and from its peers, through the store. The newest that the lead has signed
 counts, so neither an old file nor an old message can bring back a member that was revoked. That also holds at a site which
@@ -68,16 +68,16 @@ def among_members(config: NodeConfig, base_folder: Path) -> NodeConfig:
     """`config` as a node starts with it: if it has a lead, with the newest list's members as its peers. Raises UserError."""
     if config.consortium is None:
         return config
-    standing = Standing(config, base_folder)
-    require_own_part(config, standing.run_file)
-    listed = standing.revocations.applied_to(standing.newest.listed)
+    membership = MembershipState(config, base_folder)
+    require_own_part(config, membership.run_file)
+    listed = membership.revocations.applied_to(membership.newest.listed)
     known = {member.name for member in (*listed.members, *listed.revoked, *listed.retired)}
     for key, names in (("revoked", config.revoked), ("retired", config.retired)):
         if unknown := [name for name in names if name not in known]:
             raise ConfigError(
                 f"{key} lists {unknown[0]!r}, which is no member of the run: they are {', '.join(sorted(known))}"
             )
-    return standing.among_members(config)
+    return membership.among_members(config)
 
 
 def require_own_part(config: NodeConfig, run_file: RunFile) -> None:
@@ -212,7 +212,7 @@ def remember(signed: SignedList, copy: Path) -> None:
         write_statement(_beside(copy), signed.statement)
 
 
-class Standing:
+class MembershipState:
     """The site of `config`, which has a `[consortium]`, among the members of the newest list on its disk.
 
     `config` is the site's file together with the run's settings. Raises UserError if the site cannot accept any list.
@@ -242,7 +242,7 @@ class Standing:
                     f"{self.path} has other members than this site has pinned: put the former file back and `accept` the "
                     "new one, or run `p2pcodistill members --unpin`"
                 )
-            self._pinned = {member.seat for member in pinned.members}
+            self._pinned = {member.entry for member in pinned.members}
         self.topics = {
             name: Topic("member list", check=self.check, precedes_agreement=True, verify=self._verify)
             for name in (TOPIC, LATER_TOPIC)
@@ -250,7 +250,7 @@ class Standing:
         """How lists travel."""
 
     @classmethod
-    def of_file(cls, path: Path) -> tuple[NodeConfig, Standing]:
+    def of_file(cls, path: Path) -> tuple[NodeConfig, MembershipState]:
         """The site whose own file is at `path`, still without peers, and where it stands. Raises UserError."""
         table = load_toml(path)
         if not isinstance(table.get("consortium"), dict):
@@ -316,7 +316,7 @@ class Standing:
         listed = self.revocations.applied_to(self.newest.listed)
         if self._pinned is None:
             return listed
-        members = tuple(member for member in listed.members if member.seat in self._pinned)
+        members = tuple(member for member in listed.members if member.entry in self._pinned)
         return listed.model_copy(update={"members": members})
 
     @property
