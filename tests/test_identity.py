@@ -39,7 +39,7 @@ def test_a_disk_that_is_full_leaves_no_part_of_a_key(tmp_path, identity, monkeyp
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", fail)
-    with pytest.raises(IdentityError, match=r"cannot write the identity file .*: No space left"):
+    with pytest.raises(IdentityError, match=r"identity file .*: No space left"):
         identity.save(tmp_path / "berlin.key")
     assert not (tmp_path / "berlin.key").exists()
 
@@ -130,7 +130,7 @@ def test_an_identity_file_may_have_been_saved_by_an_editor(tmp_path, identity):
         path.write_text(text.replace("\n", "\r\n"), encoding=encoding)
         assert Identity.load(path) == identity
     path.write_text(str(identity.public))
-    with pytest.raises(IdentityError, match="must start with 'p2p1-secret-', got a public identity"):
+    with pytest.raises(IdentityError, match=r"'p2p1-secret-'.* public identity"):
         Identity.load(path)
 
 

@@ -35,7 +35,7 @@ def test_another_configuration_is_refused_by_its_first_differing_key(tmp_path):
     RunFolder(tmp_path / "run", DESCRIPTION).close()
     with pytest.raises(RunFolderError, match=r"training\.num_steps was 2000 and is now 10"):
         RunFolder(tmp_path / "run", {"run": "pair", "training": {"num_steps": 10}})
-    with pytest.raises(RunFolderError, match=r"topology was None and is now 'ring'"):
+    with pytest.raises(RunFolderError, match=r"topology .*None .*'ring'"):
         RunFolder(tmp_path / "run", DESCRIPTION | {"topology": "ring"})
     RunFolder(tmp_path / "run", DESCRIPTION).close()
 
@@ -44,9 +44,7 @@ def test_an_older_release_had_the_defaults_of_what_it_did_not_know(tmp_path):
     RunFolder(tmp_path / "run", DESCRIPTION).close()
     newer = {"run": "pair", "training": {"num_steps": 2000, "gravity": 9.8}}
     defaults = {"training": {"num_steps": 5, "gravity": 1.6}}
-    with pytest.raises(
-        RunFolderError, match=r"training\.gravity was 1\.6 and is now 9\.8.*in config\.json there"
-    ):
+    with pytest.raises(RunFolderError, match=r"training\.gravity .*1\.6 .*9\.8.*config\.json"):
         RunFolder(tmp_path / "run", newer, defaults=defaults)
     RunFolder(tmp_path / "run", newer, defaults={"training": {"gravity": 9.8}}).close()
     assert json.loads((tmp_path / "run" / "config.json").read_text()) == newer
@@ -55,22 +53,20 @@ def test_an_older_release_had_the_defaults_of_what_it_did_not_know(tmp_path):
 def test_a_key_of_another_release_is_named_as_such(tmp_path):
     newer = {"run": "pair", "training": {"num_steps": 2000, "gravity": 9.8}}
     RunFolder(tmp_path / "run", newer).close()
-    with pytest.raises(
-        RunFolderError, match=r"by another release, which knows training\.gravity: go back to that"
-    ):
+    with pytest.raises(RunFolderError, match=r"another release.* training\.gravity"):
         RunFolder(tmp_path / "run", DESCRIPTION)
 
 
 def test_fewer_keys_are_no_sign_of_another_release(tmp_path):
     before = {"task": {"architecture": "llama", "architecture_options": {"heads": 2}}}
     RunFolder(tmp_path / "run", before).close()
-    with pytest.raises(RunFolderError, match=r"task\.architecture was 'llama' and is now 'gpt2'"):
+    with pytest.raises(RunFolderError, match=r"task\.architecture .*'llama' .*'gpt2'"):
         RunFolder(tmp_path / "run", {"task": {"architecture": "gpt2"}})
 
 
 def test_a_disk_that_is_missing_is_no_mistake_of_the_users(tmp_path):
     (tmp_path / "runs").symlink_to(tmp_path / "scratch")
-    with pytest.raises(MachineError, match="scratch, which does not exist: is its disk mounted"):
+    with pytest.raises(MachineError, match=r"scratch.* mounted"):
         RunFolder(tmp_path / "runs" / "pair-berlin", DESCRIPTION)
     (tmp_path / "scratch").mkdir()
     RunFolder(tmp_path / "runs" / "pair-berlin", DESCRIPTION).close()

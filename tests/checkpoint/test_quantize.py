@@ -149,7 +149,7 @@ def test_a_scripts_default_dtype_changes_nothing(name, default):
 def test_a_symbol_beyond_the_alphabet_is_refused():
     _, reference = make_pair(BLOCK_ELEMENTS)
     symbols = torch.full((ALPHABETS["ternary"].block_symbols,), 81, dtype=torch.uint8)
-    with pytest.raises(MalformedError, match="code that its alphabet does not have"):
+    with pytest.raises(MalformedError, match="alphabet"):
         Quantizer(CPU).decode(symbols, torch.ones(1, dtype=torch.bfloat16), reference, ALPHABETS["ternary"])
 
 

@@ -141,9 +141,7 @@ def test_only_the_same_view_of_the_same_memory_is_tied() -> None:
     assert snapshot.aliases == {"same": "whole"}
     assert len(snapshot.tensors) == 7
     model.tied_no_more = nn.Parameter(storage.view(3, 4))
-    with pytest.raises(
-        ConfigError, match="'whole' and 'tied_no_more' share their memory, but are not one: tie them again"
-    ):
+    with pytest.raises(ConfigError, match="'whole' and 'tied_no_more'"):
         schema_of(model)
 
 

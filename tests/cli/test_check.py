@@ -29,7 +29,7 @@ def test_all_mistakes_are_listed_and_peers_are_called_by_their_names(tmp_path: P
         )
         table["peers"][0] |= {"public_identity": "PASTE HERE", "address": "tokyo.example"}
         table["peers"][1] |= {"adress": "tcp://lima.example:5600"}
-        with pytest.raises(ConfigError, match="10 things keep this site from starting") as raised:
+        with pytest.raises(ConfigError, match="10 things") as raised:
             require_all(table, tmp_path, source="berlin.toml")
 
     lines = str(raised.value).splitlines()

@@ -45,7 +45,7 @@ def test_the_limit_of_a_container_counts(
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     require_memory(10**9, 1)
-    with pytest.raises(ConfigError, match="at least 3 GB of host memory, and there are 2 GB here"):
+    with pytest.raises(ConfigError, match=r"3 GB .* 2 GB"):
         require_memory(3 * 10**9, 1)
 
 

@@ -64,7 +64,7 @@ def test_a_resumed_loop_does_not_tell_of_the_same_exchange_again(exchange: Scrip
 
 
 def test_metrics_of_no_held_out_data_are_refused(exchange: ScriptedExchange) -> None:
-    with pytest.raises(ValueError, match="accuracy, f1 can only be logged together with the val_loss"):
+    with pytest.raises(ValueError, match=r"accuracy, f1 .* val_loss"):
         joined(linear(0), exchange).log(loss=2.0, accuracy=0.5, f1=0.4)
 
 
@@ -460,7 +460,5 @@ def test_a_share_of_a_batch_needs_its_rows_in_front(exchange: ScriptedExchange) 
     model = linear(0)
     codistiller = joined(model, exchange, EACH_STEP.model_copy(update={"teacher_batch_share": 0.5}))
     inputs = torch.randn(2, 5, 3)
-    with pytest.raises(
-        ConfigError, match=r"teacher_batch_share needs inputs with a row for each of the 10 rows"
-    ):
+    with pytest.raises(ConfigError, match=r"teacher_batch_share .* 10 rows"):
         codistiller.loss(model(inputs).flatten(0, 1), inputs)

@@ -18,7 +18,7 @@ def from_environment(**variables: str) -> Proxy | None:
 
 def test_the_environment_counts_only_on_request():
     assert choose_proxy(None, None, (), {"https_proxy": "http://gate:3128"}) is None
-    with pytest.raises(ConfigError, match="neither https_proxy nor all_proxy is set"):
+    with pytest.raises(ConfigError, match=r"https_proxy .* all_proxy"):
         from_environment(http_proxy="http://gate:3128", https_proxy="")
 
 

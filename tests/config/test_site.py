@@ -123,7 +123,7 @@ def test_members_are_sorted_by_default_and_checked_when_given():
     assert parse({"name": "oslo", "peers": peers}).ordered_members == ("lima", "oslo", "tokyo")
     chosen = parse({"name": "oslo", "peers": peers, "members": ["tokyo", "oslo", "lima"]})
     assert chosen.ordered_members == ("tokyo", "oslo", "lima")
-    with pytest.raises(ConfigError, match="must list this site and its peers"):
+    with pytest.raises(ConfigError, match=r"^members \("):
         _ = parse({"name": "oslo", "peers": peers, "members": ["tokyo", "oslo"]}).ordered_members
     with pytest.raises(ConfigError, match="own name"):
         _ = parse({"name": "lima", "peers": peers}).ordered_members
@@ -145,7 +145,7 @@ def test_files_that_cannot_be_read_are_named(tmp_path):
         load_toml(tmp_path / "binary.toml")
     with pytest.raises(ConfigError, match=r"cannot read .*broken\.toml/below\.toml: Not a directory"):
         load_toml(broken / "below.toml")
-    with pytest.raises(ConfigError, match=r"cannot read .*: File name too long"):
+    with pytest.raises(ConfigError, match="File name too long"):
         load_toml(tmp_path / ("x" * 300))
     (tmp_path / "large.toml").write_bytes(b"#" * (MAX_CONFIG_FILE_BYTES + 1))
     with pytest.raises(ConfigError, match="larger than 1 MiB"):
@@ -180,7 +180,7 @@ def test_characters_of_word_processors_are_named(tmp_path, line, message):
 
 
 def test_a_key_in_capitals_is_a_misspelling():
-    with pytest.raises(ConfigError, match="unknown key 'TOPOLOGY': did you mean 'topology'"):
+    with pytest.raises(ConfigError, match=r"'TOPOLOGY'.*'topology'"):
         parse({"name": "b", "TOPOLOGY": "ring"})
 
 

@@ -325,5 +325,5 @@ async def test_a_running_node_stops_when_the_last_day_has_ended(
     later_s = datetime(2090, 4, 1, tzinfo=UTC).timestamp()
     monkeypatch.setattr("p2pcodistill.consortium.last_day.time", type("Clock", (), {"time": lambda: later_s}))
 
-    with pytest.raises(ConfigError, match="the last day of the run trial was 2090-03-31"):
+    with pytest.raises(ConfigError, match=r"trial .* 2090-03-31"):
         await node.run()

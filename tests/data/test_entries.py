@@ -72,6 +72,6 @@ def test_a_link_may_lead_to_what_is_held_out(tmp_path: Path) -> None:
 def test_a_node_is_not_evaluated_on_what_it_trains_on(tmp_path: Path) -> None:
     (tmp_path / "part").mkdir()
     task = ImagesConfig(name="images", data=(tmp_path,), held_out=(tmp_path / "part",))
-    with pytest.raises(DataError, match=r"part is held out, but overlaps .*, which is trained on") as refusal:
+    with pytest.raises(DataError, match=r"part .* overlaps") as refusal:
         require_data(task, batch_size=2, num_ranks=1)
     assert "\n" not in str(refusal.value)

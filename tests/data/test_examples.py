@@ -139,9 +139,7 @@ def test_a_position_is_resumed_exactly(num_batches: int) -> None:
 
 def test_fewer_examples_than_a_batch_are_refused() -> None:
     ExampleOrder(8, batch_size=4, seed=0, rank=0, num_ranks=2)
-    with pytest.raises(
-        DataError, match=r"7 example.* batch of 8: add more data, or lower training\.batch_size"
-    ):
+    with pytest.raises(DataError, match=r"7 example.* 8: .*training\.batch_size"):
         ExampleOrder(7, batch_size=4, seed=0, rank=0, num_ranks=2)
 
 

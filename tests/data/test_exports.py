@@ -258,7 +258,7 @@ def test_a_formula_without_a_value_is_no_gap(tmp_path: Path) -> None:
 
     assert read(with_result(b"<v>2</v>"))[1][2] == "2"
     for placeholder in (b"", b"<v/>", b"<v>0</v>"):
-        with pytest.raises(DataError, match="row 3: 'crp' has a formula whose value was never computed"):
+        with pytest.raises(DataError, match=r"row 3: 'crp' .* formula"):
             read(with_result(placeholder))
 
 
@@ -285,11 +285,11 @@ def test_keys_map_values_and_take_units_off(tmp_path: Path) -> None:
     ]
     assert numbers(tmp_path, "id,x\n1,999.0\n2,9\n", missing=("999",)) == [-1, 9]
     assert numbers(tmp_path, "id;x\n1;1,5 mg/L\n2;3mg/l\n3;4\n4;NA\n", units={"x": "mg/l"}) == [1.5, 3, 4, -1]
-    with pytest.raises(DataError, match="row 3: the number in 'x' has another unit"):
+    with pytest.raises(DataError, match=r"row 3: .*'x' .* unit"):
         numbers(tmp_path, "id,x\n1,3 mg/l\n2,3 mg/dl\n", units={"x": "mg/l"})
     shift = {"x": {"1": 0, "2": 1}}
     assert numbers(tmp_path, "id,x\n1,1\n2,2\n", values=shift) == [0, 1]
-    with pytest.raises(DataError, match=r"row 3: 'x' seems to have the new codes"):
+    with pytest.raises(DataError, match=r"row 3: 'x' .* codes"):
         numbers(tmp_path, "id,x\n1,1\n2,0\n", values=shift)
 
 

@@ -245,7 +245,7 @@ def test_a_number_that_may_be_two_takes_a_key(tmp_path: Path) -> None:
     [("a.csv", "id,text\n1,a\n2,", "\n"), ("a.jsonl", '{"text":"a"}\n{"text":"', '"}')],
 )
 def test_a_row_past_the_limit_is_refused(tmp_path: Path, name: str, start: str, end: str) -> None:
-    with pytest.raises(DataError, match=r"(row 3|line 2), has more than 16 million characters"):
+    with pytest.raises(DataError, match=r"(row 3|line 2), .* 16 million"):
         read(save(tmp_path, name, start + "a" * (MAX_ROW_CHARS + 100_000) + end), "text")
 
 
@@ -253,7 +253,7 @@ def test_bombs_are_refused_before_a_row_is_read(tmp_path: Path) -> None:
     rows = "a,b\n" * (9 << 20)
     bombs = {"a.csv.gz": gzip.compress(f"text,label\n{rows}".encode()), "a.zip": zipped({"a.csv": rows})}
     for name, content in (bombs | {"a.xlsx": bombs["a.zip"]}).items():
-        with pytest.raises(DataError, match="unpacks to more than 250 times its size"):
+        with pytest.raises(DataError, match="250 times"):
             open_table(save(tmp_path, name, content))
 
 

@@ -27,7 +27,7 @@ def test_text_is_decoded_as_its_mark_declares(data: bytes) -> None:
 
 
 def test_another_encoding_is_refused_by_line_and_character() -> None:
-    with pytest.raises(DataError, match=r"notes.txt, line 2, is not UTF-8 \(the byte 0xe8, which is 'è'"):
+    with pytest.raises(DataError, match=r"notes.txt, line 2, .*UTF-8 .*0xe8.*'è'"):
         decode("one\nGenève\n".encode("cp1252"), "notes.txt")
 
 

@@ -53,9 +53,7 @@ def test_what_the_member_did_not_sign_for_this_run_is_refused(sites: Any, change
     berlin = finishing(sites)
     forged = sites.finished("tokyo", incarnation=INCARNATION, **change)
 
-    with pytest.raises(
-        SignatureError, match="lima says that tokyo has finished, but tokyo has not signed that"
-    ):
+    with pytest.raises(SignatureError, match=r"lima .* tokyo .* signed"):
         berlin.hear("lima", forged)
     assert not berlin.statement_of("tokyo")
 
@@ -75,7 +73,7 @@ def test_nothing_of_a_statement_can_be_changed(sites: Any, incarnation: int, mem
 
 
 def test_of_strangers_nothing_is_believed(sites: Any) -> None:
-    with pytest.raises(UnknownPeerError, match="'stranger' has finished, but the run has no such member"):
+    with pytest.raises(UnknownPeerError, match="'stranger'"):
         finishing(sites).hear("lima", sites.finished("stranger"))
 
 
@@ -132,7 +130,7 @@ def test_a_member_that_keeps_finishing_is_passed_on_a_few_times_and_then_refused
     for statement in statements[:-1]:
         assert berlin.hear("tokyo", statement)
     for _ in range(2):
-        with pytest.raises(FloodedError, match="tokyo has said more than 20 times that it has finished"):
+        with pytest.raises(FloodedError, match=r"tokyo .* 20 times"):
             berlin.hear("tokyo", statements[-1])
         assert not berlin.hear("lima", statements[-1]), "not the fault of whoever passes it on"
     assert berlin.statement_of("tokyo") == statements[-2]

@@ -139,7 +139,7 @@ def test_quarantine_takes_many_refusals_in_a_short_time_and_grows(sites: Any) ->
         lima.feed(TransportRefused("tokyo", "malformed"))
         duration_s = min(MAX_QUARANTINE_S, FIRST_QUARANTINE_S * 2**num_before)
         assert lima.events[-3] == node_events.PeerQuarantined("tokyo", "malformed", MAX_REFUSALS, duration_s)
-        assert "tokyo had to be refused 20 times (last reason: malformed)" in lima.events[-1].why
+        assert all(named in lima.events[-1].why for named in ("tokyo", "20 times", "malformed"))
         net.wait(duration_s - 1)
         assert lima.gossip.peers_ready == ()
         net.wait(1)

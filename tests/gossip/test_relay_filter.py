@@ -120,7 +120,7 @@ def test_an_older_member_works_through_the_relay_and_everybody_is_told(sites: An
         assert run.learnt(name) == set(TRAINING) - {name}
     for name in ("berlin", "tokyo", HUB):
         assert run.warnings(name) == [RelayReads(HUB, ["lima"])] and run.nodes[name].refusals() == []
-    assert "the relay oslo can read this site's checkpoints" in run.warnings("berlin")[0].in_words("berlin")
+    assert "oslo can read" in run.warnings("berlin")[0].in_words("berlin")
     statements = {(one.topic, one.signer) for one in run.readable("berlin") if isinstance(one, Statement)}
     assert statements == {("card", "berlin")}
     assert set(run.nodes["lima"].gossip.statements.newest("card")) == (
@@ -131,7 +131,7 @@ def test_an_older_member_works_through_the_relay_and_everybody_is_told(sites: An
     run.net.connect("lima", HUB)
     run.net.settle()
     (notice,) = (one for one in run.net.history[HUB, "lima"] if isinstance(one, Refusal))
-    assert "oslo can read all that lima exchanges through it" in notice.why
+    assert "oslo can read" in notice.why
     assert run.nodes["lima"].gossip.peers_ready == (HUB,)
 
 

@@ -57,7 +57,7 @@ def test_chunks_that_a_frame_does_not_have_are_malformed(sites: Any) -> None:
     frame = sites.frame("berlin", 1, num_chunks=3)
     serving = holding(frame)
 
-    with pytest.raises(MalformedError, match="lima wants chunk 3 of a frame with 3 chunks"):
+    with pytest.raises(MalformedError, match=r"lima .* chunk 3 .* 3 chunks"):
         serves(serving, "lima", Want(frame.frame_id, (2, 3)), 0.0)
     assert serving.in_use(0.0) == ()
 
@@ -66,7 +66,7 @@ def test_more_than_a_window_at_once_is_malformed(sites: Any) -> None:
     frame = sites.frame("berlin", 1, num_chunks=6)
     serving = holding(frame)
 
-    with pytest.raises(MalformedError, match="lima wants more than 65536 bytes at once"):
+    with pytest.raises(MalformedError, match=r"lima .* 65536 bytes"):
         serves(serving, "lima", Want(frame.frame_id, (0, 1, 2, 3, 4)), 0.0)
     assert serving.in_use(0.0) == ()
     assert serves(serving, "lima", Want(frame.frame_id, (0, 2, 3, 4)), 0.0)

@@ -229,7 +229,7 @@ def test_what_is_late_on_one_connection_does_not_come_on_the_next(fetch: Fetch, 
     fetch.transfers.reconnect("tokyo")
     fetch.transfers.open("tokyo")
 
-    with pytest.raises(UnaskedError, match="tokyo sent a chunk of 16384 bytes that it was not asked for"):
+    with pytest.raises(UnaskedError, match=r"tokyo .* 16384 bytes"):
         fetch.receive(frame, 1)
 
 

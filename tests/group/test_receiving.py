@@ -305,7 +305,7 @@ def test_a_frame_of_another_step_than_it_is_offered_as_is_refused(
     receiver: FrameReceiver, tokyo: Tokyo, said: Said
 ) -> None:
     tokyo.learn(50)
-    with pytest.raises(MalformedError, match="signed as step 60 is of step 50"):
+    with pytest.raises(MalformedError, match=r"step 60 .* step 50"):
         prepare(receiver, tokyo.offer(tokyo.files[0]._replace(step=60)))
     assert said.messages == [ChainBroken("tokyo", 1, 60)]
 

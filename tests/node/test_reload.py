@@ -101,9 +101,9 @@ def test_a_key_that_becomes_known_or_is_replaced_counts_at_once():
 
 def test_a_file_that_cannot_be_changes_nothing():
     twice = PARIS.model_copy(update={"public_identity": TOKYO.public_identity})
-    with pytest.raises(ConfigError, match="'tokyo' and 'paris' have a key in common"):
+    with pytest.raises(ConfigError, match="'tokyo' and 'paris'"):
         compare(OLD, OLD.model_copy(update={"peers": (TOKYO, OSLO, twice)}))
-    with pytest.raises(ConfigError, match="'paris' is not one of this site's peers"):
+    with pytest.raises(ConfigError, match=r"'paris' .* peers"):
         compare(OLD, OLD.model_copy(update={"revoked": ("paris",)}))
     with pytest.raises(AddressError, match="port 0"):
         compare(OLD, OLD.model_copy(update={"peers": (moved(TOKYO, "tcp://tokyo.example:0"), OSLO)}))

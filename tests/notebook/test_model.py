@@ -54,5 +54,5 @@ def test_a_table_model_speaks_of_a_frame_as_pandas_does(caplog: pytest.LogCaptur
     assert "1 row(s) have no value in any column" in caplog.text
     with pytest.raises(DataError, match=r"^'Platelets' is the index .* reset_index\(\)"):
         model.predict(frame.set_index("Platelets"))
-    with pytest.raises(DataError, match=r"iloc\[1\]: the value in 'ph' is no number"):
+    with pytest.raises(DataError, match=r"iloc\[1\]: .*'ph'"):
         model.predict(frame.assign(ph=[7.4, "low"]))

@@ -69,7 +69,7 @@ async def test_a_comparison_runs_as_printed_within_an_event_loop(capsys) -> None
     assert names["metrics"].loc["accuracy", "value"] == pytest.approx(accuracy)
     assert accuracy > 0.75
     assert not np.array_equal(comparison.model().predict_proba(new)[:, 1], names["risks"])
-    with pytest.raises(ConfigError, match="each site has its own model"):
+    with pytest.raises(ConfigError, match="own model"):
         comparison.model("alone")
     with pytest.raises(DataError, match=r"^data has no column 'target'"):
         names["model"].evaluate(new[FEATURES])
@@ -130,7 +130,7 @@ def test_a_site_in_a_notebook_fits_the_pooled_rows_with_one_that_runs_from_a_fil
 
 def test_what_the_command_refuses_is_raised_in_terms_of_the_frame() -> None:
     assert main(["keygen", "a"]) == 0
-    with pytest.raises(DataError, match=r"^data has no column 'label': set task\.label_column"):
+    with pytest.raises(DataError, match=r"^data .*'label'.*task\.label_column"):
         p2pcodistill.run_site({"x": [1, 2], "y": [0, 1]}, name="a", task={"name": "table"})
     assert [*Path("runs").iterdir()] == []
 

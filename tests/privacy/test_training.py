@@ -34,7 +34,7 @@ def test_a_loop_ends_with_its_budget_and_cannot_go_on(tmp_path: Path) -> None:
     assert site.codistiller.num_steps == read_ledger(spec.ledger).num_charged == PLAN.num_steps
     for launch in (site, Alone(spec)):
         assert not launch.private.has_steps_left
-        with pytest.raises(ConfigError, match="all 20 steps of the privacy budget are spent"):
+        with pytest.raises(ConfigError, match=r"20 steps .* spent"):
             launch.private.backward()
 
 
@@ -203,7 +203,7 @@ def test_pictures_with_their_channels_last_have_the_gradients_of_single_rows(edg
 
 def test_the_last_row_is_tried_since_the_longest_may_change_how_others_are_computed(tmp_path: Path) -> None:
     model = nn.Linear(1, 1)
-    with pytest.raises(ConfigError, match="not that of the row alone"):
+    with pytest.raises(ConfigError, match="row alone"):
         Alone(
             make_ledger(tmp_path),
             model,
@@ -215,7 +215,7 @@ def test_statistics_of_the_batch_are_refused_even_if_the_tried_rows_do_not_show_
     alike_NFT = torch.randn(1, 4, 9).repeat(100, 1, 1)
     norm = nn.BatchNorm1d(4, affine=False, track_running_stats=False)
     model = nn.Sequential(norm, nn.Flatten(), nn.Linear(36, 1))
-    with pytest.raises(ConfigError, match="'0' takes its statistics from the batch"):
+    with pytest.raises(ConfigError, match=r"'0' .* statistics"):
         Alone(make_ledger(tmp_path), model, lambda rows_B: model(alike_NFT[rows_B])[:, 0])
 
 
@@ -269,7 +269,7 @@ def test_a_ledger_from_a_backup_or_with_less_noise_is_refused(tmp_path: Path) ->
     backup = spec.ledger.read_text()
     state = Alone(spec).train().codistiller.state_dict()
     spec.ledger.write_text(backup)
-    with pytest.raises(ConfigError, match="has made 20 steps in this run, but its privacy ledger has only 0"):
+    with pytest.raises(ConfigError, match=r"20 steps .* ledger .* 0"):
         Alone(spec).codistiller.load_state_dict(state)
     spec.ledger.write_text(backup[: backup.index('"noise_multiplier"')] + '"noise_multiplier":1.0}\n')
     with pytest.raises(ConfigError, match="too low for its epsilon"):

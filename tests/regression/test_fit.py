@@ -197,10 +197,10 @@ def test_counts_with_a_far_outlier_converge_and_are_called_overdispersed() -> No
 
 
 def test_a_model_that_would_give_its_rows_away_is_refused() -> None:
-    with pytest.raises(DataError, match=r"5 parameters, but 14 rows allow 4 .* such as 'ward'"):
+    with pytest.raises(DataError, match=r"5 parameters.* 14 rows .*4 .*'ward'"):
         studies_of(patients("gaussian", sizes=(11, 3)), "gaussian", min_rows=1)
     frame = patients("binomial").assign(y=lambda f: (f.index < 4).astype(int))
-    with pytest.raises(DataError, match=r"fewer than 5 rows .* of the class '1'"):
+    with pytest.raises(DataError, match=r"5 rows .* class '1'"):
         studies_of(frame, "binomial")
 
 

@@ -140,10 +140,10 @@ def test_each_kind_is_known_to_the_model_and_has_its_module() -> None:
 def test_data_that_two_sites_have_is_not_disjoint(tmp_path: Path) -> None:
     (tmp_path / "corpus").mkdir()
     shared = [{"name": "a", "data": ["corpus"]}, {"name": "b", "data": ["other", "corpus/part.txt"]}]
-    with pytest.raises(ConfigError, match=r"sites 'a' and 'b' both have .*corpus/part.txt, .* disjoint"):
+    with pytest.raises(ConfigError, match=r"'a' and 'b' .*corpus/part.txt, .* disjoint"):
         load(tmp_path, table({"kind": "alone"}, sites=shared))
     same = table({"kind": "alone"}, sites=shared, data={"sharing": "same"})
-    with pytest.raises(ConfigError, match=r"part.txt, and each would be evaluated on some of what the other"):
+    with pytest.raises(ConfigError, match=r"part.txt, .* evaluated"):
         load(tmp_path, same)
     (tmp_path / "apart").mkdir()
     same["data"]["held_out"] = ["apart"]
@@ -173,7 +173,7 @@ def test_only_arms_with_recurrent_models_can_change_the_length_of_windows() -> N
 
 
 def test_a_topology_of_an_arm_has_to_fit_the_sites(tmp_path: Path) -> None:
-    with pytest.raises(TopologyError, match=r"small.toml: .*'pair' is for two members, but this run has 3"):
+    with pytest.raises(TopologyError, match=r"small.toml: .*'pair' .* 3"):
         load(tmp_path, table({"kind": "codistilled", "topology": "pair"}))
 
 

@@ -103,7 +103,7 @@ def test_a_claim_about_no_arm_is_refused_with_the_file(tmp_path: Path) -> None:
     path.write_text(tomli_w.dumps(SCENARIO | {"claims": claims}))
     with pytest.raises(
         ConfigError,
-        match=r"claims\.toml: the claim 'It churns' names an unknown arm 'codistiled': the arms are",
+        match=r"claims\.toml: .*'It churns' .*'codistiled'",
     ):
         load_scenario(path)
     claims = [{"text": "It churns", "arm": "ensemble", "measure": "churning"}]

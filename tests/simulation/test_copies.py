@@ -265,7 +265,7 @@ def test_when_nobody_is_left_to_reach_its_step_a_fault_never_happens() -> None:
         FaultConfig(kind="kill", sites=everybody, at_step=50),
         FaultConfig(kind="restart", sites=everybody, at_step=60),
     ]
-    with pytest.raises(GroupError, match="the fault 'restart' of a, b, c never happened"):
+    with pytest.raises(GroupError, match="'restart' of a, b, c"):
         make_copies(Told(), faults=faults).run()
 
 

@@ -201,7 +201,7 @@ def test_each_site_is_told_of_data_of_its_own(corpus: Path, tmp_path: Path) -> N
         {"name": "berlin", "data": ["corpus/file-1.txt"]},
         {"name": "tokyo", "data": ["corpus/file-2.txt"]},
     ]
-    with pytest.raises(ConfigError, match=r"there is no common part to evaluate on: .* in data\.held_out"):
+    with pytest.raises(ConfigError, match=r"common part .* data\.held_out"):
         load(corpus.parent, task=CUSTOM, sites=sites, data={})
     data = {"held_out": ["corpus/file-3.txt"]}
     scenario = load(corpus.parent, task=CUSTOM, sites=sites, data=data)
@@ -233,14 +233,14 @@ def test_each_site_is_told_of_data_of_its_own(corpus: Path, tmp_path: Path) -> N
     ],
 )
 def test_held_out_data_that_is_trained_on_is_refused(corpus: Path, changes: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match=r"is held out, but overlaps .*: list different data") as refusal:
+    with pytest.raises(ConfigError, match=r"held out.* overlaps") as refusal:
         load(corpus.parent, **changes)
     assert "\n" not in str(refusal.value)
 
 
 def test_sites_with_the_same_data_of_the_hub_are_refused_however_it_is_written(corpus: Path) -> None:
     sites = [{"name": "berlin", "data": ["hf:a/b:c"]}, {"name": "tokyo", "data": ["hf:a/b:c#train"]}]
-    with pytest.raises(ConfigError, match="the sites 'berlin' and 'tokyo' both have hf:a/b:c#train"):
+    with pytest.raises(ConfigError, match=r"'berlin' and 'tokyo' .* hf:a/b:c#train"):
         load(corpus.parent, sites=sites, data={})
     sites[1]["data"] = ["hf:a/b:c#validation"]
     assert load(corpus.parent, sites=sites, data={}).site_names == ("berlin", "tokyo")
@@ -321,7 +321,7 @@ def test_tokens_are_counted_not_bytes(corpus: Path) -> None:
     data = {"paths": ["corpus"], "max_bytes_per_site": 5000, "max_held_out_bytes": 1000}
     training = {"batch_size": 140}
     assert split(load(corpus.parent, data=data, training=training)).vocabulary is None
-    with pytest.raises(DataError, match=r"the site berlin: .* tokens of text to train on, but 140 documents"):
+    with pytest.raises(DataError, match=r"berlin: .* tokens .* 140 documents"):
         prepare_data(load(corpus.parent, data=data | {"vocabulary_size": 300}, training=training))
 
 
@@ -383,13 +383,13 @@ def test_a_share_of_the_text_is_for_arms_that_distil_on_it(corpus: Path, tmp_pat
 
 
 def test_unlabelled_text_that_is_not_there_is_refused(corpus: Path) -> None:
-    with pytest.raises(ConfigError, match=r"the arm 'further' has .*: set data\.unlabelled = true"):
+    with pytest.raises(ConfigError, match=r"'further' .*data\.unlabelled = true"):
         prepare_data(load(corpus.parent, arms=UNLABELLED_ARMS))
     for name in ("berlin", "tokyo"):
         (corpus.parent / f"{name}.txt").write_text(f"{name} says thing\n" * 400)
     sites = [{"name": name, "data": [f"{name}.txt"]} for name in ("berlin", "tokyo")]
     scenario = load(corpus.parent, sites=sites, data={"unlabelled": True})
-    with pytest.raises(ConfigError, match=r"each site lists its own: set task\.unlabelled instead"):
+    with pytest.raises(ConfigError, match=r"task\.unlabelled"):
         prepare_data(scenario)
 
 

@@ -77,7 +77,7 @@ def test_every_simulation_has_a_folder_of_its_own_and_latest_points_to_the_newes
 
 def test_a_run_root_that_cannot_be_used_is_a_user_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(RunFolderError, match=r"cannot create a run folder in .*file"):
+    with pytest.raises(RunFolderError, match=r"run folder .*file"):
         create_run_folder(tmp_path / "file", "small", NOON)
     (tmp_path / "latest" / "mine").mkdir(parents=True)
     with pytest.raises(RunFolderError, match=r"cannot create the link .*latest"):

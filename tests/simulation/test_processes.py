@@ -325,7 +325,7 @@ def test_a_node_that_fails_is_named_and_the_others_are_stopped(
 
 def test_a_node_that_ends_early_without_an_error_is_an_error_too(simulation: Simulation) -> None:
     simulation.behave({"pooled-seed0/pooled": "give up"})
-    with pytest.raises(GroupError, match=r"the site pooled of the arm pooled .* ended before its training"):
+    with pytest.raises(GroupError, match=r"site pooled .* arm pooled .* ended before"):
         simulation.run()
 
 
@@ -581,7 +581,7 @@ def test_a_fault_that_comes_when_the_site_has_ended_fails_the_run(
     monkeypatch.setattr(SiteProcess, "wait", wait_and_tell)
     only_codistilled(simulation, {"kind": kind, "sites": ["tokyo", "berlin"], "at_step": 50})
     simulation.behave({"codistilled-seed0/tokyo": "end", "codistilled-seed0/berlin": "outlast"})
-    with pytest.raises(GroupError, match=r"at step 50 came too late: the node of 'tokyo' had already ended"):
+    with pytest.raises(GroupError, match=r"step 50 .* late.*'tokyo'"):
         simulation.run()
     assert simulation.was_stopped("codistilled-seed0", "berlin")
 

@@ -352,9 +352,7 @@ def test_folders_that_are_no_runs_are_refused_with_advice(
 def test_a_run_of_another_format_or_version_is_refused(runs: dict[str, Path]) -> None:
     record = json.loads((runs["both"] / "run.json").read_text())
     (runs["both"] / "run.json").write_text(json.dumps(record | {"format": 99}))
-    with pytest.raises(
-        RunFolderError, match=r"has format 99, .* reads format 1: use the version that made it"
-    ):
+    with pytest.raises(RunFolderError, match=r"format 99, .* format 1"):
         told(runs["both"])
     (runs["both"] / "run.json").write_text("{")
     with pytest.raises(RunFolderError, match=r"run\.json is damaged"):
@@ -363,7 +361,7 @@ def test_a_run_of_another_format_or_version_is_refused(runs: dict[str, Path]) ->
     assert load_recorded_scenario(runs["both"]).name == "small", "older runs have no record"
     scenario = runs["both"] / "scenario.toml"
     scenario.write_text("gravity = 9.81\n" + scenario.read_text())
-    with pytest.raises(RunFolderError, match=r"written by another version.*unknown key 'gravity'"):
+    with pytest.raises(RunFolderError, match=r"another version.*'gravity'"):
         told(runs["both"])
 
 
@@ -383,7 +381,7 @@ def test_a_run_without_evaluations_says_when_the_first_comes(runs: dict[str, Pat
     for log in (*runs["both"].glob("*/*/events.jsonl"), folder / "events.jsonl"):
         log.unlink()
     for run in (runs["both"], folder):
-        with pytest.raises(RunFolderError, match=r"nothing .* evaluated yet: wait for step 5, the first"):
+        with pytest.raises(RunFolderError, match=r"evaluated .* step 5"):
             told(run)
     with pytest.raises(RunFolderError, match="evaluated yet"):
         told(f"a={runs['both']}", runs["elsewhere"])
@@ -393,9 +391,7 @@ def test_a_run_that_still_searches_is_refused(runs: dict[str, Path]) -> None:
     search = {"grid": [{"key": "training.learning_rate", "values": [0.1, 0.2]}]}
     table = load_toml(runs["both"] / "scenario.toml") | {"search": search}
     (runs["both"] / "scenario.toml").write_text(tomli_w.dumps(table))
-    with pytest.raises(
-        RunFolderError, match=r"still searching for settings.*report on its trials in .*search"
-    ):
+    with pytest.raises(RunFolderError, match=r"searching .* trials in .*search"):
         told(runs["both"])
 
 

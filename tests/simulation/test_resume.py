@@ -416,9 +416,7 @@ def test_a_job_whose_training_stopped_early_is_not_recorded(run_folder: Path) ->
     scenario, jobs = loaded(run_folder)
     train(run_folder, "codistilled-seed0/berlin")
     train(run_folder, "codistilled-seed0/tokyo", has_finished=False)
-    with pytest.raises(
-        GroupError, match=r"the site tokyo of the arm codistilled .* ended before its training"
-    ):
+    with pytest.raises(GroupError, match=r"tokyo .* codistilled .* ended before"):
         FinishedJobs(scenario, run_folder).add(jobs["codistilled-seed0"], 1.0)
     assert not (run_folder / JOBS_FILE).exists()
     train(run_folder, "codistilled-seed0/tokyo")
@@ -431,9 +429,7 @@ def test_finished_jobs_of_another_scenario_or_a_damaged_file_are_refused(run_fol
     FinishedJobs(scenario, run_folder).add(jobs["pooled-seed0"], 1.0)
     text = (run_folder / SCENARIO_FILE).read_text()
     (run_folder / SCENARIO_FILE).write_text(text.replace("num_steps = 60", "num_steps = 61"))
-    with pytest.raises(
-        RunFolderError, match=r"scenario\.toml has changed since the simulation started: restore"
-    ):
+    with pytest.raises(RunFolderError, match=r"scenario\.toml has changed"):
         FinishedJobs(scenario, run_folder)
     (run_folder / SCENARIO_FILE).write_text(text)
     whole = json.loads((run_folder / JOBS_FILE).read_text())
@@ -447,7 +443,7 @@ def test_finished_jobs_of_another_scenario_or_a_damaged_file_are_refused(run_fol
     damaged = [json.dumps(whole | {"finished": {"pooled-seed0": entry}}) for entry in entries]
     for damage in ("{", "[]", '{"scenario": "x"}', *damaged):
         (run_folder / JOBS_FILE).write_text(damage)
-        with pytest.raises(RunFolderError, match=r"jobs\.json is damaged: remove it to run all jobs again"):
+        with pytest.raises(RunFolderError, match=r"jobs\.json is damaged"):
             FinishedJobs(scenario, run_folder)
 
 

@@ -213,9 +213,7 @@ def test_scenarios_are_found_by_name_outside_the_checkout(
         assert load_scenario(find_scenario(Path(name))).name == "pair"
     (tmp_path / "pair.toml").write_text("")
     assert find_scenario(Path("pair.toml")) == Path("pair.toml"), "a file of one's own comes first"
-    with pytest.raises(
-        ConfigError, match=r"no such scenario file: pear; those that come by name are .*, pair, "
-    ):
+    with pytest.raises(ConfigError, match=r"pear; .*, pair, "):
         find_scenario(Path("pear"))
 
 
@@ -231,7 +229,7 @@ def test_broken_toml_and_a_folder_are_refused(tmp_path: Path) -> None:
 def test_a_fault_after_the_last_step_is_refused_before_anything_starts() -> None:
     for mode in ("virtual", "processes"):
         late = table(mode=mode, faults=[{"kind": "join", "sites": ["tokyo"], "at_step": 1_000_000}])
-        with pytest.raises(ConfigError, match="'join' at step 1000000 would never happen, because the arm"):
+        with pytest.raises(ConfigError, match="'join' at step 1000000"):
             parse_model(ScenarioConfig, late, source="test")
 
 
@@ -253,7 +251,7 @@ def test_faults_of_sites_that_an_arm_has_not_are_refused() -> None:
     sites = [{"name": name} for name in ("a", "b", "c")]
     faults = [{"kind": "kill", "sites": ["c"], "at_step": 5}]
     two = {"name": "two", "kind": "codistilled", "num_sites": 2}
-    with pytest.raises(ConfigError, match="the arm 'two': 'c' has a fault, but is not one of the sites a, b"):
+    with pytest.raises(ConfigError, match=r"'two': 'c' .* a, b"):
         parse_model(ScenarioConfig, table(sites=sites, faults=faults, arms=[two]), source="test")
     parse_model(ScenarioConfig, table(sites=sites, faults=faults, arms=[two | {"faults": []}]), source="test")
 

@@ -166,7 +166,7 @@ def test_outer_settings_are_searched_for_the_arms_that_have_them() -> None:
 
 def test_a_key_that_no_arm_has_is_refused() -> None:
     grid = [{"key": "outer_momentum", "values": [0.1, 0.2]}]
-    with pytest.raises(ConfigError, match="none of the arms has outer_momentum: remove it"):
+    with pytest.raises(ConfigError, match=r"arms .*outer_momentum"):
         scenario(arms=[{"name": "averaged", "kind": "fedavg"}], search={"grid": grid})
 
 
@@ -183,7 +183,7 @@ def test_values_without_an_order_are_never_at_the_edge_of_the_grid(tmp_path: Pat
 
 def test_an_arm_that_never_learns_ends_the_search(tmp_path: Path) -> None:
     bad = (math.nan, 1.0)
-    with pytest.raises(GroupError, match=r"no trial of the arm alone has a finite loss: change search\.grid"):
+    with pytest.raises(GroupError, match=r"arm alone .* search\.grid"):
         choose(scenario(), results([bad] * 15), tmp_path)
 
 

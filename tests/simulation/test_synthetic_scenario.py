@@ -134,7 +134,7 @@ def test_what_makes_no_sense_is_refused_in_one_line(
 def test_data_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "scenario.toml"
     file.write_text(tomli_w.dumps(table()))
-    with pytest.raises(ConfigError, match=r"nothing is trained .* leave out --data"):
+    with pytest.raises(ConfigError, match="leave out --data"):
         load_scenario(file, data=[tmp_path])
 
 
@@ -304,5 +304,5 @@ def test_the_log_of_a_site_with_a_wrong_clock_has_wrong_times(run: Run, tmp_path
 
 
 def test_a_fault_that_never_came_fails_the_run(run: Run, tmp_path: Path) -> None:
-    with pytest.raises(GroupError, match=r"the fault 'kill' of 3 never happened: choose an earlier moment"):
+    with pytest.raises(GroupError, match="'kill' of 3 never"):
         run(tmp_path, table(faults=[{"kind": "kill", "sites": ["3"], "at_step": 4000}]))

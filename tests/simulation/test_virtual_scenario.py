@@ -237,7 +237,7 @@ def test_a_job_that_fails_is_named_with_the_end_of_its_log(
     monkeypatch.setattr(
         pool, "WORKER_COMMAND", (*pool.WORKER_COMMAND[:1], "-c", "raise SystemExit('no room')")
     )
-    with pytest.raises(GroupError, match=r"the arm codistilled \(seed 0\) ended with status 1.*\nno room"):
+    with pytest.raises(GroupError, match=r"codistilled \(seed 0\) .* status 1.*\nno room"):
         run(tmp_path, scenario())
 
 

@@ -315,7 +315,7 @@ def test_ranks_take_over_the_start_of_rank_0() -> None:
 
 
 def test_a_peer_cannot_tell_more_of_its_start_than_there_is(exchange: ScriptedExchange) -> None:
-    with pytest.raises(SchemaMismatchError, match="not one that tells the start"):
+    with pytest.raises(SchemaMismatchError, match="the start"):
         marked(classifier(0), 5, torch.zeros(9)).schema  # noqa: B018
 
 

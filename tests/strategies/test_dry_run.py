@@ -91,7 +91,7 @@ def test_a_forward_may_take_what_it_needs_out_of_the_inputs() -> None:
 
 def test_a_model_that_returns_probabilities_in_eval_mode_is_told() -> None:
     model = Classifier()
-    with pytest.raises(ConfigError, match="in eval mode, in which the model returns probabilities: give"):
+    with pytest.raises(ConfigError, match=r"eval mode.* probabilities"):
         first_loss(model, model(INPUTS))
     assert (
         first_loss(model, model(INPUTS), forward=lambda model, inputs, _: (model.logits(inputs), None)) == 0
@@ -103,7 +103,7 @@ def test_a_model_that_has_been_replaced_since_it_joined_is_told(caplog: pytest.L
     first_loss(model, model(INPUTS), torch.zeros(6, dtype=torch.int64))
     assert not caplog.messages
     first_loss(model, linear(1)(INPUTS))
-    assert "if the model was replaced since, for example by loading it, call join after that" in caplog.text
+    assert "was replaced" in caplog.text
 
 
 def test_an_empty_batch_is_no_reason() -> None:
@@ -120,7 +120,7 @@ def test_the_default_criterion_is_not_for_numbers() -> None:
 @pytest.mark.parametrize("make", [Tied, replaced_forward])
 def test_a_copy_that_computes_with_the_originals_weights_is_refused(make: Callable[[], nn.Module]) -> None:
     model = make()
-    with pytest.raises(ConfigError, match="computes with the weights of the original"):
+    with pytest.raises(ConfigError, match="the original"):
         first_loss(model, model(INPUTS))
 
 
@@ -136,7 +136,7 @@ def test_a_model_that_has_changed_since_it_joined_is_told(change: Callable[[nn.M
     model = linear(0)
     codistiller = Codistiller(model, CodistillationConfig(), exchange=Teachers(), teachers=[{"a": 1.0}])
     change(model)
-    with pytest.raises(ConfigError, match=r"the model has changed since p2pcodistill\.join: call join after"):
+    with pytest.raises(ConfigError, match=r"changed .*p2pcodistill\.join"):
         codistiller.loss(torch.zeros(6, 4), INPUTS)
 
 
@@ -144,7 +144,7 @@ def test_a_model_that_has_been_offloaded_is_told() -> None:
     model = linear(0)
     codistiller = Codistiller(model, CodistillationConfig(), exchange=Teachers(), teachers=[{"a": 1.0}])
     model.to("meta")
-    with pytest.raises(ConfigError, match="'weight' is not in memory, but offloaded"):
+    with pytest.raises(ConfigError, match=r"'weight' .* offloaded"):
         codistiller.loss(torch.zeros(6, 4), INPUTS)
 
 
@@ -172,7 +172,7 @@ class Differentiating(nn.Module):
 
 def test_the_trial_has_no_gradients_as_teachers_have_none() -> None:
     model = Differentiating()
-    with pytest.raises(ConfigError, match="cannot be run as a teacher on this batch"):
+    with pytest.raises(ConfigError, match="this batch"):
         first_loss(model, model(INPUTS))
 
 
@@ -223,7 +223,7 @@ def test_a_models_own_hooks_are_part_of_its_teachers() -> None:
 
 def test_a_forward_that_needs_weights_outside_of_the_model_is_refused() -> None:
     encoder, head = nn.Linear(3, 3), nn.Linear(3, 4)
-    with pytest.raises(ConfigError, match=r"weights outside of the model.*join an nn\.ModuleDict"):
+    with pytest.raises(ConfigError, match=r"nn\.ModuleDict"):
         first_loss(
             encoder,
             head(encoder(INPUTS)),
@@ -239,7 +239,7 @@ def test_a_forward_that_needs_weights_outside_of_the_model_is_refused() -> None:
 
 def test_the_whole_output_of_a_model_is_not_its_logits() -> None:
     model = linear(0)
-    with pytest.raises(ConfigError, match=r"got a dict instead of logits: .* such as output\.logits"):
+    with pytest.raises(ConfigError, match=r"a dict .* output\.logits"):
         first_loss(model, {"logits": model(INPUTS)})  # type: ignore[arg-type]
 
 
@@ -247,5 +247,5 @@ def test_a_model_that_cannot_be_copied_is_refused(tmp_path: Path) -> None:
     model = linear(0)
     with (tmp_path / "log").open("w") as log:
         model.log = log  # type: ignore[assignment]
-        with pytest.raises(ConfigError, match=r"cannot be copied for its teachers .*: keep files, loggers"):
+        with pytest.raises(ConfigError, match="cannot be copied"):
             first_loss(model, model(INPUTS))

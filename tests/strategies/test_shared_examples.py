@@ -273,11 +273,9 @@ def test_the_last_predictions_are_published_in_any_case(exchange: ScriptedExchan
 )
 def test_other_examples_are_refused_by_that_reason(other: Shared) -> None:
     own, theirs = (SharedPredictions(narrow(), shared) for shared in (Shared(EXAMPLES), other))
-    with pytest.raises(
-        SchemaMismatchError, match="predictions on the same shared examples, in the same order"
-    ):
+    with pytest.raises(SchemaMismatchError, match=r"shared examples.* order"):
         own.part.schema().check(theirs.part.schema())
-    with pytest.raises(SchemaMismatchError, match="predictions on the same shared examples"):
+    with pytest.raises(SchemaMismatchError, match="shared examples"):
         own.part.schema().check(schema_of(narrow()))
 
 

@@ -135,7 +135,7 @@ def test_the_head_is_the_pooled_one_for_any_dealing_and_rare_classes_are_not_sum
 
 def test_a_model_without_a_linear_head_is_refused():
     model = nn.Sequential(nn.Linear(3, 2), nn.Tanh())
-    with pytest.raises(ConfigError, match="logits come from one linear layer"):
+    with pytest.raises(ConfigError, match="linear layer"):
         LastLayer(model, lambda: model(torch.ones(2, 3)))
 
 

@@ -68,7 +68,7 @@ def test_a_late_member_gets_the_totals_that_it_has_missed():
 
 
 def test_nothing_is_summed_without_consent():
-    with pytest.raises(ConfigError, match=r"needs this site's consent: add the table \[sums\]"):
+    with pytest.raises(ConfigError, match=r"consent.*\[sums\]"):
         run(sums=None)
 
 

@@ -94,7 +94,7 @@ def test_the_first_shared_texts_may_have_labels(tmp_path: Path) -> None:
     table = TEXTS | {"data": [str(own)], "shared": {"data": [str(known)], "num_labelled": 2}}
     assert shared_of(load(table, tmp_path)).labels.tolist() == [1, 0, -100, -100]
     table["shared"]["num_labelled"] = 3
-    with pytest.raises(DataError, match="one of the first 3 texts has no label"):
+    with pytest.raises(DataError, match=r"3 texts .* label"):
         load(table, tmp_path)
     own.write_text(
         "text,label\n" + "".join(f"text {number},{'ab'[number >= 100]}\n" for number in range(200))

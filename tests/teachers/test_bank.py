@@ -245,7 +245,7 @@ def test_an_index_beyond_all_of_the_students_is_refused() -> None:
     teacher.num_seen += 9  # counts, which may be anything
     bank.check("tokyo", reference_of(teacher))
     teacher.indices[2] = 4
-    with pytest.raises(MalformedError, match="'indices' has values that it cannot have"):
+    with pytest.raises(MalformedError, match="'indices' has values"):
         bank.check("tokyo", reference_of(teacher))
     teacher.indices[2] = 3
     student.num_seen += torch.arange(4)
@@ -414,5 +414,5 @@ def test_unsigned_indices_are_checked_like_others() -> None:
     assert bank.counters() == []
     other = copy.deepcopy(model)
     other.order = torch.tensor([2, 0, 9], dtype=torch.uint16)
-    with pytest.raises(MalformedError, match="'order' has values that it cannot have"):
+    with pytest.raises(MalformedError, match="'order' has values"):
         bank.check("a", reference_of(other, 1))

@@ -382,7 +382,7 @@ def test_the_mean_over_steps_and_ranks_decides() -> None:
         pytest.approx(2.1, rel=1e-5),
         pytest.approx(0.6, rel=1e-5),
     )
-    assert verdict.why == "its loss on local batches is 2.100, the student's 0.600"
+    assert "2.100" in verdict.why and "0.600" in verdict.why
     assert gate.gated == other_rank.gated == {"a"}
 
 

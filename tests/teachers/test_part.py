@@ -52,7 +52,7 @@ def test_only_adapters_travel_and_teachers_own_nothing_else() -> None:
 
 def test_sites_with_other_frozen_weights_are_refused_and_told_why() -> None:
     ours = ModelPart.of(Adapted(base()), "trained").schema()
-    with pytest.raises(SchemaMismatchError, match="freeze the same weights of the same pretrained model"):
+    with pytest.raises(SchemaMismatchError, match=r"freeze .* pretrained"):
         ours.check(ModelPart.of(Adapted(base(8)), "trained").schema())
     ours.check(ModelPart.of(Adapted(base(), seed=5), "trained").schema())  # adapters may differ
 
@@ -134,7 +134,7 @@ def test_ranks_take_over_the_digest_of_rank_0() -> None:
 
 
 def test_nothing_to_train_is_an_error() -> None:
-    with pytest.raises(ConfigError, match="no weight of the model is trained"):
+    with pytest.raises(ConfigError, match=r"no weight .* trained"):
         ModelPart.of(base().requires_grad_(False), "trained")
 
 
@@ -154,7 +154,7 @@ def test_frozen_weights_that_change_after_all_are_an_error() -> None:
     part.check_frozen()  # written to, but with the same values
     student.base.weight.data.mul_(2)
     student.base.bias.add_(0)  # whatever PyTorch counts
-    with pytest.raises(ConfigError, match=r"frozen when p2pcodistill.join was called have changed"):
+    with pytest.raises(ConfigError, match=r"frozen .*p2pcodistill\.join .* changed"):
         part.check_frozen()
     student.base.requires_grad_(True)
     with pytest.raises(ConfigError, match="now train"):

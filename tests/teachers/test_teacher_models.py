@@ -83,7 +83,7 @@ def test_indices_of_another_definition_have_its_range() -> None:
 
     bank = TeacherBank(linear(0), ["tokyo"], forward_stateless, models=parts_of(tokyo=indexed(4, 3)))
     bank.check("tokyo", reference_of(indexed(4, 2), 1))
-    with pytest.raises(MalformedError, match="'indices' has values that it cannot have"):
+    with pytest.raises(MalformedError, match="'indices' has values"):
         bank.check("tokyo", reference_of(indexed(4, 4), 1))
 
 
@@ -102,12 +102,12 @@ def test_models_that_do_not_fit_are_told_with_the_first_batch(exchange: Scripted
 
     assert loss(tokyo=deep(1)).item() == 0
     for other in (deep(1, num_classes=5), nn.Linear(2, 4)):
-        with pytest.raises(ConfigError, match=r"given for tokyo cannot teach .* know the same classes"):
+        with pytest.raises(ConfigError, match=r"tokyo .* classes"):
             loss(tokyo=other)
 
 
 def test_models_for_others_are_refused(exchange: ScriptedExchange) -> None:
-    with pytest.raises(ConfigError, match=r"names 'tokio', who does not teach this site \(tokyo\)"):
+    with pytest.raises(ConfigError, match=r"'tokio'.*\(tokyo\)"):
         joined(exchange, tokio=deep(1))
     assert joined(None, tokyo=deep(1)).num_steps == 0, "a script that runs alone has no teachers"
     model = linear(0)

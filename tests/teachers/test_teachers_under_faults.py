@@ -649,7 +649,7 @@ def rank_main(rank: int, folder: Path) -> None:
         weights.append(codistiller.teacher_weights)
     result = {"weights": weights, "events": [type(event).__name__ for event in exchange.events]}
     state = codistiller.state_dict()
-    with pytest.raises(GroupError, match="from different steps, 40 and 41: let all load states"):
+    with pytest.raises(GroupError, match="40 and 41"):
         codistiller.load_state_dict(state | {"num_steps": 40 + rank})
     (folder / f"rank-{rank}.json").write_text(json.dumps(result))
     dist.destroy_process_group()

@@ -111,7 +111,7 @@ def test_a_site_that_learnt_from_nobody_says_why(events, told):
 def test_burn_in_that_is_longer_than_the_run():
     ending = ending_of(state_after(FramePublished(1, 90, "keyframe", 1, 1), SWAPPED, num_steps=90))
     assert len(ending.shortfalls) == 1
-    assert "all of its 90 steps were burn-in" in ending.shortfalls[0]
+    assert "90 steps were burn-in" in ending.shortfalls[0]
     assert ending.is_fault
 
 

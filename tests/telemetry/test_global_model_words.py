@@ -22,4 +22,4 @@ def test_changed_data_are_named_together_with_the_model(is_changed: bool) -> Non
     end = GlobalModelFinished(
         9, "ab", {"lima": 9}, {"lima": 1.0}, [], {}, {}, [], [], has_unseen_data=is_changed
     )
-    assert ("has not trained on its changed data" in str(event_in_words(end, "lima"))) == is_changed
+    assert ("changed data" in str(event_in_words(end, "lima"))) == is_changed

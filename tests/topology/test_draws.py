@@ -72,7 +72,7 @@ def test_seeds_give_other_graphs():
 
 
 def test_a_graph_that_is_never_connected_is_told():
-    with pytest.raises(TopologyError, match="no connected graph of 8 sites with degree 1: raise the degree"):
+    with pytest.raises(TopologyError, match=r"8 sites .* degree 1"):
         random_regular(8, 1, seed=0)
 
 

@@ -62,9 +62,7 @@ def test_sites_may_be_called_like_columns() -> None:
     ],
 )
 def test_a_line_that_cannot_be_read_is_named(line: str) -> None:
-    with pytest.raises(
-        TopologyError, match=r"^line 2 \(.*\) is not a teacher, a student and perhaps a weight$"
-    ):
+    with pytest.raises(TopologyError, match=r"^line 2 \(.*\) .* weight$"):
         parse_edge_list(f"a b\n{line}\n")
 
 

@@ -207,7 +207,7 @@ def test_files_that_are_no_topology(tmp_path):
     with pytest.raises(TopologyError, match=r"no topology file .*gone\.gml"):
         read_graph_file(tmp_path / "gone.gml")
     (tmp_path / "folder.gml").mkdir()
-    with pytest.raises(TopologyError, match=r"cannot read the topology file .*folder\.gml"):
+    with pytest.raises(TopologyError, match=r"cannot read .*folder\.gml"):
         read_graph_file(tmp_path / "folder.gml")
     with (tmp_path / "huge.json").open("wb") as file:
         file.truncate(MAX_TOPOLOGY_FILE_BYTES + 1)

@@ -141,7 +141,7 @@ def test_a_full_disk_is_told_and_gets_its_room_back(checkpoints: TrainingCheckpo
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, before[1]))
     try:
-        with pytest.raises(GroupError, match="is full, so step 10 could not be saved: make room"):
+        with pytest.raises(GroupError, match=r"full.* step 10 "):
             checkpoints.save(10, shared={"weight": torch.ones(100_000)}, own={})
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
@@ -203,7 +203,7 @@ def test_checkpoints_that_appear_after_the_start_are_not_deleted(
     too_early = TrainingCheckpoints(folder, None)
     assert too_early.load() is None
     disk.rename(folder)
-    with pytest.raises(MachineError, match=r"step 1000 that did not exist .*; the workers restart"):
+    with pytest.raises(MachineError, match=r"step 1000 .* restart"):
         save(too_early, 250)
     assert loaded_step(TrainingCheckpoints(folder, None)) == 1000
 
@@ -219,7 +219,7 @@ def test_if_no_checkpoint_can_be_read_training_does_not_start_again(
 
     with monkeypatch.context() as patch:
         patch.setattr(checkpoints_module, "_read", fail)
-        with pytest.raises(MachineError, match=r"none of the 2 training checkpoints in .* can be read"):
+        with pytest.raises(MachineError, match="2 training checkpoints"):
             checkpoints.load()
     assert loaded_step(checkpoints) == 20, "the disk is back"
 

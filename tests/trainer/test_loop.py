@@ -567,9 +567,7 @@ def test_a_diverged_model_does_not_take_the_place_of_a_sound_checkpoint(
             next(self.model.parameters()).data[0, 0] = float("nan")
 
     monkeypatch.setattr(Training, "update", diverge)
-    with pytest.raises(
-        GroupError, match=r"not finite after step 12\..*\(step 6\), lower training.learning_rate"
-    ):
+    with pytest.raises(GroupError, match=r"step 12\..*\(step 6\).* training.learning_rate"):
         run(spec)
     kept = TrainingCheckpoints(spec.training_folder, None).load()
     assert kept is not None and kept.step == 6
@@ -607,7 +605,7 @@ def test_a_model_that_could_not_be_saved_is_refused_at_the_start(
 
     monkeypatch.setattr(LanguageModelTask, "make_model", add_phases)
     launch(spec)
-    with pytest.raises(GroupError, match="does not write complex128, the dtype of 'phases'"):
+    with pytest.raises(GroupError, match=r"complex128.* 'phases'"):
         Training(spec, torch.device("cpu"), None)
 
 

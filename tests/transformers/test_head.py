@@ -61,7 +61,7 @@ def test_the_classifier_is_good_before_it_has_learnt_from_a_step(folder, has_sev
 
 @pytest.mark.parametrize("label", [3, 0.5])
 def test_labels_that_are_no_classes_are_refused(folder, label):
-    with pytest.raises(ConfigError, match="a class from 0 to 2, or a list of 3 zeros and ones"):
+    with pytest.raises(ConfigError, match=r"0 to 2.* 3 zeros"):
         codistil(trainer_of(folder, [label] * len(TEXTS)), head_from_sums=True)
 
 

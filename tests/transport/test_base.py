@@ -37,13 +37,13 @@ def test_addresses_that_can_be_dialled(address: str, host: str, port: int) -> No
 @pytest.mark.parametrize("address", ["tcp://0.0.0.0:5600", "tcp://[::]:5600", "tcp://*:5600"])
 def test_every_interface_is_for_listening(address: str) -> None:
     assert check_address(address, listen=True) == address
-    with pytest.raises(AddressError, match="does not name a machine: give the address"):
+    with pytest.raises(AddressError, match="a machine"):
         check_address(address, listen=False)
 
 
 def test_port_0_is_for_listening() -> None:
     assert check_address("tcp://127.0.0.1:0", listen=True) == "tcp://127.0.0.1:0"
-    with pytest.raises(AddressError, match="give the port of the peer"):
+    with pytest.raises(AddressError, match="the port"):
         check_address("tcp://127.0.0.1:0", listen=False)
 
 

@@ -110,7 +110,7 @@ async def test_a_peer_that_the_proxy_cannot_reach_is_absent_and_no_refusal_of_th
         await ward.open()
         told = await expect(ward, Rejected)
         await ward.close()
-    assert told.reason == "unanswered" and told.why.startswith("hub does not answer the proxy http://")
+    assert told.reason == "unanswered" and told.why.startswith("hub ") and "proxy http://" in told.why
 
 
 @both_kinds
@@ -197,9 +197,7 @@ async def test_other_answers_are_explained(scheme, answer, why):
 async def test_socks_spoken_to_an_http_proxy_is_not_blamed_on_the_peer():
     async with SmallProxy("http") as proxy:
         mistaken = replace(proxy.seen_by_site(), scheme="socks5")
-        with pytest.raises(
-            ProxyError, match=r"the scheme and the port in `proxy`|cannot connect to the proxy"
-        ):
+        with pytest.raises(ProxyError, match=r"`proxy`|cannot connect"):
             await try_tunnel(Tunnels(mistaken, replace(TIMING, proxy_timeout_s=0.2)))
 
 

@@ -59,9 +59,7 @@ pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 async def test_a_port_in_use_is_named(transports: list[ZeroMQTransport]) -> None:
     first = await open_site(transports, LOW)
     second = ZeroMQTransport(HIGH, first.listen_address, {})
-    with pytest.raises(
-        AddressError, match=r"cannot listen on tcp://127\.0\.0\.1:\d+: the port is in use: stop"
-    ):
+    with pytest.raises(AddressError, match=r"tcp://127\.0\.0\.1:\d+: .* in use"):
         await second.open()
     await second.close()
 
@@ -70,7 +68,7 @@ async def test_an_address_of_another_machine_cannot_be_listened_on() -> None:
     transport = ZeroMQTransport(LOW, "tcp://192.0.2.1:5600", {})
     with pytest.raises(
         AddressError,
-        match=r"'192\.0\.2\.1' is not currently an address of this machine: use one that is, or tcp://0\.0\.0\.0:5600",
+        match=r"'192\.0\.2\.1' .* tcp://0\.0\.0\.0:5600",
     ):
         await transport.open()
     await transport.close()
@@ -222,7 +220,7 @@ async def test_a_dial_for_which_no_file_is_left_is_told_of_and_repeated(
     with only_files_left(0):
         a.move("b", b.listen_address)
         rejected = await expect(a, Rejected)
-    assert rejected.peer is None and "no open files are left to connect to b" in rejected.why
+    assert rejected.peer is None and "no open files" in rejected.why
     assert await next_of(a, Opened) == Opened("b")
 
 

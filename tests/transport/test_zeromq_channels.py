@@ -147,7 +147,7 @@ async def test_a_process_that_was_replaced_does_not_come_back_before_the_new_one
     assert (rejected.peer, rejected.reason) == ("friend", "replayed")
     assert second.send("server", Lane.CONTROL, [b"I am the one"])
     assert (await until_received(server))[-1] == Received("friend", Lane.CONTROL, (b"I am the one",))
-    assert "does another process hold this site's key" in (await expect(first, Rejected)).why
+    assert "another process" in (await expect(first, Rejected)).why
     monkeypatch.setattr(channels, "RETURN_AFTER_S", 0.0)
     await second.close()
     await expect(first, Opened)

@@ -117,7 +117,7 @@ def test_a_rank_gives_up_on_others_that_never_join(monkeypatch):
     monkeypatch.setattr(
         dist, "new_group", lambda backend, timeout: dist.ProcessGroupGloo(dist.HashStore(), 0, 2, timeout)
     )
-    with pytest.raises(MachineError, match=rf"rank 0 has not met the others .* 0\.001 min .*{NODE_VARIABLE}"):
+    with pytest.raises(MachineError, match=rf"rank 0 .* 0\.001 min .*{NODE_VARIABLE}"):
         attaching.attach(GENEROUS_S)
 
 

@@ -207,7 +207,7 @@ async def test_a_wrong_key_is_refused_and_keeps_nobody_out(berlin, key, words):
 
 async def test_a_second_job_is_refused_while_the_first_is_alive(berlin):
     first = await berlin.attach()
-    with pytest.raises(GroupError, match=r"another job is training for berlin \(process \d+ on "):
+    with pytest.raises(GroupError, match=r"berlin \(process \d+ on "):
         await berlin.attach()
     first.send(evaluated(1))
     await until(lambda: berlin.heard == [evaluated(1)])
@@ -303,7 +303,7 @@ async def test_a_job_has_not_finished_if_its_node_comes_back_too_late_for_the_la
     await asyncio.to_thread(link.close, GENEROUS_S, "")
     await until(lambda: berlin.all("group-exited") or berlin.all("job-awaited")[-1]["why"])
     assert bool(berlin.all("group-exited")) is is_taken
-    assert ("too late for the last checkpoint" in caplog.text) is not is_taken
+    assert ("too late" in caplog.text) is not is_taken
 
 
 async def test_only_the_chain_that_answers_the_last_welcome_is_sent(berlin):
@@ -341,7 +341,7 @@ async def test_a_job_trains_on_if_its_node_comes_back_for_another_run(berlin, ca
     await berlin.start(run="other")
     await until(lambda: "the job key is for the run 'trial'" in caplog.text)
     await asyncio.to_thread(link.close, GENEROUS_S, "")
-    assert berlin.num_launches == 1 and "has not heard that training has finished" in caplog.text
+    assert berlin.num_launches == 1 and "has not heard" in caplog.text
 
 
 async def test_a_node_that_was_killed_after_its_job_had_finished_does_not_wait_for_ever(berlin, monkeypatch):

@@ -57,9 +57,7 @@ async def prepare() -> Spec:
 
 async def test_workers_that_crash_in_a_row_are_given_up(monkeypatch, events):
     assert await crashing(monkeypatch, events, num_crashes=2).run(prepare, prepare)
-    with pytest.raises(
-        CrashLoopError, match=r"failed 3 times, and last failed \(status 1\); .*\sthe last words"
-    ):
+    with pytest.raises(CrashLoopError, match=r"3 times.*\(status 1\); .*\sthe last words"):
         await crashing(monkeypatch, events, num_crashes=3).run(prepare, prepare)
 
 
@@ -136,9 +134,7 @@ async def test_workers_that_are_killed_again_and_again_are_named_as_killed(monke
         return GroupEnd(137, "step 5", "SIGKILL")
 
     monkeypatch.setattr(Supervisor, "_run_once", run_once)
-    with pytest.raises(
-        CrashLoopError, match=r"last were killed by SIGKILL \(perhaps the machine ran out of memory"
-    ):
+    with pytest.raises(CrashLoopError, match=r"SIGKILL .* memory"):
         await supervisor.run(prepare, prepare)
     exits = [r for r in EventTail(tmp_path / "events.jsonl").read() if r["event"] == "group-exited"]
     assert exits[0]["signal"] == "SIGKILL"

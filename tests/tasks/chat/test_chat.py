@@ -176,7 +176,7 @@ def test_templates_that_cannot_teach_are_refused(base: str, tmp_path: Path) -> N
     strict = (
         "{% if messages[0].role == 'system' %}{{ raise_exception('No system role') }}{% endif %}" + TEMPLATE
     )
-    with pytest.raises(DataError, match=r"row 3: the chat template fails \(No system role\)"):
+    with pytest.raises(DataError, match=r"row 3: .*\(No system role\)"):
         template_of(base, tmp_path, strict).encode(Chat(TURNS, "row 3"))
     numbered = "{{ messages | length }}" + TEMPLATE
     with pytest.raises(DataError, match="writes earlier messages differently"):

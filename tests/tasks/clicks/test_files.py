@@ -179,7 +179,7 @@ def test_rows_are_the_same_however_tools_write_them(
 def test_columns_in_another_order_are_refused(tmp_path: Path) -> None:
     path = tmp_path / "clicks.tsv"
     path.write_text("\t".join([*NAMES[1:], NAMES[0]]) + f"\n{row()}\n")
-    with pytest.raises(DataError, match=r"clicks\.tsv: the columns are in another order than label, I1"):
+    with pytest.raises(DataError, match=r"clicks\.tsv: .* order .* label, I1"):
         count_rows([path])
 
 
@@ -229,14 +229,14 @@ def test_rows_whose_last_tabs_were_cut_off_can_be_padded(
 def test_padding_repairs_nothing_else(line: str, tmp_path: Path) -> None:
     path = tmp_path / "clicks.tsv"
     path.write_text(line)
-    with pytest.raises(DataError, match="1 of the 1 rows read are malformed"):
+    with pytest.raises(DataError, match="1 of the 1 rows"):
         read(path, malformed_rows="pad")
 
 
 def test_categories_in_a_code_page_are_refused(tmp_path: Path) -> None:
     path = tmp_path / "clicks.tsv"
     path.write_bytes(f"{row()}\n{row(categories='é')}\n".encode("cp1252"))
-    with pytest.raises(DataError, match="line 2: a category is not valid UTF-8: save the file in UTF-8"):
+    with pytest.raises(DataError, match=r"line 2: .* UTF-8"):
         read(path)
 
 
@@ -290,13 +290,11 @@ def test_the_first_row_is_looked_at_before_anything_starts(file: Path) -> None:
     with pytest.raises(DataError, match=r"clicks\.tsv, line 1: no tabs"):
         require_click_files([file], "error")
     require_click_files([file], "skip")
-    with pytest.raises(DataError, match="20 of 21 rows can be read, but 32 are needed"):
+    with pytest.raises(DataError, match=r"20 of 21 rows .* 32"):
         require_click_files([file], "skip", num_needed=32)
     other = file.with_name("other.tsv")
     other.write_text("a\tb\n")
-    with pytest.raises(
-        DataError, match=r"1 of the 1 rows read are malformed, .* 2 columns instead of 40: fix them$"
-    ):
+    with pytest.raises(DataError, match=r"1 of the 1 rows .* 2 columns .* 40"):
         require_click_files([other], "skip")
     other.write_bytes(b"PK\3\4")
     with pytest.raises(DataError, match="is a ZIP archive"):

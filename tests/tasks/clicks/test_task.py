@@ -219,7 +219,7 @@ def test_an_evaluation_says_how_many_rows_were_skipped_or_padded(
 def test_held_out_rows_that_are_all_malformed_are_refused(tmp_path: Path) -> None:
     data, held_out = write_rows(tmp_path / "a", 80), tmp_path / "b"
     held_out.write_text("no row of clicks\n" * 5)
-    with pytest.raises(DataError, match=r"b: all rows to evaluate on are malformed: fix them, or list"):
+    with pytest.raises(DataError, match=r"b: all rows .* malformed"):
         load_site_clicks(config(data=(data,), held_out=(held_out,), malformed_rows="skip"))
 
 

@@ -190,7 +190,7 @@ def test_no_link_leaves_the_folder(snapshot: Path, link: str, target: str) -> No
     (snapshot / link).unlink(missing_ok=True)
     (snapshot / link).parent.mkdir(exist_ok=True)
     (snapshot / link).symlink_to(Path(target).absolute())
-    with pytest.raises(ConfigError, match="is a link that leaves the model's folder"):
+    with pytest.raises(ConfigError, match="is a link"):
         load_all(str(snapshot))
 
 

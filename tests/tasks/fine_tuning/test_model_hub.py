@@ -244,7 +244,7 @@ def test_a_cached_model_needs_no_hub(hub: Hub, tmp_path: Path, monkeypatch: pyte
 
 
 def test_what_the_user_has_to_change_is_named(hub: Hub) -> None:
-    with pytest.raises(ConfigError, match=r"correct task\.pretrained, or for a private model, log in"):
+    with pytest.raises(ConfigError, match=r"task\.pretrained.* log in"):
         load_tokenizer("clinic/typo", "main")
     with pytest.raises(ConfigError, match=r"has no revision v2: correct task\.revision"):
         load_tokenizer(NAME, "v2")

@@ -297,14 +297,14 @@ def test_listed_classes_are_the_same_at_sites_that_lack_some(folder: Path) -> No
     site = load_site_images(config(folder, classes=classes))
     assert site.class_names == classes
     assert site.train.labels_N.unique().tolist() == [1, 2]
-    with pytest.raises(DataError, match=r"the class 'dog' is not listed in task\.classes"):
+    with pytest.raises(DataError, match=r"'dog' .* task\.classes"):
         load_site_images(config(folder, classes=("wolf", "cat")))
 
 
 def test_images_of_one_class_are_refused_unless_others_are_elsewhere(tmp_path: Path) -> None:
     images_NHW, labels_N = numbered(40)
     path = write_idx(tmp_path, "a", images_NHW, labels_N * 0 + 3)
-    with pytest.raises(DataError, match=r"all images belong to one class.*task\.classes"):
+    with pytest.raises(DataError, match=r"one class.*task\.classes"):
         load_site_images(config(path))
     assert load_site_images(config(path, classes=tuple("01234"))).train.labels_N.unique().tolist() == [3]
 

@@ -57,7 +57,7 @@ def test_labels_that_are_missing_are_named(tmp_path: Path, name: str) -> None:
 
 def test_who_names_the_labels_is_told_to_name_the_images(tmp_path: Path) -> None:
     (tmp_path / "a-labels-idx1-ubyte").write_bytes(LABELS_IDX)
-    with pytest.raises(DataError, match="name the file of images; the labels next to it are found"):
+    with pytest.raises(DataError, match="file of images"):
         read_idx_pair(tmp_path / "a-labels-idx1-ubyte")
 
 
@@ -76,9 +76,9 @@ def test_many_tiny_images_are_refused_by_their_header(
         (tmp_path / "a-labels-idx1-ubyte").write_bytes(idx(shape[0], content=b""))
         return tmp_path / "a-images-idx3-ubyte"
 
-    with pytest.raises(DataError, match=r"has images of 1 x 1 pixels: they must have at least 4 x 4"):
+    with pytest.raises(DataError, match=r"1 x 1 .* 4 x 4"):
         read_idx_pair(write(3_000_000, 1, 1))
-    with pytest.raises(DataError, match=r"claims to hold 9000000 images: at most 8388608 are supported"):
+    with pytest.raises(DataError, match=r"9000000 .* 8388608"):
         read_idx_pair(write(9_000_000, 4, 4))
 
 

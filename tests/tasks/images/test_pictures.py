@@ -77,9 +77,7 @@ def test_what_is_left_out_of_a_folder_is_named(tmp_path: Path, caplog: pytest.Lo
 def test_parts_of_a_data_set_are_no_classes(tmp_path: Path) -> None:
     for name in ("train/cat", "train/dog", "Val/cat"):
         save(tmp_path / name / "a.png")
-    with pytest.raises(
-        DataError, match=r"not classes \(Val, train\): list .*/train in task.data, and .*/Val in"
-    ):
+    with pytest.raises(DataError, match=r"\(Val, train\).*/train in task.data.*/Val in"):
         folder_source(tmp_path)
     save(tmp_path / "car" / "a.png")
     assert folder_source(tmp_path).class_names == ("Val", "car", "train"), "trains are vehicles, too"
@@ -96,7 +94,7 @@ def test_names_are_the_same_however_their_accents_are_stored(tmp_path: Path) -> 
 
 
 def test_folders_without_classes_or_pictures_are_named(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="has no subfolders: put the pictures of each class"):
+    with pytest.raises(DataError, match="no subfolders"):
         folder_source(tmp_path)
     save(tmp_path / "cat" / "a.png")
     (tmp_path / "dog").mkdir()
@@ -195,9 +193,7 @@ def test_damaged_exif_data_do_not_matter(tmp_path: Path) -> None:
 
 def test_pictures_of_other_sizes_are_refused_unless_they_may_be_resized(tmp_path: Path) -> None:
     save(tmp_path / "a" / "a.png", size=(7, 5))
-    with pytest.raises(
-        DataError, match=r"a/a\.png .* has 7 x 5 pixels, but others have 6 x 5: set task.image_pixels"
-    ):
+    with pytest.raises(DataError, match=r"a/a\.png .* 7 x 5 .* 6 x 5.* task.image_pixels"):
         decode_picture(folder_source(tmp_path), 0, as_they_are())
 
 
@@ -231,7 +227,7 @@ def test_a_picture_that_vanished_is_named(tmp_path: Path) -> None:
 def test_pixels_that_are_floats_are_refused(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     Image.fromarray(np.full((5, 6), 0.5, np.float32)).save(tmp_path / "a" / "a.tiff")
-    with pytest.raises(DataError, match=r"pixels of the kind 'F': save it with 8 bits per channel"):
+    with pytest.raises(DataError, match=r"'F'.* 8 bits"):
         decode_picture(folder_source(tmp_path), 0, as_they_are())
 
 

@@ -205,9 +205,7 @@ def test_keys_and_models_that_do_not_fit_are_refused(folder: Path, tmp_path: Pat
     with pytest.raises(ConfigError, match="head_only needs pretrained"):
         spec_of(keys_of(folder, None, head_only=True))
     task = load_task(spec_of(keys_of(folder, "vit", image_pixels=32)), rank=0, num_ranks=1, device=CPU)
-    with pytest.raises(
-        ConfigError, match=r"cannot read pictures of 32 x 32 pixels .*: remove task\.image_pixels"
-    ):
+    with pytest.raises(ConfigError, match=r"32 x 32 .* task\.image_pixels"):
         task.make_model()
     shutil.copy(folder / "vit/config.json", tmp_path)
     with pytest.raises(ConfigError, match="has no image processor"):

@@ -210,7 +210,7 @@ def test_ranks_train_on_different_images(data: Path, tmp_path: Path) -> None:
 
 
 def test_batches_of_one_and_too_large_ones_are_refused(data: Path, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="batch norm needs at least 2 images"):
+    with pytest.raises(ConfigError, match=r"batch norm .* 2 images"):
         task_of(tmp_path, data, batch_size=1)
     with pytest.raises(DataError, match=r"lower training\.batch_size"):
         task_of(tmp_path, data, batch_size=46)

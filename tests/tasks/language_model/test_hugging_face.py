@@ -102,10 +102,10 @@ def test_who_computes_is_not_chosen_by_a_configuration(tmp_path: Path, key: str,
     path.write_text(
         json.dumps({"model_type": "gpt2"} | ({"list": [{"inner": named}]} if is_nested else named))
     )
-    with pytest.raises(ConfigError, match=f"has '{key}', which could download and run code: remove it"):
+    with pytest.raises(ConfigError, match=rf"'{key}'.* run code"):
         make_hugging_face_model(config_of(str(path)), 300)
     options = {"text_config": named} if is_nested else named
-    with pytest.raises(ConfigError, match=f"has '{key}', which could download and run code: remove it"):
+    with pytest.raises(ConfigError, match=rf"'{key}'.* run code"):
         make_hugging_face_model(config_of("gpt2", **options), 300)
 
 

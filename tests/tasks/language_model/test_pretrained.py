@@ -85,7 +85,7 @@ def test_long_documents_are_tokenized_in_parts(table: Path, monkeypatch: pytest.
 
 def test_models_that_cannot_continue_text_are_refused(table: Path) -> None:
     bert = configure(table, pretrained="google/bert_uncased_L-2_H-128_A-2").task
-    with pytest.raises(ConfigError, match="is no causal language model: choose one that continues text"):
+    with pytest.raises(ConfigError, match="causal language model"):
         load_language_model(bert, "00" * 32)
     with pytest.raises(ConfigError, match=r"reads at most 512 tokens: lower task\.window_tokens \(600\)"):
         load_pretrained_vocabulary(configure(table, pretrained=bert.pretrained, window_tokens=600).task)

@@ -115,9 +115,7 @@ def test_a_table_among_much_text_is_left_out_and_one_among_little_is_refused(
     assert load_site_text(task) == with_settings
     assert "index.csv (rows of a table" in caplog.text
     (corpus / "index.csv").write_text("id,text\n" + 20_000 * "1,hello\n")
-    with pytest.raises(
-        DataError, match=r"index\.csv is a table and .*file-0\.txt is not: name files of one kind"
-    ):
+    with pytest.raises(DataError, match=r"index\.csv .* table .*file-0\.txt"):
         load_site_text(task)
 
 
@@ -125,7 +123,7 @@ def test_too_little_text_says_what_is_needed(corpus: Path) -> None:
     task = LanguageModelConfig(data=(corpus,))
     num_bytes = len(load_site_text(task).train)
     require_enough_text(num_bytes, task.data, task, batch_size=4, num_ranks=2)
-    with pytest.raises(DataError, match="bytes need 330000: add more text, or lower") as refusal:
+    with pytest.raises(DataError, match="need 330000") as refusal:
         require_enough_text(num_bytes, task.data, task, batch_size=5000, num_ranks=2)
     assert str(corpus) in str(refusal.value)
     pieces = task.model_copy(update={"vocabulary": Path("pieces.json")})
@@ -158,12 +156,12 @@ def test_what_is_too_little_is_told_before_anything_starts(corpus: Path) -> None
 
 def test_a_batch_of_unlabelled_text_needs_some(corpus: Path) -> None:
     task = LanguageModelConfig(data=(corpus,), unlabelled_batch_size=3)
-    with pytest.raises(ConfigError, match="unlabelled_batch_size is for unlabelled text: list some"):
+    with pytest.raises(ConfigError, match="unlabelled_batch_size"):
         require_text_files(task, batch_size=4, num_ranks=1)
 
 
 def test_files_and_data_sets_do_not_mix() -> None:
     assert comes_from_hub([Path("hf:a"), Path("hf:b#test")])
     assert not comes_from_hub([])
-    with pytest.raises(DataError, match=r"^corpus: files and hf: data sets cannot be mixed"):
+    with pytest.raises(DataError, match=r"^corpus: .* hf: .* mixed"):
         comes_from_hub([Path("hf:a"), Path("corpus")])

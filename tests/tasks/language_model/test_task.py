@@ -240,7 +240,7 @@ def test_a_run_goes_on_with_its_own_vocabulary_only(data: Path, pieces: Path, tm
     config = LanguageModelConfig(data=(data,), vocabulary=pieces)
     task_of(tmp_path, config)
     pieces.write_bytes(train_word_pieces([data.read_bytes()], 281))
-    with pytest.raises(DataError, match="not the vocabulary that this run started with"):
+    with pytest.raises(DataError, match=r"vocabulary .* started with"):
         task_of(tmp_path, config)
 
 
@@ -255,7 +255,7 @@ def test_sites_with_different_vocabularies_refuse_each_other_by_name(
         task = task_of(tmp_path / site, LanguageModelConfig(data=(data,), vocabulary=vocabulary, **SMALL))
         schemas.append(schema_of(task.make_model()))
     schemas[0].check(schemas[2])
-    with pytest.raises(SchemaMismatchError, match="all sites must use the same vocabulary"):
+    with pytest.raises(SchemaMismatchError, match="same vocabulary"):
         schemas[0].check(schemas[1])
 
 

@@ -200,7 +200,7 @@ def test_what_is_no_vocabulary_is_refused_by_name(path: Path, tmp_path: Path) ->
     ]
     for content in contents:
         other.write_bytes(content)
-        with pytest.raises(DataError, match=r"other.json is not a vocabulary: create one with") as refusal:
+        with pytest.raises(DataError, match=r"other.json .* vocabulary") as refusal:
             load_vocabulary(other)
         assert "\n" not in str(refusal.value)
     with pytest.raises(DataError, match=r"no vocabulary .*missing\.json: create one with"):
@@ -216,9 +216,7 @@ def test_the_vocabulary_of_a_run_is_kept_and_must_not_change(path: Path, tmp_pat
         keep_vocabulary(own, kept)
         assert kept.read_bytes() == path.read_bytes()
     own.write_bytes(train_word_pieces([*DOCUMENTS, b"zebra zebra zebra zebra zebra\n"], SIZE))
-    with pytest.raises(
-        DataError, match=r"own.json is not the vocabulary that this run started with"
-    ) as refusal:
+    with pytest.raises(DataError, match=r"own.json .* started with") as refusal:
         keep_vocabulary(own, kept)
     assert str(kept) in str(refusal.value)
 

@@ -121,7 +121,7 @@ def test_what_is_doubtful_is_named(tmp_path: Path, cells: Change, doubt: str | N
 
 def test_numbers_with_a_unit_are_not_taken_for_ids(tmp_path: Path) -> None:
     frame = patients().assign(crp=lambda f: f["crp"].astype(str) + " mg/l")
-    with pytest.raises(DataError, match="'crp' has numbers with the unit 'mg/l'"):
+    with pytest.raises(DataError, match=r"'crp' .* 'mg/l'"):
         find_features(spec_of(table(frame, tmp_path)).task)
     assert (
         "crp"

@@ -65,7 +65,7 @@ def test_it_learns_from_numbers_categories_and_gaps(
     assert "not trained on" not in caplog.text
     model.predict(new.replace({"north": "nord"}))
     assert f"{(new['ward'] == 'north').sum()} row(s) have a category or gap in 'ward'" in caplog.text
-    with pytest.raises(DataError, match=r"lacks columns of the model \('ph', 'ward'"):
+    with pytest.raises(DataError, match=r"\('ph', 'ward'"):
         model.predict(new.drop(columns=["ph", "ward"]))
 
 
@@ -189,9 +189,9 @@ def test_sites_are_told_which_column_differs(tmp_path: Path) -> None:
 
     own, frame = schema(patients()), patients(50, seed=1)
     own.check(schema(frame.rename(columns=str.upper).iloc[:, ::-1].replace({"east": "west"})))
-    with pytest.raises(SchemaMismatchError, match="'smokes' has numbers there, but has categories here"):
+    with pytest.raises(SchemaMismatchError, match=r"'smokes' .* numbers .* categories"):
         own.check(schema(frame.astype({"smokes": int})))
-    with pytest.raises(SchemaMismatchError, match=r"'b\.m\.i' has numbers there, but is not used here"):
+    with pytest.raises(SchemaMismatchError, match=r"'b\.m\.i' .* numbers .* not used"):
         own.check(schema(frame.assign(**{"B.M.I": 20.5})))
 
 

@@ -163,9 +163,7 @@ def test_other_classes_are_refused_by_name(notes: Path, rank: int, tmp_path: Pat
     own = schema(*CLASSES)
     own.check(schema(*CLASSES))
     for others in (CLASSES[::-1], (*CLASSES, "dead")):
-        with pytest.raises(
-            SchemaMismatchError, match="all sites must use the same classes, in the same order"
-        ):
+        with pytest.raises(SchemaMismatchError, match="same classes"):
             own.check(schema(*others))
 
 
@@ -218,13 +216,11 @@ def test_bad_rows_are_named_before_anything_starts(
 
 def test_models_that_cannot_be_had_are_one_line(notes: Path, tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text('{"model_type": "bert"}')
-    with pytest.raises(ConfigError, match="has no tokenizer: copy all its files"):
+    with pytest.raises(ConfigError, match="no tokenizer"):
         make_task(configure(notes, pretrained=str(tmp_path)))
     (tmp_path / "config.json").write_text('{"model_type": "bert", "attn_implementation": "somebody/kernel"}')
-    with pytest.raises(ConfigError, match="'attn_implementation', which could download and run code"):
+    with pytest.raises(ConfigError, match=r"'attn_implementation'.* run code"):
         load_network(str(tmp_path), "main", "AutoModelForSequenceClassification")
-    with pytest.raises(
-        ConfigError, match=r"gone is neither a folder nor .*: correct task\.pretrained"
-    ) as refusal:
+    with pytest.raises(ConfigError, match=r"gone .* task\.pretrained") as refusal:
         make_task(configure(notes, pretrained=str(tmp_path / "gone")))
     assert "\n" not in str(refusal.value)

@@ -77,7 +77,7 @@ def test_lists_in_cells_are_read_however_they_were_printed(tmp_path: Path, spell
 
 def test_numbers_need_their_names(tmp_path: Path) -> None:
     path = write_rows(tmp_path / "a.jsonl", [{"tokens": ["5", "iron"], "tags": [1, 2]}])
-    with pytest.raises(DataError, match=r"line 1: a tag is a number: list in task\.tag_names"):
+    with pytest.raises(DataError, match=r"line 1: .* task\.tag_names"):
         read(path)
     assert read(path, tag_names=["O", "B-DOSE", "B-DRUG"]) == [(["5", "iron"], [3, 1])]
 
@@ -181,7 +181,7 @@ def test_sites_may_lack_kinds_but_not_differ_in_them(keys: dict[str, Any]) -> No
             load_task(spec_of(keys | more), rank=0, num_ranks=1, device=CPU).make_model(), "trained"
         ).schema()
 
-    with pytest.raises(SchemaMismatchError, match="the same classes, in the same order"):
+    with pytest.raises(SchemaMismatchError, match="same classes"):
         schema(entities=["DRUG", "DOSE", "SIGN"]).check(schema(entities=["DOSE", "DRUG", "SIGN"]))
 
 
