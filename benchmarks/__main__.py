@@ -26,6 +26,7 @@ BENCHMARKS = (
     "job_step",
     "fine_tuned_pair",
     "teachers",
+    "fused_loss",
     "global_model_cost",
     "global_model_delay",
     "large_exchange",

@@ -9,6 +9,7 @@ import torch
 from codistill.scripted import EACH_STEP
 from torch import Tensor, nn
 
+from benchmarks.fused_loss import copies_of_logits
 from p2pcodistill import HeadLogits
 from p2pcodistill.codistill.codistiller import Codistiller
 from p2pcodistill.errors import ConfigError
@@ -113,3 +114,7 @@ def test_a_second_backward_pass_is_refused_instead_of_being_wrong() -> None:
 def test_a_transposed_head_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"\(8, 50\)"):
         HeadLogits(torch.zeros(2, 8), torch.zeros(8, 50))
+
+
+def test_less_than_half_a_copy_of_the_logits_is_ever_held() -> None:
+    assert copies_of_logits(num_words=4000) < 0.5 < 2 < copies_of_logits(num_words=4000, is_fused=False)
