@@ -1,7 +1,7 @@
 """The memory that distillation takes at 128,000 words, in copies of the logits in bf16.
 
-The figure is the peak of PyTorch's allocator during `Codistiller.loss` and its backward pass, with the teachers' passes and the
-gate. The model is an embedding and a head. A head that is trained is half as large as the logits, like that of Llama 3 8B at
+The figure is the peak of PyTorch's allocator during `Codistiller.loss` and its backward pass, with the teachers' passes and
+the gate. The model is an embedding and a head. A trained head is half as large as the logits, like that of Llama 3 8B at
 8192 tokens. A frozen head is narrow, which only saves time.
 """
 

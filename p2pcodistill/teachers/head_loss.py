@@ -13,6 +13,9 @@ from torch import Tensor
 
 from p2pcodistill.teachers.head_logits import HeadLogits, chunks_of, computed
 
+_NUM_SCALED_PARTS = 32
+"""A CPU multiplies by way of two copies in float32."""
+
 ChunkLoss = Callable[[Tensor, Sequence[Tensor], Tensor | None], Tensor]
 """(the student's logits, its teachers', the mask) -> the mean loss at the positions that count."""
 
@@ -88,4 +91,7 @@ class _ChunkedLoss(torch.autograd.Function):
                 "the distillation loss of HeadLogits only allows one backward pass: add it to the other losses first"
             )
         factor = (of_psi / ctx.num_positions).view(1)  # a scalar would be rounded to the gradients' precision
-        return *(None if summed is None else summed.mul_(factor) for summed in sums), None, None, None, None
+        for summed in sums:
+            for part in () if summed is None else summed.chunk(_NUM_SCALED_PARTS):
+                part.mul_(factor)
+        return *sums, None, None, None, None
