@@ -345,6 +345,16 @@ class CoreCodistiller:
         return len(self._teaching.running(self._num_steps))
 
     @property
+    def num_tokens(self) -> int:
+        """The tokens of this site's completed updates, as `step` counts them; or else their examples."""
+        return self._progress.num_tokens
+
+    @property
+    def counts_tokens(self) -> bool:
+        """Whether `step` has been told of tokens, or `loss` has been given the logits of sequences."""
+        return self._progress.counts_sequences
+
+    @property
     def last_distillation_loss(self) -> Tensor | None:
         """The psi of the last batch, unweighted and detached; None during burn-in and without teachers."""
         return self._teaching.last_loss
@@ -557,7 +567,14 @@ class CoreCodistiller:
 
     def _count_from(self, step: int) -> None:
         self._num_steps = step
-        self._log = TrainingLog(self._model, self.report, step, self.exchange_s, clock=self._clock)
+        self._log = TrainingLog(
+            self._model,
+            self.report,
+            step,
+            self.exchange_s,
+            num_tokens=self._progress.num_tokens,
+            clock=self._clock,
+        )
 
     def note_held_out_loss(self, loss: Number) -> None:
         """Tell the gate how good the student is on data that it does not train on, in the unit of the gate's criterion.
@@ -665,6 +682,7 @@ class CoreCodistiller:
                 exchange_s=self.exchange_s,
                 val_loss=val_loss,
                 metrics=metrics,
+                num_tokens=self.num_tokens if self.counts_tokens else None,
             )
 
     def state_dict(self) -> dict[str, Any]:

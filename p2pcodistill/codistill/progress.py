@@ -22,6 +22,8 @@ class Progress:
         """The tokens after which training ends; 0 if steps end it."""
         self.num_tokens = 0
         """The tokens of all completed updates."""
+        self.counts_sequences = False
+        """Whether these are tokens indeed, and not examples: the loop has told them, or its logits have an axis of time."""
         self._num_predicted: int | None = None
 
     @property
@@ -32,6 +34,7 @@ class Progress:
     def note_batch(self, logits: Tensor | None, targets: Any, class_axis: int) -> None:
         """The present update has one more batch on this rank. Without `logits`, its `targets` tell how large it is."""
         if logits is not None:
+            self.counts_sequences |= logits.ndim == 3 and class_axis == -1
             has_classes = logits.ndim > 1 and -logits.ndim <= class_axis < logits.ndim
             num_predictions = logits.numel() // max(1, logits.shape[class_axis] if has_classes else 1)
         elif isinstance(targets, Tensor):
@@ -57,6 +60,7 @@ class Progress:
             ranks.add_up(total)
             num_tokens = int(total)
         self.num_tokens += num_tokens
+        self.counts_sequences |= told_tokens is not None
         return num_tokens
 
     def done_share(self, num_steps: int) -> float:

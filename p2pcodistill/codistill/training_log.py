@@ -21,8 +21,13 @@ def to_float(value: Number) -> float:
     return float(value.detach()) if isinstance(value, Tensor) else float(value)
 
 
+def tokens_per_s(before: int | None, now: int | None, duration_s: float) -> float | None:
+    """The speed between two counts of a site's tokens; None unless it has counted any."""
+    return (now - (before or 0)) / duration_s if now and duration_s > 0 else None
+
+
 class TrainingLog:
-    """The log of `model`'s training, which continues after `step` updates and `exchange_s` seconds of exchange.
+    """The log of `model`'s training, which continues after `step` updates, `num_tokens` and `exchange_s` of exchange.
 
     `report` is called with each event.
     """
@@ -34,12 +39,14 @@ class TrainingLog:
         step: int = 0,
         exchange_s: float = 0.0,
         *,
+        num_tokens: int = 0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._model, self._report, self._clock = model, report, clock
         self._first_step = self._last_step = step
         self._started_s = self._last_s = clock()
         self._first_exchange_s = self._last_exchange_s = exchange_s
+        self._last_num_tokens = num_tokens
         self._has_begun = False
 
     def add(
@@ -51,8 +58,10 @@ class TrainingLog:
         exchange_s: float,
         val_loss: Number | None,
         metrics: Mapping[str, Number],
+        num_tokens: int | None = None,
     ) -> None:
-        """Report what is known after `step` updates. The exchange has taken `exchange_s` seconds in total."""
+        """Report what is known after `step` updates. The exchange has taken `exchange_s` seconds in total, and the
+        updates have had `num_tokens`."""
         if not self._has_begun:
             self._begin()
         now_s = self._clock()
@@ -67,8 +76,10 @@ class TrainingLog:
                     (step - self._last_step) / duration_s if duration_s > 0 else 0.0,
                     exchange_s - self._last_exchange_s,
                     duration_s,
+                    tokens_per_s(self._last_num_tokens, num_tokens, duration_s),
                 )
             )
+            self._last_num_tokens = num_tokens or 0
             self._last_step, self._last_s, self._last_exchange_s = step, now_s, exchange_s
         if val_loss is not None:
             named = {name: to_float(value) for name, value in metrics.items()}

@@ -86,7 +86,10 @@ class StepMeasured(Event):
     learning_rate: float
     steps_per_s: float
     exchange_s: float
+    """Of the `duration_s`, training has waited so long for the exchange, and for other members."""
     duration_s: float
+    tokens_per_s: float | None = None
+    """Of all ranks together; None if the site counts no tokens."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -341,7 +341,7 @@ class Training:
 
     def restart_meter(self) -> None:
         """Leave the time that has passed so far out of the next report of speed."""
-        self._meter = Meter(self._clock, self._codistiller.exchange_s)
+        self._meter = Meter(self._clock, self._codistiller.exchange_s, self._codistiller.num_tokens)
 
     def outdate_checkpoint(self) -> None:
         """The model has other weights than the training checkpoint of this step."""
@@ -431,7 +431,8 @@ class Training:
     def _report_progress(self) -> None:
         if self._rank != 0:
             return
-        self.report(self._meter.measure(self._step, self._rate, self._codistiller.exchange_s))
+        num_tokens = self._codistiller.num_tokens if self._codistiller.counts_tokens else None
+        self.report(self._meter.measure(self._step, self._rate, self._codistiller.exchange_s, num_tokens))
 
     def report_evaluation(self) -> None:
         """Evaluate on rank 0, while the other ranks go on to the next all-reduce."""

@@ -7,15 +7,17 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
+from p2pcodistill.codistill.training_log import tokens_per_s
 from p2pcodistill.telemetry.training_events import StepMeasured
 
 
 class Meter:
     """Means over the steps since the last measurement. The losses stay on the device until then."""
 
-    def __init__(self, clock: Callable[[], float], exchange_s: float) -> None:
+    def __init__(self, clock: Callable[[], float], exchange_s: float, num_tokens: int = 0) -> None:
         self._clock = clock
         self._since_s, self._since_exchange_s = clock(), exchange_s
+        self._since_num_tokens = num_tokens
         self._losses: list[Tensor] = []
         self._distillation_losses: list[Tensor] = []
 
@@ -25,8 +27,10 @@ class Meter:
         if distillation_loss is not None:
             self._distillation_losses.append(distillation_loss)
 
-    def measure(self, step: int, rate: float, exchange_s: float) -> StepMeasured:
-        """The event for the steps since the last call. `exchange_s` is the total time spent on the exchange so far."""
+    def measure(
+        self, step: int, rate: float, exchange_s: float, num_tokens: int | None = None
+    ) -> StepMeasured:
+        """The event for the steps since the last call. `exchange_s` and `num_tokens` are the site's totals so far."""
         now_s = self._clock()
         duration_s = now_s - self._since_s
         event = StepMeasured(
@@ -37,7 +41,9 @@ class Meter:
             len(self._losses) / duration_s if duration_s else 0.0,  # in virtual time, right after a restart
             exchange_s - self._since_exchange_s,
             duration_s,
+            tokens_per_s(self._since_num_tokens, num_tokens, duration_s),
         )
+        self._since_num_tokens = num_tokens or 0
         self._since_s, self._since_exchange_s = now_s, exchange_s
         self._losses, self._distillation_losses = [], []
         return event

@@ -32,10 +32,14 @@ class TokenCount:
     def __init__(self, num_sharing_ranks: int = 1) -> None:
         self._num_sharing_ranks = num_sharing_ranks
         self._num_tokens: Tensor | int = 0
+        self.has_sequences = False
+        """Whether a batch has had tokens to count, and not only rows."""
 
     def add(self, batch: Any) -> None:
         """This rank trains on one more batch."""
-        self._num_tokens = self._num_tokens + _size_of(batch)
+        num_tokens = _tokens_of(batch)
+        self.has_sequences |= num_tokens is not None
+        self._num_tokens = self._num_tokens + (_rows_of(batch) if num_tokens is None else num_tokens)
 
     def take(self, codistiller: Codistiller) -> int:
         """On every rank: the tokens of all ranks since the last call. Without a budget, an estimate does."""
@@ -47,19 +51,25 @@ class TokenCount:
         return int(total) // self._num_sharing_ranks
 
 
-def _size_of(batch: Any) -> Tensor | int:
+def _has_row_labels(batch: Mapping[str, Any]) -> bool:
+    labels = batch.get("labels")
+    return isinstance(labels, Tensor) and labels.ndim > 0 and (labels.ndim == 1 or labels.is_floating_point())
+
+
+def _tokens_of(batch: Any) -> Tensor | int | None:
+    if not isinstance(batch, Mapping) or _has_row_labels(batch):
+        return None
+    mask, tokens = batch.get("attention_mask"), batch.get("input_ids")
+    if not isinstance(tokens, Tensor):
+        return None
+    return mask.count_nonzero() if isinstance(mask, Tensor) and mask.shape == tokens.shape else tokens.numel()
+
+
+def _rows_of(batch: Any) -> int:
     if not isinstance(batch, Mapping):
         return len(batch) if isinstance(batch, Sized) else 1
-    labels, mask, tokens = (batch.get(key) for key in ("labels", "attention_mask", "input_ids"))
-    if isinstance(labels, Tensor) and labels.ndim and (labels.ndim == 1 or labels.is_floating_point()):
-        return len(labels)
-    if isinstance(tokens, Tensor):
-        return (
-            mask.count_nonzero()
-            if isinstance(mask, Tensor) and mask.shape == tokens.shape
-            else tokens.numel()
-        )
-    return next((len(value) for value in batch.values() if isinstance(value, Tensor) and value.ndim), 1)
+    values = [batch["labels"]] if _has_row_labels(batch) else batch.values()
+    return next((len(value) for value in values if isinstance(value, Tensor) and value.ndim), 1)
 
 
 class Budget:

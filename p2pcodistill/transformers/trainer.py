@@ -214,13 +214,14 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
 
     def training_step(self, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """Count the batch's tokens, too."""
-        if self._counts_tokens:
+        if self.codistiller.is_connected or self.codistiller.has_budget:
             self._tokens.add(inputs)
         return super().training_step(model, inputs, *args, **kwargs)
 
     @property
     def _counts_tokens(self) -> bool:
-        return self.codistiller.has_global_model or self.codistiller.has_budget
+        """Examples only count where the site's share or the budget needs them."""
+        return self._tokens.has_sequences or self.codistiller.has_global_model or self.codistiller.has_budget
 
     def get_train_dataloader(self) -> Any:
         """The trainer's loader, whose workers outlast a scheduler's SIGTERM."""

@@ -106,8 +106,7 @@ def describe(progress: SiteState) -> str:
             parts.append(f"received {byte_count(progress.num_bytes_received)}")
     if progress.frame_ratio is not None:
         parts.append(against_fp16(progress.frame_ratio))
-    if progress.state == "training" and progress.steps_per_s:
-        parts.append(f"{speed(progress.steps_per_s)} steps/s")
+    parts += speed_in_words(progress)
     if progress.time_left_s is not None:
         parts.append(f"{duration(progress.time_left_s)} left")
     if progress.links and progress.state not in ENDED:
@@ -115,6 +114,18 @@ def describe(progress: SiteState) -> str:
         thinnest = "link" if len(progress.links) == 1 else "thinnest link"
         parts.append(f"{thinnest} to {link.peer}: {link_sentence(link)}")
     return ", ".join(parts)
+
+
+def speed_in_words(progress: SiteState) -> list[str]:
+    """How fast a site trains, as far as that is known. Waiting that rounds to nothing is left out."""
+    if progress.state != "training" or not progress.steps_per_s:
+        return []
+    parts = [f"{speed(progress.steps_per_s)} steps/s"]
+    if progress.tokens_per_s:
+        parts.append(f"{progress.tokens_per_s:,.0f} tokens/s")
+    if (share := progress.waiting_share) is not None and share >= 0.005:
+        parts.append(f"waits {share:.0%} of the time")
+    return parts
 
 
 def connected_in_words(progress: SiteState) -> str:

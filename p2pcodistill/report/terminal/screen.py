@@ -155,12 +155,14 @@ _HEADINGS = {
     "received": ("", "received"),
     "frame_ratio": ("vs", "fp16"),
     "speed": ("steps", "/s"),
+    "tokens": ("tokens", "/s"),
+    "waiting": ("", "waits"),
     "time_left": ("time", "left"),
 }
 _LEFT_ALIGNED = frozenset({"site", "state"})
-_DISPENSABLE = ("peers", "loss", "received", "frame_ratio", "speed", "metric")
+_DISPENSABLE = ("peers", "loss", "received", "frame_ratio", "speed", "waiting", "tokens", "metric")
 """Columns that a narrow screen drops, the most dispensable first."""
-_OF_STEPS = ("step", "loss", "stale", "frame_ratio", "speed", "time_left")
+_OF_STEPS = ("step", "loss", "stale", "frame_ratio", "speed", "tokens", "waiting", "time_left")
 """Columns that a model from sums has no use for."""
 _HEADINGS_WITHOUT_TRAINING = {
     name: _HEADINGS[name] for name in ("site", "state", "step", "stale", "sent")
@@ -179,6 +181,10 @@ def _lay_out(sites: Sequence[tuple[str, SiteState]], num_columns: int) -> tuple[
         words["metric"] = first, last
     else:
         words.pop("metric", None)
+    if not any(progress.tokens_per_s for _, progress in sites):
+        words.pop("tokens", None)
+    if not any(progress.recent_waiting_s and progress.neighbours for _, progress in sites):
+        words.pop("waiting", None)
     if any(progress.has_global_model for _, progress in sites):
         words["stale"] = "steps", "to fetch"
     if sites and not any(progress.shows_steps for _, progress in sites):
@@ -241,6 +247,8 @@ def _cells(site: str, progress: SiteState) -> dict[str, Text]:
         "received": Text(byte_count(progress.num_bytes_received)),
         "frame_ratio": Text(times(progress.frame_ratio)),
         "speed": Text(speed(progress.steps_per_s) if is_training and progress.shows_steps else ABSENT),
+        "tokens": Text(f"{progress.tokens_per_s:,.0f}" if is_training and progress.tokens_per_s else ABSENT),
+        "waiting": Text(ABSENT if progress.waiting_share is None else f"{progress.waiting_share:.0%}"),
         "time_left": Text(ABSENT if progress.time_left_s is None else duration(progress.time_left_s)),
     }
 

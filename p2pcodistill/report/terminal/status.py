@@ -16,7 +16,7 @@ from typing import Any, TextIO
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.report.convergence import convergence_in_words
-from p2pcodistill.report.figure_words import byte_count, number, speed
+from p2pcodistill.report.figure_words import byte_count, number
 from p2pcodistill.report.link_words import link_sentence
 from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words, wait_in_words
@@ -29,6 +29,7 @@ from p2pcodistill.report.terminal.progress import (
     published_in_words,
     refusals_in_words,
     reload_in_words,
+    speed_in_words,
     stall_in_words,
 )
 from p2pcodistill.runfolder import EVENTS_FILE, is_locked
@@ -114,6 +115,8 @@ class SiteStatus:
             "loss": state.loss,
             "val_loss": state.val_loss,
             "steps_per_s": state.steps_per_s,
+            "tokens_per_s": state.tokens_per_s,
+            "waiting_share": state.waiting_share,
             "stalled_s": state.stalled.silent_s if state.stalled else None,
             "time_left_s": state.time_left_s,
             "teachers": {
@@ -177,9 +180,7 @@ class SiteStatus:
         of = "" if state.num_steps is None else f" of {state.num_steps}"
         if spent := state.budget.in_words:
             of = f", {spent}"
-        pace = (
-            f", {speed(state.steps_per_s)} steps/s" if state.steps_per_s and state.state == "training" else ""
-        )
+        pace = "".join(f", {part}" for part in speed_in_words(state))
         left = "" if state.time_left_s is None else f", {duration(state.time_left_s)} left"
         if not state.is_exact:
             yield "step", f"{state.step}{of}{pace}{left}"

@@ -8,6 +8,7 @@ Text that peers may have influenced is stripped of control characters here, befo
 
 from __future__ import annotations
 
+import math
 import re
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Literal, TypeAlias, TypeVar
@@ -98,6 +99,8 @@ _SIGNS_OF_LIFE = (
     JobAwaited,
 )
 """Events that workers which make no step do not cause."""
+WAITING_MEMORY_S = 1800.0
+"""Large models exchange every few minutes, and may wait for a part of each interval."""
 SPEED_SMOOTHING = 0.2
 """Weight of a new measurement in the speed that the time left is estimated from."""
 MAX_SENTENCE_CHARACTERS = 300
@@ -129,6 +132,10 @@ class CoreState:
     val_loss: float | None = None
     scores: ScoreState = field(default_factory=ScoreState)
     steps_per_s: float | None = None
+    tokens_per_s: float | None = None
+    recent_s: float = 0.0
+    recent_waiting_s: float = 0.0
+    """Of the `recent_s` of training. Both fade, so that their ratio spans several exchanges."""
     neighbours: tuple[str, ...] = ()
     teachers: tuple[str, ...] = ()
     students: tuple[str, ...] = ()
@@ -209,6 +216,11 @@ class CoreState:
             self.state = "stopping" if self.state == "stopping" else "training"
             self.step, self.loss = event.step, event.loss
             self._measure_speed(event.steps_per_s)
+            self.tokens_per_s = event.tokens_per_s
+            if 0 <= event.exchange_s < math.inf and 0 < event.duration_s < math.inf:
+                kept = math.exp(-event.duration_s / WAITING_MEMORY_S)
+                self.recent_s = kept * self.recent_s + event.duration_s
+                self.recent_waiting_s = kept * self.recent_waiting_s + min(event.exchange_s, event.duration_s)
             return event
         self._traffic.update(event)
         note_fetched(self.fetched, event)
@@ -348,6 +360,11 @@ class CoreState:
                 self._refuse(
                     teacher, event.reason, f"teacher {teacher} of step {event.teacher_step}: {event.why}"
                 )
+
+    @property
+    def waiting_share(self) -> float | None:
+        """The share of the recent time in which training has waited for the exchange; None for a site without one."""
+        return self.recent_waiting_s / self.recent_s if self.recent_s and self.neighbours else None
 
     def _measure_speed(self, steps_per_s: float | None) -> None:
         self.steps_per_s = steps_per_s
