@@ -58,6 +58,12 @@ def stored(benchmark: str) -> list[Run]:
     return [Run(**run) for run in json.loads(file.read_text(encoding="utf-8"))] if file.exists() else []
 
 
+def by_case_and_seed(runs: Iterable[Run], figure: str) -> dict[tuple[str, int], dict[str, Any]]:
+    """The lines in these runs whose name is `FIGURE CASE seed N`."""
+    names = ((name.split(), line) for run in runs for name, line in run.figures.items())
+    return {(words[1], int(words[3])): line for words, line in names if words[0] == figure}
+
+
 def store(benchmark: str, run: Run) -> Path:
     """Add a run to the summary. It replaces runs of the same command, and the figures of the same name in others."""
     others = [

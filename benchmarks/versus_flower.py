@@ -7,8 +7,9 @@ Four sites with label skew fine-tune MiniLM on banking77. They have the task of
     python -m benchmarks versus_flower FOLDER [RUN ...] [SEED ...]
 
 The runs are those in `SETTINGS`; without a name, all are made. The seed chooses the rows, deals them, and seeds training.
-Flower runs from a random head, as usual, and from the head that the nodes get from sums. That head is computed beforehand,
-and neither its bytes nor its time count. The nodes make no own models, which Flower does not make either.
+Flower trains the usual classifier of transformers from a random head, and the nodes' model from the head that they get from
+sums. That head is computed beforehand, and neither its bytes nor its time count. The nodes make no own models, which Flower
+does not make either. The baseline is scikit-learn on the embeddings of the frozen encoder.
 Processor time is that of all processes from their start. Flower's bytes are those of its weights alone, without headers.
 A run with steps takes about a quarter of an hour of one core.
 With `--store`, runs that are made one by one add up in the summary.
@@ -16,22 +17,30 @@ With `--store`, runs that are made one by one add up in the summary.
 
 from __future__ import annotations
 
+import csv
 import json
 import os
 import resource
 import socket
+import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import tomli_w
 import torch
 from safetensors.torch import save_file
+from sklearn.base import clone
+from sklearn.linear_model import LogisticRegression
+from sklearn.metrics import log_loss
+from sklearn.preprocessing import normalize
 
+from benchmarks import summary
 from benchmarks.figure import print_figure
 from benchmarks.site_pair import write_node_files
 from p2pcodistill.config.sums import SumsConfig
@@ -47,6 +56,7 @@ from p2pcodistill.tasks.text_classification.saved import load
 from p2pcodistill.telemetry.log import EventTail
 from p2pcodistill.trainer.from_sums.head import HeadStart
 from p2pcodistill.trainer.learner import Learner
+from simulations.baselines import embeddings
 
 ROOT = Path(__file__).parent.parent
 FLOWER = Path(os.environ.get("FLOWER_FOLDER", ROOT / ".venv-peers" / "flower"))
@@ -54,19 +64,26 @@ SITES = tuple(f"site{index}" for index in range(4))
 _OURS = {"sums": {}, "global_model": {"own_model_share": 0}}
 SETTINGS: dict[str, dict[str, Any]] = {
     # As many steps as the defaults make here. A random head needs a higher rate than one from sums.
-    "flower": {"global_model": {}, "training": {"num_steps": 300, "learning_rate": 5e-3}},
+    "flower": {
+        "global_model": {},
+        "task": {"pooling": "model", "max_tokens": 24},
+        "training": {"num_steps": 300, "learning_rate": 5e-3},
+    },
     "flower_head": {"global_model": {}, "training": {"num_steps": 300}},
     "no_step": _OURS | {"training": {"num_steps": 0}},
     "defaults": _OURS,
     # A frame then takes over ten seconds to reach all members, so it comes some steps late.
     "slow_links": _OURS | {"max_upload_mbit": 0.3},
+    "scikit_learn": {},
 }
 _ON = "banking77 at four sites, Dirichlet 0.1; Flower 1.42 with long-lived clients"
 _TIMEOUT_S = 3 * 3600
+_EMBEDDINGS: dict[str, Any] = {}
+"""By the text; the seeds share many."""
 
 
 def main(arguments: list[str]) -> None:
-    """Make the named runs with each seed."""
+    """Make the named runs with each seed. For the ratios, the summary stands in for a run that is not made."""
     if not arguments or not FLOWER.exists():
         why = "it needs Flower and banking77: run make bench-peers BANKING77=FOLDER"
         print_figure("versus_flower", None, "", why=why, on="nothing")
@@ -75,16 +92,26 @@ def main(arguments: list[str]) -> None:
     data, words = Path(arguments[0]).absolute(), arguments[1:]
     if unknown := [word for word in words if word not in SETTINGS and not word.isdecimal()]:
         raise SystemExit(f"{unknown[0]!r} is no seed, and none of the runs {', '.join(SETTINGS)}")
-    for seed in [int(word) for word in words if word.isdecimal()] or [0]:
+    seeds = [int(word) for word in words if word.isdecimal()] or [0]
+    runs = summary.by_case_and_seed(summary.stored("versus_flower"), "flower_run")
+    for seed in seeds:
         for name in [word for word in words if word in SETTINGS] or SETTINGS:
             run, case = measure(name, seed, data), f"{name} seed {seed}"
-            print_figure("flower_run", run.pop("accuracy"), "test accuracy", on=_ON, case=case, **run)
+            runs[name, seed] = run = {"value": run.pop("accuracy"), **run}
+            print_figure("flower_run", unit="test accuracy", on=_ON, case=case, **run)
+    if (flower := runs.get(("flower", seeds[0]))) and (ours := runs.get(("no_step", seeds[0]))):
+        for figure, key in (("bytes_versus_flower", "bytes"), ("time_versus_flower", "processor_s")):
+            ratio = round(ours[key] / flower[key], 3) if ours["value"] >= flower["value"] else None
+            unit = f"{key} of the run without a step / Flower's from a random head"
+            print_figure(figure, ratio, unit, on=f"{_ON}; the latest of these runs with seed {seeds[0]}")
 
 
 def measure(name: str, seed: int, data: Path) -> dict[str, Any]:
     """The accuracy, bytes and processor time of one run with these of the `SETTINGS`."""
     with tempfile.TemporaryDirectory() as temporary:
         _prepare(Path(temporary), data, SETTINGS[name], seed)
+        if name == "scikit_learn":
+            return run_scikit_learn(Path(temporary), data)
         if name == "flower_head":
             write_head(Path(temporary))
         return (run_flower if name.startswith("flower") else run_ours)(Path(temporary), data)
@@ -105,11 +132,10 @@ def _prepare(folder: Path, data: Path, settings: Mapping[str, Any], seed: int) -
     """Write the data and the file of each site. Each validates on rows of its own."""
     units = read_units([data / "train.csv"], TableFormat(), Columns(label="category"))
     sites = deal(units, Dealing(len(SITES), alpha=0.1, seed=seed, max_units=4000), keeps_test=False)
-    task = load_scenario_table(ROOT / "simulations" / "comparisons" / "banking77_minilm.toml")["task"]
-    training = settings.get("training", {}) | {"seed": seed}
-    write_node_files(
-        folder, "", {**settings, "group": {}, "topology": "full", "training": training}, sites=SITES
-    )
+    shared = {**settings, "group": {}, "topology": "full"}
+    shared["training"] = settings.get("training", {}) | {"seed": seed}
+    task = _task() | shared.pop("task", {})
+    write_node_files(folder, "", shared, sites=SITES)
     for site, rows in sites.items():
         tables = {
             "data": [str(write_rows(folder / f"{site}.jsonl", rows.train))],
@@ -155,6 +181,36 @@ def run_flower(folder: Path, data: Path) -> dict[str, float]:
         "bytes": num_bytes,
         "processor_s": processor_s,
     }
+
+
+def run_scikit_learn(folder: Path, data: Path) -> dict[str, float]:
+    """The accuracy of a logistic regression on the pooled rows, and the mean of those on each site's own.
+
+    The pooled validation rows choose the penalty, by their loss.
+    """
+
+    def examples(files: Iterable[Path]) -> tuple[Any, list[str]]:
+        return _embedded([json.loads(line) for file in files for line in file.read_bytes().splitlines()])
+
+    with (data / "test.csv").open(newline="", encoding="utf-8") as file:
+        test = _embedded([*csv.DictReader(file)])
+    files = [folder / f"{site}.jsonl" for site in SITES]
+    train, (inputs, labels) = examples(files), examples(folder.glob("*-held-out.jsonl"))
+    tried = [LogisticRegression(C=inverse, max_iter=1000).fit(*train) for inverse in (10, 30, 100, 300, 1000)]
+    best = min(tried, key=lambda model: log_loss(labels, model.predict_proba(inputs), labels=model.classes_))
+    alone = [clone(best).fit(*examples([file])).score(*test) for file in files]
+    return {"accuracy": round(best.score(*test), 4), "alone": round(statistics.fmean(alone), 4)}
+
+
+def _embedded(rows: Sequence[Mapping[str, str]]) -> tuple[Any, list[str]]:
+    """The embeddings of these rows at the length 1, and their labels."""
+    if new := sorted({row["text"] for row in rows} - _EMBEDDINGS.keys()):
+        _EMBEDDINGS.update(zip(new, normalize(embeddings(_task()["pretrained"], new)), strict=True))
+    return np.stack([_EMBEDDINGS[row["text"]] for row in rows]), [row["category"] for row in rows]
+
+
+def _task() -> dict[str, Any]:
+    return dict(load_scenario_table(ROOT / "simulations" / "comparisons" / "banking77_minilm.toml")["task"])
 
 
 def _run(modules: Sequence[Sequence[str]], folder: Path, environment: Mapping[str, str]) -> float:

@@ -122,14 +122,14 @@ def _texts(pooled: Pooled) -> tuple[str, float]:
 
         def embedded(rows: list[Row]) -> Examples:
             texts, labels = examples(rows)
-            return _embeddings(pretrained, texts), labels
+            return embeddings(pretrained, texts), labels
 
         tried["the frozen network"] = _best_regression(pooled, embedded, [StandardScaler()])
     features = max(tried, key=lambda name: tried[name].validation)
     return f"scikit-learn on {features}", tried[features].test
 
 
-def _embeddings(pretrained: str, texts: list[str]) -> Any:
+def embeddings(pretrained: str, texts: list[str]) -> Any:
     """For each text, the mean over its tokens of the model's last layer."""
     import torch
     import transformers

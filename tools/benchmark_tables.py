@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from benchmarks import rows, summary
 from benchmarks.__main__ import BENCHMARKS
@@ -68,33 +68,28 @@ def _rows(table: Sequence[rows.Row], summaries: Summaries) -> Iterator[list[str]
         above = run
 
 
-def runs_against_flower(summaries: Summaries) -> list[dict[str, dict[str, float]]]:
-    """For each seed, the figures of each run."""
-    lines = {name: line for run in summaries["versus_flower"] for name, line in run.figures.items()}
-    return [lines[name]["runs"] for name in sorted(lines) if name.startswith("flower_runs ")]
+def runs_against_flower(summaries: Summaries) -> dict[tuple[str, int], dict[str, Any]]:
+    """The figures of each run, by its name and seed."""
+    return summary.by_case_and_seed(summaries["versus_flower"], "flower_run")
 
 
 def _flower_runs(summaries: Summaries) -> Iterator[list[str]]:
-    """The means over the seeds."""
-    yield ["run", "test accuracy", "bytes sent", "processor time"]
+    """A row for each run and seed that has been measured."""
+    yield ["run", "seed", "test accuracy", "bytes sent", "processor time"]
     names = {
-        "flower": "Flower, 300 steps from a random head",
+        "flower": "Flower, 300 steps of the usual classifier from a random head",
         "flower_head": "Flower, 300 steps from the head from sums",
         "no_step": "the head from sums alone",
         "defaults": "the defaults: that head and 300 steps",
+        "slow_links": "the defaults on slow links: that head and 300 steps",
+        "scikit_learn": "scikit-learn on the pooled embeddings",
     }
-    seeds = runs_against_flower(summaries)
-    for name in names:
-        if not all(name in runs for runs in seeds):
-            yield [names[name], "not measured", "", ""]
-            continue
-        mean = {key: sum(runs[name][key] for runs in seeds) / len(seeds) for key in seeds[0][name]}
-        yield [
-            names[name],
-            f"{mean['accuracy']:.1%}",
-            f"{mean['bytes'] / 1e6:.1f} MB",
-            f"{mean['processor_s']:.0f} s",
-        ]
+    runs = runs_against_flower(summaries)
+    for name, seed in sorted(runs, key=lambda key: (key[1], [*names].index(key[0]))):
+        run, costs = runs[name, seed], ["", ""]
+        if "bytes" in run:
+            costs = [f"{run['bytes'] / 1e6:.1f} MB", f"{run['processor_s']:.0f} s"]
+        yield [names[name], str(seed), f"{run['value']:.1%}", *costs]
 
 
 def _pretraining_runs(summaries: Summaries) -> Iterator[list[str]]:
