@@ -277,7 +277,7 @@ class Gossip:
             case events.KeyframeUnavailable():
                 return self._publishing.forgo_keyframe()
             case events.TrainingFinished():
-                return self._publishing.finish()
+                return [*self._sharing.finish_training(now_s), *self._publishing.finish()]
             case events.IncarnationRaised(incarnation):
                 self._publishing.incarnation = max(self.incarnation, incarnation)
             case events.Declared(topic, body):

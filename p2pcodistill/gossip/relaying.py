@@ -205,9 +205,7 @@ class Sharing:
         search = self._relay_search
         for relay, teacher in search.take_silent(self._ready, now_s):
             actions.append(send(relay, Unfollow(teacher)))
-        for peer, teacher in search.tick(self._ready, now_s):
-            held, known = self._transfers.plan(teacher).held, self._announcements.known_incarnation(teacher)
-            actions.append(send(peer, Follow(teacher, held, known)))
+        actions += self._ask_for_relays(now_s)
         for teacher, relay in list(search.proven.items()):
             if search.relays.get(teacher) != relay:
                 del search.proven[teacher]
@@ -221,6 +219,20 @@ class Sharing:
             actions += [send(peer, NoPath(origin)) for peer in overdue]
             if overdue and origin in self.relayed:
                 self._transfers.stop_waiting(origin)
+        return actions
+
+    def finish_training(self, now_s: float) -> list[Action]:
+        """This site is about to say that it has finished, after which its peers may leave. So it asks at once for relays
+        of the teachers that it cannot reach and will wait for, since they are its students, too."""
+        students = self._students_of.get(self._site, ())
+        self._relay_search.hurry([name for name in students if self._finishing.statement_of(name) is None])
+        return self._ask_for_relays(now_s)
+
+    def _ask_for_relays(self, now_s: float) -> list[Action]:
+        actions: list[Action] = []
+        for peer, teacher in self._relay_search.tick(self._ready, now_s):
+            held, known = self._transfers.plan(teacher).held, self._announcements.known_incarnation(teacher)
+            actions.append(send(peer, Follow(teacher, held, known)))
         return actions
 
     def _introduce(self, peer: str, origins: Collection[str]) -> list[Action]:
@@ -603,6 +615,11 @@ class RelaySearch:
         del self.relays[teacher]
         self._next_s = float("-inf")
         return True
+
+    def hurry(self, members: Collection[str]) -> None:
+        """Wait no longer for a session with those of these `members` that are teachers and have none."""
+        for teacher in self._parted_s.keys() & members:
+            self._parted_s[teacher] = self._next_s = float("-inf")
 
     def take_silent(self, ready: Collection[str], now_s: float) -> list[tuple[str, str]]:
         """The relays that are given up because they bring no news while others could be asked, as (relay, teacher)."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import pytest
@@ -589,6 +590,25 @@ def test_a_relay_tells_teacher_and_student_that_the_other_has_finished(sites: An
         net.cut("oslo", "lima")
         assert lima.gossip.teachers_told, "its teacher needs nothing more"
         assert not any(node.refusals() for node in net.nodes.values())
+
+
+@pytest.mark.parametrize("order", [*itertools.permutations(["berlin", "lima", "tokyo"])])
+def test_members_that_only_reach_the_lead_know_of_all_ends_by_the_time_that_the_lead_may_leave(
+    sites: Any, order: tuple[str, ...]
+) -> None:
+    others = {name: tuple(other for other in order if other != name) for name in order}
+    nodes = {
+        name: sites.node(name, teachers=others[name], students=others[name], students_of=others)
+        for name in order
+    }
+    net = sites.net(*nodes.values(), apart=[("lima", "tokyo")])
+    net.settle()
+
+    for node in nodes.values():  # sooner than any would look for a relay
+        node.feed(TrainingFinished())
+        net.settle()
+
+    assert all(node.gossip.students_finished and not node.refusals() for node in nodes.values())
 
 
 def test_others_are_told_once_that_a_peer_has_finished_however_often_it_says_so(sites: Any) -> None:
