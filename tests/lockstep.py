@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import pandas as pd
 
 from p2pcodistill.regression.cohort import Coded, Columns, describe_cohort
+from p2pcodistill.regression.scales import Declared
 from p2pcodistill.regression.study import Question, Study, study
 from p2pcodistill.regression.summing import Part, Summing
 
@@ -52,7 +53,13 @@ def columns_of(frame: pd.DataFrame, num_classes: int = 0) -> Columns:
 
 
 def studies_of(
-    frame: pd.DataFrame, family: str, *, log: list[Part] | None = None, min_rows: int = 5, **options: Any
+    frame: pd.DataFrame,
+    family: str,
+    *,
+    log: list[Part] | None = None,
+    min_rows: int = 5,
+    declared: Mapping[str, Declared] | None = None,
+    **options: Any,
 ) -> dict[str, Study]:
     """What each `site` finds for the label `y`, and for Cox's model the column `time`."""
     num_classes = {"binomial": 2, "cox": 2, "multinomial": frame["y"].nunique()}.get(family, 0)
@@ -62,7 +69,7 @@ def studies_of(
     question = Question(family, numbers, "y", classes, time, **{"references": {}, **options})
 
     def at(own: Columns) -> Summing[Study]:
-        cohort = yield from describe_cohort(own, [], min_rows)
+        cohort = yield from describe_cohort(own, [], min_rows, None, declared)
         return (yield from study(own, cohort, question))
 
     return dict(zip(sites, together([at(own) for own in sites.values()], log), strict=True))

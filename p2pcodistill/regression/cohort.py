@@ -22,12 +22,15 @@ import numpy as np
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.regression.columns import Coded, Columns
 from p2pcodistill.regression.common_values import CommonValues, find_common_values, require_short_names
+from p2pcodistill.regression.merging import Meaning, joined, neighbours, taken_together
+from p2pcodistill.regression.scales import MAX_STEPS, Declared
 from p2pcodistill.regression.summing import Array, SumAnewError, Summing, add_up
 from p2pcodistill.regression.tally import MAX_IN_KEY, MAX_KEYS, Count, Key, hashed, tally
 from p2pcodistill.regression.thresholds import Thresholds, Verdict, count_people
 
 __all__ = [
     "GAP",
+    "JOINER",
     "OTHER",
     "Coded",
     "Cohort",
@@ -36,17 +39,17 @@ __all__ = [
     "agree_on_thresholds",
     "describe_cohort",
     "describe_site",
-    "taken_together",
 ]
 
 GAP, OTHER = "", "(Other)"
 """The category of empty cells, and that of all the rare ones. Those of the data are in lower case."""
+JOINER = " OR "
+"""Between the names of categories that are taken together."""
 _RULES = "p2pcodistill 0.3.0 or later"
 """A setting of every site, by which the totals of earlier releases are known."""
 _MAX_NAMED = 3
 _NARROW = 1e-4
 """A deviation that is a smaller share of its mean has lost half of its digits."""
-_Level = TypeVar("_Level")
 _Name = TypeVar("_Name", bound=Hashable)
 
 
@@ -129,6 +132,10 @@ class Cohort:
     """Each column's categories, taken together so that they have enough people in every class, or none."""
     rare_classes: tuple[int, ...] = ()
     """Those with too few people, or none."""
+    ranks: dict[str, dict[str, int]] = field(default_factory=dict)
+    """The order of the `categories`, in the columns that have one."""
+    joints: dict[str, dict[str, str]] = field(default_factory=dict)
+    """By column, the ordered categories that are counted with a neighbour, each with their name among the `categories`."""
 
     @property
     def num_rows(self) -> int:
@@ -147,8 +154,17 @@ class Cohort:
 
     def level_of(self, column: str, category: str) -> str:
         """Among the `categories` of `column`, the one that counts the rows of `category`."""
+        category = self.joints.get(column, {}).get(category, category)
         is_named = category in self.categories[column] and category != OTHER
         return category if is_named else self.hosts.get(column, OTHER)
+
+    def members_of(self, column: str, level: str) -> list[str]:
+        """The names in the data that one of the `categories` of `column` has."""
+        return [name for name, joint in self.joints.get(column, {}).items() if joint == level] or [level]
+
+    def meaning_of(self, column: str) -> Meaning[str]:
+        """Of its `categories`."""
+        return Meaning(self.ranks.get(column, {}), GAP, OTHER)
 
 
 class _Kind(IntEnum):
@@ -166,8 +182,10 @@ class _Screening:
     thresholds: Thresholds
     levels: dict[str, list[tuple[int, ...]]] = field(default_factory=dict)
     """The categories that are counted together. The rest is in the last, unless nobody has a further category."""
-    hosts: dict[str, int | None] = field(default_factory=dict)
-    """The category that a column's rest has joined; None if one was not enough."""
+    hosts: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    """The level that a column's rest has joined; empty if one was not enough."""
+    ranks: dict[str, dict[int, int]] = field(default_factory=dict)
+    """The order of the categories that anybody has; empty if the column is no scale."""
     by_class: dict[str, list[tuple[int, ...]]] = field(default_factory=dict)
     """The indices of the `levels` that are counted together in each class."""
     numbers: dict[str, Verdict] = field(default_factory=dict)
@@ -177,24 +195,47 @@ class _Screening:
 
     def level_N(self, column: str) -> Array:
         """Each row's index in `levels`."""
-        return _group_of(self.levels[column])[self.common.index_N[column]]
+        num_categories = len(self.common.categories[column]) + 1
+        return _group_of(self.levels[column], num_categories)[self.common.index_N[column]]
 
-    def named(self, column: str) -> list[int]:
-        """The categories whose names are summed, in the order of `levels`."""
+    def named(self, column: str) -> list[tuple[int, ...]]:
+        """For each of the `levels` but a rest without a host, the categories whose names are summed."""
         rest, host = len(self.common.categories[column]), self.hosts.get(column)
-        named = [level[0] for level in self.levels[column] if rest not in level]
-        return named if host is None else [*named, host]
+        named = [level for level in self.levels[column] if rest not in level]
+        return [*named, host] if host else named
+
+    def meaning_of(self, column: str) -> Meaning[int]:
+        """Of the indices of the `levels`."""
+        named, categories = self.named(column), self.common.categories[column]
+        ranks = enumerate(map(Meaning(self.ranks[column]).rank_of, named))
+        gap = next((place for place, level in enumerate(named) if categories[level[0]].is_gap), None)
+        return Meaning({place: rank for place, rank in ranks if rank is not None}, gap, len(named))
+
+    def find_order(self, column: str, first: Verdict) -> None:
+        """A column is a scale if most of the categories that are not empty in the `first` verdict have ranks."""
+        categories, ranks = self.common.categories[column], self.common.ranks[column]
+        used = [at for at in np.flatnonzero(~first.is_empty_C[:-1]).tolist() if not categories[at].is_gap]
+        ranks = {index: ranks[index] for index in used if index in ranks}
+        self.ranks[column] = ranks if max(1, len(used) / 2) < len(ranks) <= MAX_STEPS else {}
 
     def take_verdict(self, column: str, verdict: Verdict) -> None:
-        """Add the `levels` that are few to the rest. If only the rest is few, it joins the largest category."""
+        """Ordered `levels` that are few join a neighbour, and other such levels the rest. If only the rest is few, it
+        joins the largest level. Levels of a scale that nobody has are dropped."""
         *named, rest = self.levels[column]
+        is_kept_L = ~verdict.is_empty_C[:-1]
+        named, size_L = [*itertools.compress(named, is_kept_L)], verdict.size_C[:-1][is_kept_L]
+        few, meaning = np.flatnonzero(verdict.is_few_C[:-1][is_kept_L]).tolist(), Meaning(self.ranks[column])
         if not verdict.is_few_C.any():
             self.levels[column] = named if verdict.is_empty_C[-1] else [*named, rest]
             return
-        if not (few := {*np.flatnonzero(verdict.is_few_C[:-1]).tolist()}):
-            few = {largest := int(verdict.size_C[:-1].argmax())}
-            self.hosts[column] = None if column in self.hosts else named[largest][0]
-        rest += tuple(named[place][0] for place in few)
+        ordered = [place for place in few if meaning.rank_of(named[place]) is not None]
+        if pairs := neighbours(named, ordered, size_L, meaning):
+            self.levels[column] = [*joined(named, pairs), rest]
+            return
+        if not few:
+            few = [largest := int(size_L.argmax())]
+            self.hosts[column] = () if column in self.hosts else named[largest]
+        rest += tuple(index for place in few for index in named[place])
         self.levels[column] = [*(level for place, level in enumerate(named) if place not in few), rest]
 
     def is_told(self, column: str) -> bool:
@@ -212,16 +253,21 @@ _GAPS, _UNUSUAL, _VALUES = range(3)
 
 
 def describe_cohort(
-    own: Columns, settings: Sequence[str], min_rows: int, secret: bytes | None = None
+    own: Columns,
+    settings: Sequence[str],
+    min_rows: int,
+    secret: bytes | None = None,
+    declared: Mapping[str, Declared] | None = None,
 ) -> Summing[Cohort]:
     """The cohort of all sites, of which this one adds the rows `own`, which may be none.
 
-    `settings` are phrases for all that has to be the same at every site; see `Thresholds` for the `secret`. Raises
-    ConfigError if the settings differ, DataError if there are too few people or too many categories, and SumAnewError.
+    `settings` are phrases for all that has to be the same at every site; see `Thresholds` for the `secret`. The site
+    may have `declared` the categories of some columns. Raises ConfigError if the settings differ, DataError if there are too
+    few people or too many categories, and SumAnewError.
     """
     require_short_names(own)
     thresholds = yield from agree_on_thresholds(len(own) > 0, settings, min_rows, secret or os.urandom(32))
-    screening = _Screening(own, (yield from find_common_values(own, thresholds)), thresholds)
+    screening = _Screening(own, (yield from find_common_values(own, thresholds, declared or {})), thresholds)
     classes = yield from _screen_all_rows(screening)
     has_classes = bool(own.num_classes) and not classes.is_few_C.any()
     screening.by_class = {name: [(*range(len(levels)),)] for name, levels in screening.levels.items()}
@@ -247,19 +293,6 @@ def describe_site(own: Columns, like: Cohort) -> Cohort:
         lookup = np.array([places[like.level_of(name, each)] for each in coded.names], np.int64)
         categories[name] = dict(zip(places, _counts_of(own, lookup[coded.index_N], len(places)), strict=True))
     return Cohort(own.by_group(np.ones(len(own))), numbers, categories, num_people=own.num_people)
-
-
-def taken_together(
-    groups: Sequence[tuple[_Level, ...]], chosen: Collection[int], size_L: Array
-) -> list[tuple[_Level, ...]]:
-    """The `groups` of categories, of which the `chosen` ones have become one. The largest stays apart if it can, and a
-    single one joins the smallest of the others."""
-    order = np.argsort(size_L, kind="stable").tolist()
-    joined = {*chosen} - {order[-1]} or {*chosen}
-    if len(joined) == 1:
-        joined.update([place for place in order if place not in joined][:1])
-    merged = tuple(level for place in sorted(joined) for level in groups[place])
-    return [*(group for place, group in enumerate(groups) if place not in joined), merged]
 
 
 def agree_on_thresholds(
@@ -332,6 +365,8 @@ def _screen_all_rows(screening: _Screening) -> Summing[Verdict]:
         )
     screening.numbers = {name: first[name] for name in own.numbers}
     columns = [*own.categories]
+    for name in columns:
+        screening.find_order(name, first[name])
     for number in itertools.count(1):
         for name in columns:
             screening.take_verdict(name, found[name])
@@ -357,7 +392,7 @@ def _screen_classes(screening: _Screening) -> Summing[None]:
     columns = [*by_class]
     for number in itertools.count():
         for name in columns:
-            group_N = _group_of(by_class[name])[screening.level_N(name)]
+            group_N = _group_of(by_class[name], len(screening.levels[name]))[screening.level_N(name)]
             cells[name] = in_classes(group_N, len(by_class[name])), False
         found = yield from _judge(screening.thresholds, f"classes-{number}", cells)
         screening.told_by_class.update(
@@ -367,7 +402,8 @@ def _screen_classes(screening: _Screening) -> Summing[None]:
         for name in columns:
             is_few_L = found[name].is_few_C.reshape(-1, own.num_classes).any(axis=1)
             size_L = found[name].size_C.reshape(-1, own.num_classes).sum(axis=1)
-            by_class[name] = taken_together(by_class[name], np.flatnonzero(is_few_L).tolist(), size_L)
+            few = np.flatnonzero(is_few_L).tolist()
+            by_class[name] = taken_together(by_class[name], few, size_L, screening.meaning_of(name))
         if not columns:
             return
 
@@ -398,7 +434,7 @@ def _sum_columns(screening: _Screening, *, has_classes: bool) -> Summing[Cohort]
         apart = {group[0] for group in screening.by_class[name] if len(group) == 1 and has_classes}
         is_told_LG = np.array([told_G(True, place in apart) for place in range(len(levels))])
         figures[name, "counts"] = _counts_of(own, screening.level_N(name), len(levels)), is_told_LG
-        for index in screening.named(name):
+        for index in itertools.chain(*screening.named(name)):
             figures[name, str(index)] = np.array(common.categories[name][index].digits), True
     sums = yield from add_up("columns", *(part * is_told for part, is_told in figures.values()), is_wide=True)
     totals = {key: np.where(figures[key][1], total, np.nan) for key, total in zip(figures, sums, strict=True)}
@@ -419,11 +455,18 @@ def _sum_columns(screening: _Screening, *, has_classes: bool) -> Summing[Cohort]
             has_few_gaps=bool(verdict.is_few_C[_GAPS]),
         )
     for name, levels in screening.levels.items():
-        names = [
-            common.categories[name][index].name_from(totals[name, str(index)])
-            for index in screening.named(name)
-        ]
-        if screening.hosts.get(name) is not None:
+        names, ranks = [], screening.meaning_of(name).ranks
+        for level in screening.named(name):
+            members = [
+                common.categories[name][index].name_from(totals[name, str(index)])
+                for index in sorted(level, key=lambda index: screening.ranks[name].get(index, 0))
+            ]
+            names.append(JOINER.join(members))
+            if len(members) > 1:
+                cohort.joints.setdefault(name, {}).update(dict.fromkeys(members, names[-1]))
+        if ranks:
+            cohort.ranks[name] = {names[place]: rank for place, rank in ranks.items()}
+        if screening.hosts.get(name):
             cohort.hosts[name] = names[-1]
         names = [*names, OTHER][: len(levels)]
         counts = dict(zip(names, totals[name, "counts"], strict=True))
@@ -454,9 +497,9 @@ def _centred(own: Columns, numbers: Mapping[str, Numbers]) -> Summing[dict[str, 
     return centred
 
 
-def _group_of(groups: Sequence[tuple[int, ...]]) -> Array:
-    """For each index, the place of its group."""
-    places = np.zeros(sum(map(len, groups)), np.int64)
+def _group_of(groups: Sequence[tuple[int, ...]], num_indices: int) -> Array:
+    """For each index, the place of its group. No row has an index that is in none."""
+    places = np.zeros(num_indices, np.int64)
     for place, group in enumerate(groups):
         places[[*group]] = place
     return places

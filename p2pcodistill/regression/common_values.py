@@ -1,7 +1,8 @@
 """Finds the categories, and the usual values of numbers, that enough people have. Rare ones are in no sum, not even hashed.
 
 A site tells a value if it has enough people with it by itself. Its other values go into buckets, and are only told if their
-bucket has enough people at all sites together.
+bucket has enough people at all sites together. The names of a scale that do not come from rows are told in any case; see
+`scales`. A last sum has the order of the categories that are told.
 
 Axes of arrays: N rows, V values of a column.
 """
@@ -9,14 +10,16 @@ Axes of arrays: N rows, V values of a column.
 from __future__ import annotations
 
 import hashlib
+import itertools
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.regression.columns import Coded, Columns
+from p2pcodistill.regression.scales import Declared, steps_of
 from p2pcodistill.regression.summing import Array, Summing
 from p2pcodistill.regression.tally import MAX_KEYS, Key, hashed, tally
 from p2pcodistill.regression.thresholds import Thresholds, count_people
@@ -40,6 +43,11 @@ class Category:
     spelled: bytes
 
     @property
+    def is_gap(self) -> bool:
+        """Whether its name is empty."""
+        return not self.key[1]
+
+    @property
     def digits(self) -> list[int]:
         """This site's part of the sum that spells the name."""
         return [
@@ -56,11 +64,13 @@ class Category:
 
 @dataclass(frozen=True, slots=True)
 class CommonValues:
-    """By column: the `usual` numbers, the `categories`, and each row's index among these; their number for the others."""
+    """By column: the `usual` numbers, the `categories`, and each row's index among these; their number for the others.
+    `ranks` has the order of the categories by their indices, in the columns in which no two sites contradict each other."""
 
     usual: dict[str, tuple[float, ...]]
     categories: dict[str, list[Category]]
     index_N: dict[str, Array]
+    ranks: dict[str, dict[int, int]]
 
 
 def require_short_names(own: Columns) -> None:
@@ -73,15 +83,31 @@ def require_short_names(own: Columns) -> None:
             )
 
 
-def find_common_values(own: Columns, thresholds: Thresholds) -> Summing[CommonValues]:
-    """Those of all sites, of which this one adds the rows `own`. Raises DataError if there are too many."""
-    held = [_categories_of(place, coded) for place, coded in enumerate(own.categories.values())]
+def find_common_values(
+    own: Columns, thresholds: Thresholds, declared: Mapping[str, Declared]
+) -> Summing[CommonValues]:
+    """Those of all sites, of which this one adds the rows `own`, and has `declared` the categories of some columns.
+
+    Raises DataError if there are too many.
+    """
+    columns, ranks, told = dict(own.categories), dict[Key, int](), set[Key]()
+    for place, (name, coded) in enumerate(own.categories.items() if len(own) else ()):
+        has_enough_V = count_people(coded.index_N, len(coded.names), own.groups_N) >= thresholds.min_rows
+        frequent = [*itertools.compress(coded.names, has_enough_V)]
+        steps = steps_of(coded.names, frequent, declared.get(name, Declared()))
+        columns[name] = Coded(coded.index_N, [*dict.fromkeys([*coded.names, *steps.public])])
+        ranks |= {_key_of(place, each): rank for each, rank in steps.ranks.items()}
+        told |= {_key_of(place, each) for each in steps.public}
+    held = [
+        ([_key_of(place, name) for name in coded.names], coded.index_N)
+        for place, coded in enumerate(columns.values())
+    ]
     held += [_usual_of(place, values_N) for place, values_N in enumerate(own.numbers.values(), len(held))]
-    told, rare = set[Key](), list[set[Key]]()
+    rare = list[set[Key]]()
     for keys, index_N in held:
         counts = dict(zip(keys, count_people(index_N, len(keys), own.groups_N).tolist(), strict=True))
         told |= {key for key, count in counts.items() if count >= thresholds.min_rows}
-        rare.append({key for key, count in counts.items() if 0 < count < thresholds.min_rows})
+        rare.append({key for key, count in counts.items() if count and key not in told})
     # After the columns' own keys comes one for each column in which a site has further values.
     flags = [(len(held) + place, 0, 0, 0) for place, keys in enumerate(rare) if keys]
     found = yield from _tally("values", [*told, *flags])
@@ -93,10 +119,12 @@ def find_common_values(own: Columns, thresholds: Thresholds) -> Summing[CommonVa
     by_column: list[list[Key]] = [[] for _ in held]
     for key in sorted(found):
         by_column[key[0]].append(key)
-    common = CommonValues({}, {}, {})
-    for (name, coded), (own_keys, index_N), keys in zip(
-        own.categories.items(), held, by_column, strict=False
-    ):
+    common = CommonValues({}, {}, {}, {})
+    claims = yield from _claims_of({key: ranks[key] for key in told & ranks.keys()}, bool(columns))
+    for (name, coded), (own_keys, index_N), keys in zip(columns.items(), held, by_column, strict=False):
+        claimed = {index: of for index, key in enumerate(keys) if (of := claims.get((key[0], *key[2:])))}
+        is_agreed = all(len(of) == 1 for of in claimed.values())
+        common.ranks[name] = {index: of[0] for index, of in claimed.items()} if is_agreed else {}
         spelled = {
             key: _spelled(each) for key, each in zip(own_keys, coded.names, strict=True) if key in told
         }
@@ -116,6 +144,16 @@ def _tally(name: str, keys: Iterable[Key]) -> Summing[dict[Key, int]]:
             "categories, or remove [sums] to train by steps"
         )
     return {key: count.num_sites for key, count in counts.items()}
+
+
+def _claims_of(ranks: Mapping[Key, int], has_categories: bool) -> Summing[dict[tuple[int, ...], list[int]]]:
+    """The ranks that any sites give a category, by its column's place and its hash."""
+    claims: dict[tuple[int, ...], list[int]] = {}
+    if has_categories:
+        keys = [(place, rank, first, second) for (place, _, first, second), rank in ranks.items()]
+        for place, rank, *name in (yield from _tally("ranks", keys)):
+            claims.setdefault((place, *name), []).append(rank)
+    return claims
 
 
 def _sieve(
@@ -151,8 +189,8 @@ def _spelled(name: str) -> bytes:
     return name.encode(errors="replace")
 
 
-def _categories_of(place: int, coded: Coded) -> tuple[list[Key], Array]:
-    return [(place, len(_spelled(name)), *hashed(name)) for name in coded.names], coded.index_N
+def _key_of(place: int, name: str) -> Key:
+    return place, len(_spelled(name)), *hashed(name)
 
 
 def _usual_of(place: int, values_N: Array) -> tuple[list[Key], Array]:

@@ -19,11 +19,9 @@ from pydantic import Field, FiniteFloat, model_validator
 
 from p2pcodistill.config.strict import StrictModel
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.regression.cohort import GAP, OTHER, Cohort, Columns
+from p2pcodistill.regression.cohort import GAP, JOINER, OTHER, Cohort, Columns
 from p2pcodistill.regression.summing import Array
 
-JOINER = " OR "
-"""Between the names of categories that are taken together. Those of the data are in lower case."""
 OUTCOME = "(Outcome)"
 _MAX_JOINED = 4
 
@@ -212,20 +210,21 @@ def design_of(
         notes += _notes_on_numbers(name, cohort, terms, scales[name])
     categories, merged = {}, {}
     for name, groups in terms.categories.items():
-        levels, host = cohort.categories[name], cohort.hosts.get(name)
+        levels, host, ranks = cohort.categories[name], cohort.hosts.get(name), cohort.ranks.get(name, {})
         counts: dict[str, int] = {}
         joint: dict[str, str] = {}
         for group in groups:
-            members = sorted(group, key=lambda level: (level in (GAP, OTHER), -levels[level][0], level))
-            counts[title := _joined(members)] = sum(int(levels[level][0]) for level in group)
-            joint |= dict.fromkeys([*members, OTHER] if host in members else members, title)
+            members = _members_of(group, name, cohort)
+            title = _joined(members, is_ordered=all(level in (GAP, *ranks) for level in group))
+            counts[title] = sum(int(levels[level][0]) for level in group)
+            joint |= dict.fromkeys([*members, OTHER] if host in group else members, title)
         usual = max(sorted(counts), key=lambda level: (level not in (GAP, OTHER), counts[level]))
         reference = joint.get(references[name], usual) if name in references else usual
         ordered = sorted(counts, key=lambda level: (level != reference, level in (GAP, OTHER), level))
         categories[name] = tuple((level, counts[level] / cohort.num_rows) for level in ordered)
         if others := {level: title for level, title in joint.items() if level != title}:
             merged[name] = others
-        notes += _notes_on_categories(name, cohort, terms, [title for title in counts if title not in levels])
+        notes += _notes_on_categories(name, cohort, terms, [title for title in counts if title not in joint])
         if len(counts) > 1 and name in references and references[name] not in joint:
             notes.append(
                 f"{name!r} has too few rows with {references[name]!r}, so the reference is {shown(usual)!r}"
@@ -239,16 +238,29 @@ def design_of(
     return design, notes
 
 
-def _joined(members: Sequence[str]) -> str:
+def _members_of(group: Sequence[str], column: str, cohort: Cohort) -> list[str]:
+    """The names in a `group` of the cohort's categories, in their order or else the most frequent first; then the gaps."""
+    counts, ranks = cohort.categories[column], cohort.ranks.get(column, {})
+
+    def key(level: str) -> tuple[object, ...]:
+        return level == GAP, level == OTHER, level not in ranks, ranks.get(level), -counts[level][0], level
+
+    return [name for level in sorted(group, key=key) for name in cohort.members_of(column, level)]
+
+
+def _joined(members: Sequence[str], *, is_ordered: bool) -> str:
+    """A scale is short enough for all of its names."""
     if len(members) == 1:
         return members[0]
-    more = [f"{len(members) - _MAX_JOINED + 1} MORE"] if len(members) > _MAX_JOINED else []
-    return JOINER.join([*map(shown, members[: _MAX_JOINED - len(more)]), *more])
+    if len(members) > _MAX_JOINED and not is_ordered:
+        members = [*members[: _MAX_JOINED - 1], f"{len(members) - _MAX_JOINED + 1} MORE"]
+    return JOINER.join(map(shown, members))
 
 
 def _why(name: str, cohort: Cohort, terms: Terms) -> str:
     causes = [
-        "the outcome" if each == OUTCOME else repr(each) for each in sorted(terms.causes[name] - {name})
+        "the outcome" if each == OUTCOME else repr(each)
+        for each in sorted(terms.causes.get(name, set()) - {name})
     ]
     if len(causes) > _MAX_JOINED:
         causes[_MAX_JOINED - 1 :] = ["further columns"]

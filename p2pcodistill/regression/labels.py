@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from p2pcodistill.regression.cohort import GAP, OTHER
-from p2pcodistill.regression.design import JOINER, shown
+from p2pcodistill.regression.cohort import GAP, JOINER, OTHER
+from p2pcodistill.regression.design import shown
 
 _NUMBER = re.compile(r"((?:^-)?\d{1,30}(?:\.\d{1,30})?)")
 _TRUTHS = {"false": "No", "true": "Yes"}
@@ -22,7 +22,7 @@ class Labels:
     """In the order of printing."""
     categories: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     orders: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
-    """The place of each category, in the columns for which the site has declared an order."""
+    """The place of each category, in the columns that have an order, declared by the site or as a scale."""
     units: Mapping[str, str] = field(default_factory=dict)
     whole: frozenset[str] = frozenset()
     """The columns that only have whole numbers at this site."""
@@ -35,9 +35,10 @@ class Labels:
     def category(self, column: str, name: str) -> str:
         """A category that only other sites have gets the capitals that all of this site's have."""
         if JOINER in name:
-            return " or ".join(
-                self.category(column, each) for each in self.ordered_categories(column, name.split(JOINER))
-            )
+            members = self.ordered_categories(column, name.split(JOINER))
+            *first, last = known = [self.category(column, each) for each in members if each != shown(GAP)]
+            text = f"{', '.join(first)} or {last}" if first else last
+            return text if len(known) == len(members) else f"{text} (incl. missing)"
         own = self.categories.get(column, {})
         if name in _TRUTHS and own.get(name, name) == name and not self.orders.get(column):
             return _TRUTHS[name]

@@ -3,7 +3,8 @@
 A Hessian has the sum of each product of two terms, weighted by the rows' predictions. If such a product is 0 in all rows but
 one, a few Newton steps tell that row. So each term stands for the *sets* of rows that it can tell from the others, and the
 overlaps of all sets are held against the `thresholds`. Where an overlap is few, the set with the least to lose gives way: a
-category is taken together with another, gaps lose their term, or a column of numbers is left out.
+category is taken together with another, gaps lose their term, or a column of numbers is left out. Overlaps with gaps
+come last, since they often go with the others.
 
 Axes of arrays: N rows, S sets, L categories of a column.
 """
@@ -19,8 +20,9 @@ from enum import Enum, auto
 import numpy as np
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.regression.cohort import Cohort, Columns, taken_together
+from p2pcodistill.regression.cohort import GAP, Cohort, Columns
 from p2pcodistill.regression.design import OUTCOME, Terms
+from p2pcodistill.regression.merging import taken_together
 from p2pcodistill.regression.summing import Array, Summing
 from p2pcodistill.regression.thresholds import count_overlaps, count_people
 
@@ -39,6 +41,7 @@ class _Set:
     is_in_N: Array
     place: int = 0
     has_values: bool = False
+    is_gap: bool = False
 
 
 def clear_small_cells(
@@ -80,8 +83,11 @@ def clear_small_cells(
         is_few_SS[np.ix_(is_outcome_S, is_outcome_S)] = False
         if not is_few_SS.any():
             return
+        is_known_S = np.array([not each.is_gap for each in sets])
+        if (among_known_SS := is_few_SS & np.outer(is_known_S, is_known_S)).any():
+            is_few_SS = among_known_SS
         size_S = verdict.size_C[: len(first)][first == second] + cohort.min_rows
-        _give_way(terms, sets, is_few_SS, size_S)
+        _give_way(terms, cohort, sets, is_few_SS, size_S)
 
 
 def _leave_out_copies(own: Columns, cohort: Cohort, terms: Terms) -> Summing[None]:
@@ -117,7 +123,7 @@ def _sets_of(own: Columns, cohort: Cohort, terms: Terms) -> Iterator[_Set]:
         has_N, has_values = ~np.isnan(values_N), not column.has_two_values
         is_filled = not has_gap_term and column.fill is not None
         if has_gap_term:
-            yield _Set(name, _Kind.GAPS, ~has_N)
+            yield _Set(name, _Kind.GAPS, ~has_N, is_gap=True)
         if column.count_G[0] < cohort.num_rows and not is_filled:
             yield _Set(name, _Kind.VALUES, has_N, has_values=has_values)
         for value in column.usual:
@@ -128,10 +134,11 @@ def _sets_of(own: Columns, cohort: Cohort, terms: Terms) -> Iterator[_Set]:
             coded, places = own.categories[name], {level: at for at, of in enumerate(groups) for level in of}
             group_N = np.array([places.get(cohort.level_of(name, each), -1) for each in coded.names], int)
             group_N = group_N[coded.index_N]
-            yield from (_Set(name, _Kind.CATEGORY, group_N == place, place) for place in range(len(groups)))
+            for place, group in enumerate(groups):
+                yield _Set(name, _Kind.CATEGORY, group_N == place, place, is_gap=group == (GAP,))
 
 
-def _give_way(terms: Terms, sets: Sequence[_Set], is_few_SS: Array, size_S: Array) -> None:
+def _give_way(terms: Terms, cohort: Cohort, sets: Sequence[_Set], is_few_SS: Array, size_S: Array) -> None:
     """Remove sets until no overlap is few; first those with the most such overlaps for the rows that they tell apart."""
     of_column = defaultdict(list)
     for index, each in enumerate(sets):
@@ -164,4 +171,6 @@ def _give_way(terms: Terms, sets: Sequence[_Set], is_few_SS: Array, size_S: Arra
         num_few_S[gone], is_few_SS[gone], is_few_SS[:, gone] = 0, False, False
     for name, places in chosen.items():
         size_L = size_S[of_column[name, _Kind.CATEGORY]]
-        terms.categories[name] = taken_together(terms.categories[name], places, size_L)
+        terms.categories[name] = taken_together(
+            terms.categories[name], places, size_L, cohort.meaning_of(name)
+        )

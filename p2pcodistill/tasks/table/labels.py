@@ -1,4 +1,5 @@
-"""Finds how a site's file and tables spell and order columns and categories, for what is printed. Nothing of it is sent."""
+"""Finds how a site's file and tables spell and order columns and categories, for what is printed and for which
+categories are neighbours."""
 
 from __future__ import annotations
 
@@ -15,6 +16,7 @@ from p2pcodistill.data.values import ANSWERS, is_number, spelling_of
 from p2pcodistill.errors import DataError
 from p2pcodistill.regression.cohort import GAP, Cohort
 from p2pcodistill.regression.labels import Labels
+from p2pcodistill.regression.scales import Declared
 from p2pcodistill.tasks.table.categories import unlisted_category
 from p2pcodistill.tasks.table.encoding import Encoder
 from p2pcodistill.tasks.table.exact_rows import LABEL, TIME, ExactRows
@@ -29,9 +31,7 @@ def labels_of(rows: ExactRows, cohort: Cohort) -> Labels:
     ordered as in `task.categories`, or else as the levels of a factor or the labels of values; the others are spelt as most
     of their first cells.
     """
-    config, tables = rows.config, []
-    with suppress(DataError, OSError):  # the files may have gone since they were read
-        tables = [*labelled_tables(config.data, config)]
+    config, tables = rows.config, _tables_of(rows)
     in_header = {simplified(name): name for table in reversed(tables) for name in table.names}
     keys = {simplified(config.label_column): LABEL, simplified(config.follow_up_column or ""): TIME}
     columns: dict[str, str] = {}
@@ -44,10 +44,36 @@ def labels_of(rows: ExactRows, cohort: Cohort) -> Labels:
     return Labels(
         columns,
         {name: _with_both_answers(spelt.get(name, {}) | levels) for name, levels in declared.items()},
-        {name: {level: place for place, level in enumerate(levels)} for name, levels in declared.items()},
+        {
+            name: {level: place for place, level in enumerate(levels or _scale_of(name, cohort))}
+            for name, levels in declared.items()
+        },
         {keys.get(simplified(name), simplified(name)): unit for name, unit in config.format.units.items()},
         frozenset(name for name, values_N in rows.rows.numbers.items() if not np.any(values_N % 1 > 0)),
     )
+
+
+def declared_of(rows: ExactRows) -> dict[str, Declared]:
+    """For each column of categories, those that `task.categories` lists, or else its levels as a factor."""
+    tables = _tables_of(rows) if rows.features.categories else []
+    return {
+        name: Declared([*levels], is_listed=bool(rows.features.categories[name]))
+        for name, levels in _declared(rows, tables).items()
+    }
+
+
+def _tables_of(rows: ExactRows) -> list[Table]:
+    try:
+        return [*labelled_tables(rows.config.data, rows.config)]
+    except (DataError, OSError):  # the files may have gone since they were read
+        return []
+
+
+def _scale_of(column: str, cohort: Cohort) -> list[str]:
+    ranks = cohort.ranks.get(column, {})
+    return [
+        name for level in sorted(ranks, key=ranks.__getitem__) for name in cohort.members_of(column, level)
+    ]
 
 
 def _declared(rows: ExactRows, tables: Iterable[Table]) -> dict[str, dict[str, str]]:
@@ -70,7 +96,8 @@ def _spelt_in_cells(
         (name, level)
         for name, coded in rows.rows.categories.items()
         for level in coded.names
-        if level != GAP and level in cohort.categories.get(name, ()) and level not in declared[name]
+        if level not in (GAP, *declared[name])
+        and (level in cohort.categories.get(name, ()) or level in cohort.joints.get(name, ()))
     }
     names, encoder = sorted({name for name, _ in unseen}), Encoder(rows.features, rows.config)
     counts: Counter[tuple[str, str]] = Counter()

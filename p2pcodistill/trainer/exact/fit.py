@@ -19,7 +19,7 @@ from p2pcodistill.regression.summing import Summing
 from p2pcodistill.regression.table_one import table_one, without
 from p2pcodistill.strategies.global_model.events import GlobalModelJoined
 from p2pcodistill.sums.summing import Steps
-from p2pcodistill.tasks.table.labels import labels_of
+from p2pcodistill.tasks.table.labels import declared_of, labels_of
 from p2pcodistill.tasks.table.review import Review, doubts_of, review
 from p2pcodistill.tasks.table.task import TableTask
 from p2pcodistill.telemetry.sum_events import RowsLacking
@@ -50,6 +50,7 @@ class ExactFit:
             clock,
         )
         self._rows = task.exact_rows()
+        self._declared = declared_of(self._rows)
         self._started_s = clock()
         self._num_sums = 0
         """Those of a fit, which count as its steps."""
@@ -123,7 +124,7 @@ class ExactFit:
         min_rows = self._spec.sums.min_rows if self._spec.sums else 1
         if len(self._members) == 1:  # nothing is disclosed, so the smallest site has a model, too
             min_rows = max(1, min(min_rows, own.num_people // 4))
-        cohort = yield from describe_cohort(own, self._rows.settings, min_rows, secret)
+        cohort = yield from describe_cohort(own, self._rows.settings, min_rows, secret, self._declared)
         return cohort, (yield from review(own, self._rows, cohort))
 
     def _report_start(self, what: str) -> None:
