@@ -396,5 +396,5 @@ def test_joint_categories_keep_the_declared_order_and_truths_are_words() -> None
     stages = {"i": "I", "ii": "II", "iii": "III", "iv": "IV"}
     labels = Labels(categories={"stage": stages}, orders={"stage": dict(zip(stages, range(4), strict=True))})
     ordered = labels.ordered_categories("stage", ["iv", "iii OR (Missing)", "ii OR i"])
-    assert [labels.category("stage", name) for name in ordered] == ["I or II", "III or (Missing)", "IV"]
+    assert [labels.category("stage", name) for name in ordered] == ["I or II", "III (incl. missing)", "IV"]
     assert [labels.category("smokes", name) for name in ("false", "true")] == ["No", "Yes"]
