@@ -62,11 +62,13 @@ class AddedRows:
 
     def changes(self, views: Mapping[str, Keys]) -> list[dict[str, int]]:
         """For each earlier version: in each view that both have, how many people are new, gone or changed."""
-        now = {name: _counts_of(keys) for name, keys in views.items()}
-        return [
-            {name: _num_changed(_unpacked(*version[name]), now[name]) for name in version if name in now}
-            for version in self._versions
-        ]
+        changes: list[dict[str, int]] = [{} for _ in self._versions]
+        for name, keys in views.items() if changes else ():
+            now = _counts_of(keys)
+            for version, change in zip(self._versions, changes, strict=True):
+                if name in version:
+                    change[name] = _num_changed(_unpacked(*version[name]), now)
+        return changes
 
     def note(self, views: Mapping[str, Keys]) -> None:
         """Remember these rows. Rank 0 calls this before a part that depends on them leaves the site."""

@@ -96,12 +96,27 @@ def test_a_few_changes_are_found_behind_other_columns_and_in_any_earlier_version
         rows = columns_of(changed, 2)
         return differs_in_few(rows, AddedRows(tmp_path, "table").changes(views_of(rows)), 5)
 
+    def with_new(num_alive: int, num_dead: int) -> pd.DataFrame:
+        new = frame[100:].groupby("y")
+        return pd.concat([frame[:100], new.get_group(0)[:num_alive], new.get_group(1)[:num_dead]])
+
+    assert is_refused(with_new(9, 1)) and is_refused(with_new(9, 1).assign(age=lambda f: 12 * f["age"]))
     assert not any(
-        map(is_refused, [frame[::-1], frame[:105], frame.drop(columns="age"), frame.assign(age=1.0)])
+        map(
+            is_refused,
+            [frame[::-1], with_new(5, 0), with_new(5, 5), frame.drop(columns="age"), frame.assign(age=1.0)],
+        )
     )
     assert is_refused(frame[:104]) and is_refused(frame[:101].assign(age=lambda f: 12 * f["age"]))
     assert is_refused(frame.assign(y=frame["y"].where(frame.index > 0, 1 - frame["y"])))
     assert is_refused(frame[:110].assign(person=lambda f: np.minimum(f.index, 100)))
+
+
+def test_a_site_with_few_deaths_may_correct_a_column(tmp_path: Path) -> None:
+    frame = random_table(0).assign(y=lambda f: (f.index < 2).astype(int))
+    AddedRows(tmp_path, "table").note(views_of(columns_of(frame, 2)))
+    rows = columns_of(frame.assign(ward=frame["ward"] + " wing"), 2)
+    assert not differs_in_few(rows, AddedRows(tmp_path, "table").changes(views_of(rows)), 5)
 
 
 def test_a_stored_record_of_added_rows_is_read_and_a_damaged_one_is_refused(tmp_path: Path) -> None:

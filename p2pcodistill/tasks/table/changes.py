@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
 import numpy as np
@@ -14,6 +15,8 @@ PURPOSE = "table"
 """That of a table's `AddedRows`."""
 _ROWS = "(Rows)"
 """The view of whole rows. The others are columns, each with the class."""
+_IN_CLASS = "\n"
+"""Between a column's name and a class's index, in the view of that column in the rows of that class."""
 _VALUES_PER_PERSON = 4
 """In a column with fewer distinct values for each of `min_rows` people, changes of many rows may cancel."""
 
@@ -27,16 +30,33 @@ def views_of(rows: Columns) -> dict[str, Keys]:
     }
     cells |= {name: keys_of(coded.names)[coded.index_N] for name, coded in rows.categories.items()}
     views = {name: mixed(mixed(cells_N) + class_N + keys_of([name])) for name, cells_N in cells.items()}
+    in_classes = {}
+    for index in range(rows.num_classes):
+        is_in_N = rows.class_N == index
+        groups_N = None if rows.groups_N is None else rows.groups_N[is_in_N]
+        for name, keys_N in views.items():
+            in_classes[f"{name}{_IN_CLASS}{index}"] = by_person(keys_N[is_in_N], groups_N)
     views[_ROWS] = mixed(sum(views.values(), class_N))
-    return {name: by_person(keys_N, rows.groups_N) for name, keys_N in views.items()}
+    return {name: by_person(keys_N, rows.groups_N) for name, keys_N in views.items()} | in_classes
 
 
 def differs_in_few(rows: Columns, changes: Iterable[Mapping[str, int]], min_rows: int) -> bool:
     """Given the `changes` in the `views_of` these `rows` since each earlier version.
 
     A column that is new or recoded changes every row, and still leaves the other columns' totals to be compared.
+    Totals are also made by class, so the only death among many new rows would show. Most columns of that class have then
+    changed in a few people, which tells it from the correction of one column at a site that has few deaths.
     """
-    for change in changes:
+    for of_all_views in changes:
+        change, is_few_by_class = dict[str, int](), defaultdict(list)
+        for view, count in of_all_views.items():
+            name, is_of_class, index = view.partition(_IN_CLASS)
+            if is_of_class:
+                is_few_by_class[index].append(0 < count < min_rows)
+            else:
+                change[name] = count
+        if any(2 * sum(is_few) > len(is_few) for is_few in is_few_by_class.values()):
+            return True
         few = {name for name, count in change.items() if 0 < count < min_rows}
         if not few:
             continue
@@ -50,8 +70,9 @@ def differs_in_few(rows: Columns, changes: Iterable[Mapping[str, int]], min_rows
 def refusal_of_changes(min_rows: int) -> DataError:
     """What a site whose rows differ in a few people tells its user."""
     return DataError(
-        f"this site's rows have changed in fewer than {min_rows} people (sums.min_rows) since it added them, and the "
-        "difference of two totals would give these away: restore the rows, or wait until more have changed"
+        f"this site's rows, or those of one class, have changed in fewer than {min_rows} people (sums.min_rows) since it "
+        "added them, and the difference of two totals would give these away: restore the rows, or wait until more "
+        "have changed"
     )
 
 
