@@ -56,6 +56,9 @@ class GlobalModelConfig(StrictModel):
     uses_importance: bool = True
     """Whether a site's share in each weight also depends on how large its gradients for that weight are. Otherwise, shares
     go by `weight` alone, as in FedAvg."""
+    tells_batch_size: bool = False
+    """Whether this site tells the size of its batches, to a power of two. Two sites that do are warned if unlike batches
+    distort their importance."""
     distillation_weight: NonNegativeFloat = 1.0
     """A site that trains after others have finished learns from the predictions of the global model as they left it, so
     that the model does not forget them. This multiplies that loss; 0: no distillation, as with any outer optimizer."""

@@ -32,7 +32,7 @@ _OWN = {
         *("checkpoint_interval_steps", "kept_checkpoint_interval_steps"),
     },
     "codistillation": {"teacher_precision", "gate_margin", "final_average_wait_s"},
-    "global_model": {"weight", "wait_s", "corrects_label_shift", "own_model_share"},
+    "global_model": {"weight", "wait_s", "corrects_label_shift", "tells_batch_size", "own_model_share"},
     "sums": {"min_rows", "min_rows_per_feature", "min_members", "allows_pair"},
     "frames": {"device"},
 }

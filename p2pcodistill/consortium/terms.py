@@ -129,8 +129,11 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
         yield "its number of training rows, rounded" if global_model.weight is None else "global_model.weight"
         if global_model.has_outer_optimizer:
             yield "how many tokens it has trained on, in all and in its last interval, and the steps of that interval"
+            yield "a few coarse sums over its first updates, by which members notice equal batches and other token ids"
         elif global_model.uses_importance:
             yield "roughly how large its gradient for each weight is"
+            if global_model.tells_batch_size:
+                yield "the size of its batches, to a power of two, unless it sets global_model.tells_batch_size = false"
         if global_model.corrects_label_shift:
             only = " if it is not in their sum below" * (config.sums is not None and config.uses_task)
             yield f"roughly how frequent each class is{only}, unless it sets global_model.corrects_label_shift = false"

@@ -5,7 +5,7 @@
 | both draw the same batches | their first updates have the same direction |
 | their token ids mean different things | their first updates of the output layer favour unrelated ids |
 | one sums its loss, or has no Adam for most weights | their first importances, which are far apart |
-| unlike batches | the smaller batches have the larger importance |
+| unlike batches | the smaller batches have the larger importance; both sites have to tell their size |
 | tokens are not counted | under an outer optimizer, a member tells none |
 
 Members begin with the same weights, so their first updates can be compared; later ones answer each other. Nothing here
@@ -70,7 +70,7 @@ class Mismatches:
             return
         self._tell()
         self.note_direction(progress_N, interval.num_steps)
-        if member.wants_importance and member.config.weight is None and interval.num_tokens:
+        if member.config.tells_batch_size and member.wants_importance and interval.num_tokens:
             exponent = round(math.log2(interval.num_tokens / interval.num_steps))
             self._tell(batch_tokens=1 << max(0, exponent))
         is_late = any(note.num_exchanges > 1 for note in member.others.values())

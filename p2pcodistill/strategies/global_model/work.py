@@ -37,7 +37,7 @@ class FirstUpdates:
     token_levels: Annotated[str, Field(max_length=172, pattern=_BASE64)] = ""
     """For up to 512 tokens, in two bits each: how far that interval has made the token less likely."""
     batch_tokens: _Count = 0
-    """The predictions of an update, as a power of two. Only a member that tells its importance and its size tells this."""
+    """The predictions of an update, as a power of two. A member only tells this with `tells_batch_size`."""
 
 
 @dataclass(frozen=True, slots=True)

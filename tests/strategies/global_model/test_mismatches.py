@@ -25,6 +25,7 @@ from tests.strategies.global_model.language_sites import (
 
 OUTER = {"outer_optimizer": "orthogonal"}
 BUDGET = OUTER | {"num_tokens": 10**6}
+TELLS = {"tells_batch_size": True}
 OTHER_IDS_V = FREQUENCIES_V.roll(3)
 
 
@@ -38,7 +39,7 @@ OTHER_IDS_V = FREQUENCIES_V.roll(3)
         (Script(2, frequencies_V=OTHER_IDS_V), BUDGET, "tokenizer"),
         (Script(2, loss_factor=32), {}, "tokyo sums"),
         (Script(2, loss_factor=1 / 32), {}, "berlin sums"),
-        (Script(2, batch_size=64), {}, "batches of tokyo"),
+        (Script(2, batch_size=64), TELLS, "batches of tokyo"),
         (Script(2, make_optimizers=sgd_and_adam), {}, "berlin outweighs tokyo"),
         (Script(2, counts_tokens=False), OUTER, "num_tokens="),
     ],
@@ -52,8 +53,8 @@ def test_both_sites_are_told_of_a_mistake_once(tokyo: Script, table: dict[str, A
 @pytest.mark.parametrize(
     ("tokyo", "table"),
     [
-        (Script(2, batch_size=16, loss_factor=3), {}),
-        (Script(2, batch_size=64, options={"weight": 800}), {}),
+        (Script(2, batch_size=16, loss_factor=3), TELLS),
+        (Script(2, batch_size=64, options={"weight": 800}), TELLS),
         (Script(2, frequencies_V=FREQUENCIES_V * torch.linspace(0.1, 3, NUM_IDS)), {}),
         (Script(2, frequencies_V=torch.eye(NUM_IDS)[FREQUENCIES_V.argmax()]), {}),
         (Script(2, batch_size=64, loss_factor=256), OUTER),
@@ -101,9 +102,9 @@ def test_sites_that_come_late_are_not_taken_for_copies_of_each_other() -> None:
 
 
 @pytest.mark.parametrize(
-    ("table", "batch_tokens"), [({}, 128), ({"weight": 1.0}, 0), ({"uses_importance": False}, 0)]
+    ("table", "batch_tokens"), [({}, 0), (TELLS, 128), (TELLS | {"uses_importance": False}, 0)]
 )
-def test_a_site_that_hides_its_size_or_its_gradients_hides_its_batches(
+def test_a_site_only_tells_the_size_of_its_batches_if_its_file_says_so(
     table: dict[str, Any], batch_tokens: int
 ) -> None:
     berlin, _ = trained_together(Script(1, batch_size=7), Script(2), num_steps=INTERVAL_STEPS, **table)

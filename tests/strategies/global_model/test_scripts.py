@@ -73,7 +73,7 @@ def test_a_model_that_needs_its_targets_for_all_logits_is_run_as_a_teacher() -> 
 
 
 def test_a_site_that_shows_no_logits_keeps_no_teacher(monkeypatch: pytest.MonkeyPatch) -> None:
-    tokyo = after_berlin(Script(2, counts_tokens=False))
+    tokyo = after_berlin(Script(2, counts_tokens=False), tells_batch_size=True)
     for _ in range(2 * INTERVAL_STEPS):
         assert tokyo.codistiller.loss(None, TOKENS_BT, TOKENS_BT) == 0
         tokyo.update()
