@@ -385,7 +385,7 @@ def test_rows_that_change_during_the_fit_begin_it_again(tmp_path: Path) -> None:
         {"kind": kind, "sites": ["lima"], "at_s": at_s} for kind, at_s in (("kill", 0.45), ("restart", 5.0))
     ]
     sites = Sites(tmp_path, patients({"berlin": 100, "lima": 60}), LOGISTIC, faults)
-    more = pd.concat([sites.frame, patients({"lima": 10}, seed=1)])
+    more = pd.concat([sites.frame, patients({"lima": 30}, seed=1)])
     sites.copies.network.clock.call_at(1.0, setattr, sites, "frame", more)
     sites.copies.run()
     assert_pooled(tmp_path, ["berlin", "lima"], more)
@@ -459,7 +459,7 @@ def test_the_cohort_is_described_without_a_fit_and_again_after_a_correction(
     monkeypatch.setattr(ExactFit, "fit", ExactFit.describe)
     frame = patients({"berlin": 100, "lima": 60}).rename(columns={"age": "age at index"})  # which is no id
     sites = Sites(tmp_path, frame, {"label_column": "died", "classes": [0, 1], "ignored_columns": ["site"]})
-    for num_rows in (160, 150):
+    for num_rows in (160, 130):
         sites.frame = frame[:num_rows]
         for site in sites.copies.network.sites.values() if num_rows < 160 else ():
             site.kill()
