@@ -38,10 +38,14 @@ def test_the_page_begins_with_five_results() -> None:
 
 
 def test_the_readme_s_picture_has_the_accuracies_of_the_runs_against_flower() -> None:
-    drawn = results.stored()["banking77_minilm"].values[results.ALL_SITES]
-    seeds = page.runs_against_flower(page.stored())
-    for arm, run in {"flower": "flower", "no-step": "no_step", results.OURS: "defaults"}.items():
-        assert drawn[arm] == [runs[run]["accuracy"] for runs in seeds]
+    result, runs = results.stored()["banking77_minilm"], page.runs_against_flower(page.stored())
+    (seed,), drawn = result.seeds, result.values[results.ALL_SITES]
+    arms = {"flower": "flower", "flower-head": "flower_head", "no-step": "no_step", results.OURS: "defaults"}
+    baseline = runs["scikit_learn", seed]
+    assert drawn == {"alone": [baseline["alone"]]} | {
+        arm: [runs[run, seed]["value"]] for arm, run in arms.items()
+    }
+    assert result.baseline["value"] == baseline["value"]
 
 
 def test_every_benchmark_has_a_summary_and_a_row() -> None:
