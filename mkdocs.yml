@@ -84,7 +84,6 @@ nav:
       - explanations/codistillation.md
       - explanations/topologies.md
       - explanations/global-model.md
-      - explanations/results.md
       - explanations/frames.md
       - explanations/what-leaves-a-site.md
       - explanations/security.md

@@ -40,15 +40,13 @@ def test_tables_and_included_examples_are_those_of_the_code(page: str) -> None:
     assert (ROOT / page).read_text() == tables.with_tables(page), "run `make docs`"
 
 
-@pytest.mark.parametrize("page", results.pages())
-def test_pages_show_the_stored_results(page: str) -> None:
-    text = (ROOT / page).read_text()
+def test_the_comparisons_show_the_stored_results() -> None:
+    text = results.PAGE.read_text()
     assert text == results.with_results(text, results.stored()), "run `make docs`"
 
 
-@pytest.mark.parametrize("page", own_models.PAGES)
-def test_pages_show_the_stored_figures_of_own_models(page: str) -> None:
-    text = (ROOT / page).read_text()
+def test_the_study_of_own_models_shows_the_stored_figures() -> None:
+    text = own_models.PAGE.read_text()
     assert "<!-- own-models:" in text and text == own_models.with_tables(text), "run `make docs`"
 
 
@@ -58,7 +56,7 @@ def test_pictures_show_the_stored_results() -> None:
 
 
 def test_another_figure_makes_the_results_page_and_its_picture_stale() -> None:
-    text, stored = (ROOT / "docs/explanations/results.md").read_text(), results.stored()
+    text, stored = results.PAGE.read_text(), results.stored()
     changed = stored["banking77"]
     changed.values[results.ALL_SITES][results.OURS][0] += 0.03
     assert text != results.with_results(text, stored)

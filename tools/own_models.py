@@ -1,9 +1,9 @@
-"""Writes the tables on own models into the pages, from what is stored in `simulations/own_models/`: `make docs`.
+"""Writes the tables of `simulations/OWN_MODELS.md` from what is stored in `simulations/own_models/`: `make docs`.
 
-`python -m simulations.own_model` and `python -m simulations.verdict` store those files. A page asks for a table by the name
-of its function here:
+`python -m simulations.own_model` and `python -m simulations.verdict` store those files. The page asks for a table by the
+name of its function here:
 
-    <!-- own-models: regressions -->
+    <!-- own-models: overview -->
     <!-- end of own-models -->
 """
 
@@ -21,7 +21,7 @@ from typing import Any
 from tools.blocks import table, with_blocks
 
 ROOT = Path(__file__).parent.parent
-PAGES = ("simulations/OWN_MODELS.md", "docs/how-to/regression.md")
+PAGE = ROOT / "simulations/OWN_MODELS.md"
 REGRESSIONS = {
     "ist": "International Stroke Trial",
     "gusto": "GUSTO-I",
@@ -53,9 +53,9 @@ class Site:
             for seed, name in zip(self.seeds, names, strict=True)
         ]
 
-    def change(self, model: str, against: str = "lone") -> float:
-        """Of the mean loss, as a share."""
-        return fmean(self.figures(model)) / fmean(self.figures(against)) - 1
+    def change(self, model: str) -> float:
+        """How far the mean loss of `model` lies above that of the lone model, as a share."""
+        return fmean(self.figures(model)) / fmean(self.figures("lone")) - 1
 
     @property
     def intervals(self) -> list[list[float]]:
@@ -135,19 +135,6 @@ def losers() -> Iterator[Sequence[str]]:
                 yield title, site.name, rows, chosen, *figures, percent(site.change("own"))
 
 
-def regressions() -> Iterator[Sequence[str]]:
-    yield (
-        *("data", "sites", "alone", "alone, with scikit-learn", "global", "own"),
-        *("own beats scikit-learn at", "own against alone, at worst"),
-    )
-    for name, title in REGRESSIONS.items():
-        sites = sites_of(name)
-        losses = (mean_of(sites, model) for model in ("lone", "scikit-learn", "global", "own"))
-        num_wins = sum(site.change("own", "scikit-learn") < 0 for site in sites)
-        worst = max(site.change("own") for site in sites)
-        yield title, str(len(sites)), *losses, str(num_wins), percent(worst)
-
-
 def entities() -> Iterator[Sequence[str]]:
     yield "F1 on the sentences of", "alone", "alone, after all steps", "global", "own"
     sites, models = sites_of("crossner"), ("lone", "unstopped", "global", "own")
@@ -191,17 +178,16 @@ def verdicts() -> Iterator[Sequence[str]]:
 
 def with_tables(text: str) -> str:
     """The text of a page, with the stored figures."""
-    tables = {each.__name__: each for each in (overview, losers, regressions, entities, times, verdicts)}
+    tables = {each.__name__: each for each in (overview, losers, entities, times, verdicts)}
 
-    def block(kind: str, *names: str) -> Iterable[str]:
+    def block(kind: str) -> Iterable[str]:
         if kind == "commands":
-            return ["```sh", *(stored(name)["command"] for name in names or DATA), "```"]
+            return ["```sh", *(stored(name)["command"] for name in DATA), "```"]
         return table(*tables[kind]())
 
     return with_blocks(text, "own-models", block)
 
 
 if __name__ == "__main__":
-    for page in map(ROOT.joinpath, PAGES):
-        page.write_text(with_tables(page.read_text(encoding="utf-8")), encoding="utf-8")
-        print(f"wrote {page}", file=sys.stderr)
+    PAGE.write_text(with_tables(PAGE.read_text(encoding="utf-8")), encoding="utf-8")
+    print(f"wrote {PAGE}", file=sys.stderr)

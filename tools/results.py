@@ -1,13 +1,13 @@
-"""Writes the tables and pictures of the stored comparisons into the pages: `make docs`.
+"""Writes the tables and pictures of the stored comparisons into `simulations/COMPARISONS.md`: `make docs`.
 
 A file in `simulations/results/` is the `comparison.json` of `p2pcodistill compare`, with a `title`, the `command`, the
 `commit` and the `hardware`, and perhaps a `description`, an outside `baseline` (`simulations/baselines.py`) and the
-figure that is `published`. A page asks for what stands between two comments:
+figure that is `published`. The page asks for what stands between two comments:
 
-    <!-- results: summary banking77 -->    one row for each way of training; `sites` has one for each site
+    <!-- results: overview -->
     <!-- end of results -->
 
-Without a name, `overview` has a row for each file, and `all` a section. The files of a folder in there make one table:
+`overview` has a row for each file, and `all` a section. The files of a folder in there make one table:
 `columns FOLDER` has a column for each, and `rows FOLDER` a row.
 
 Each file outside these folders also gets a picture, `docs/images/results-NAME.png`. It
@@ -30,6 +30,7 @@ from p2pcodistill.metrics.scores import few_rows_caveat
 from tools.blocks import with_blocks
 
 ROOT = Path(__file__).parent.parent
+PAGE = ROOT / "simulations/COMPARISONS.md"
 ALL_SITES = "all sites"
 OURS = "global-model"
 _NAMES = {
@@ -124,14 +125,6 @@ def stored(folder: str = "") -> dict[str, Result]:
     return {file.stem: Result(file.stem, **json.loads(file.read_text(encoding="utf-8"))) for file in files}
 
 
-def pages() -> list[str]:
-    """The pages that show stored results, as paths in the repository."""
-    written = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-    return [
-        str(page.relative_to(ROOT)) for page in written if "<!-- results:" in page.read_text(encoding="utf-8")
-    ]
-
-
 def with_results(text: str, results: dict[str, Result]) -> str:
     """The text of a page, with the figures of these results."""
 
@@ -140,10 +133,8 @@ def with_results(text: str, results: dict[str, Result]) -> str:
             return [line for result in results.values() for line in ("", *_section(result))][1:]
         if kind == "overview":
             return _overview(results.values())
-        if kind in ("columns", "rows"):
-            together = [*stored(name).values()]
-            return [*(_columns if kind == "columns" else _rows)(together), "", *_origin(together)]
-        return {"summary": _summary, "sites": _by_site}[kind](results[name])
+        together = [*stored(name).values()]
+        return [*{"columns": _columns, "rows": _rows}[kind](together), "", *_origin(together)]
 
     return with_blocks(text, "results", block)
 
@@ -205,13 +196,6 @@ def _origin(results: Sequence[Result]) -> Iterator[str]:
     yield from (*(result.command for result in results), "```")
 
 
-def _summary(result: Result) -> Iterator[str]:
-    yield _row("training", result.caption)
-    yield "|---|---|"
-    for arm, values in result.values[ALL_SITES].items():
-        yield _row(_NAMES.get(arm, arm), result.figure(values))
-
-
 def _by_site(result: Result) -> Iterator[str]:
     arms = result.values[ALL_SITES]
     yield _row("tested on", "training rows", "test rows", *(_NAMES.get(arm, arm) for arm in arms))
@@ -229,7 +213,7 @@ def _section(result: Result) -> Iterator[str]:
     yield from (f"## {result.title}", "")
     if result.description:
         yield from (result.description, "")
-    yield from (f"![Bars of the {result.caption}](../images/{result.picture.name})", "")
+    yield from (f"![Bars of the {result.caption}](../docs/images/{result.picture.name})", "")
     yield from (f"The table gives the {result.metric_name}.", "", *_by_site(result), "")
     beside = [result.published["source"]] if result.published else []
     if result.baseline:
@@ -289,7 +273,5 @@ if __name__ == "__main__":
         if digest_in(result.picture) != result.digest:
             draw(result)
             print(f"wrote {result.picture}", file=sys.stderr)
-    for name in pages():
-        page = ROOT / name
-        page.write_text(with_results(page.read_text(encoding="utf-8"), results), encoding="utf-8")
-        print(f"wrote {page}", file=sys.stderr)
+    PAGE.write_text(with_results(PAGE.read_text(encoding="utf-8"), results), encoding="utf-8")
+    print(f"wrote {PAGE}", file=sys.stderr)
