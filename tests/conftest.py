@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import forking
 import pytest
 import slowness
 import zmq
@@ -51,10 +52,18 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """On Python 3.14, Hypothesis takes its own generator for garbage, as the collector overlooks frozen objects."""
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
-    if config.getoption("--record-slow") and not hasattr(
+    if hasattr(
         config, "workerinput"
-    ):  # xdist's workers report here
+    ):  # a worker of xdist, which reports to the first process and uses its server
+        return
+    forking.start_server(config)
+    if config.getoption("--record-slow"):
         config.pluginmanager.register(slowness.Recorder())
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    forking.prepare(item)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
+import forking
 from patience import GENEROUS_S
 
 from p2pcodistill.group.orphans import die_with_parent
@@ -22,7 +23,9 @@ def ranks_environment() -> dict[str, str]:
 def run_ranks(script: str | Path, folder: Path, *arguments: str) -> None:
     """Run a script that calls `fork_ranks`. Fails unless all its ranks end well; one script may hold many cases."""
     command = [sys.executable, script, folder, *arguments]
-    subprocess.run(command, env=ranks_environment(), timeout=3 * GENEROUS_S, check=True)
+    subprocess.run(
+        command, env=ranks_environment() | forking.environment(), timeout=3 * GENEROUS_S, check=True
+    )
 
 
 def fork_ranks(rank_main: Callable[[int, Path], None], num_ranks: int = 2) -> NoReturn:

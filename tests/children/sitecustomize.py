@@ -1,5 +1,6 @@
 """Python runs this first in all processes that tests start. With STEP_PAUSE_S, the reference loop rests after each step, so
-that a test can act while it trains. Nothing else is changed: these processes run the libraries that users run."""
+that a test can act while it trains. With TESTS_FORK_SERVER, a script or the reference loop runs as a fork; see
+`fork_server.py`. Nothing else is changed: these processes run the libraries that users run."""
 
 import os
 import sys
@@ -17,3 +18,10 @@ if "STEP_PAUSE_S" in os.environ and sys.orig_argv[1:] == ["-m", "p2pcodistill.tr
         time.sleep(float(os.environ["STEP_PAUSE_S"]))
 
     Training.advance = _advance_and_rest  # type: ignore[method-assign]
+
+elif "TESTS_FORK_SERVER" in os.environ and os.environ.get("OMP_NUM_THREADS") == "1":  # as in the server
+    _arguments = sys.orig_argv[2:] if sys.orig_argv[1:2] == ["-u"] else sys.orig_argv[1:]
+    if _arguments == ["-m", "p2pcodistill.trainer.main"] or "".join(_arguments[:1]).endswith(".py"):
+        from fork_server import hand_over
+
+        hand_over(_arguments)

@@ -17,6 +17,7 @@ from typing import Any
 import psutil
 import pytest
 import tomli_w
+from children.fork_server import working_pid
 from living import living_descendants
 from patience import GENEROUS_S
 from ports import free_ports
@@ -117,7 +118,7 @@ class Site:
     async def pause(self) -> list[psutil.Process]:
         """Wait until training has begun, and stop the ranks there (SIGSTOP); these, to be resumed."""
         await self.until("training-started")
-        ranks = [process for process in self.tree() if not process.children()]
+        ranks = [psutil.Process(working_pid(each.pid)) for each in self.tree() if not each.children()]
         for rank in ranks:
             rank.suspend()
         return ranks

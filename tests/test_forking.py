@@ -1,0 +1,52 @@
+"""A forked process behaves, for whoever has started it, like one of its own."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import forking
+import pytest
+from living import survivors
+from patience import GENEROUS_S
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="nothing is forked elsewhere")
+SCRIPT = """
+import os, sys
+print(os.getpid(), "torch" in sys.modules, os.environ["WORD"], os.getcwd(), *sys.argv[1:], flush=True)
+sys.exit(int(sys.stdin.read()))
+"""
+
+
+def start(folder: Path, **variables: str) -> subprocess.Popen[str]:
+    (folder / "script.py").write_text(SCRIPT)
+    return subprocess.Popen(
+        [sys.executable, "script.py", "argument"],
+        cwd=folder,
+        env=os.environ | variables | {"WORD": "word"},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+
+
+@pytest.mark.parametrize("is_forked", [True, False])
+def test_a_script_has_its_surroundings_and_its_exit_status(tmp_path: Path, is_forked: bool) -> None:
+    with start(tmp_path, **(forking.environment() if is_forked else {})) as process:
+        said, _ = process.communicate("7", GENEROUS_S)
+    assert said.split()[1:] == [str(is_forked), "word", str(tmp_path), "argument"]
+    assert process.returncode == 7
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+def test_a_signal_to_the_stand_in_ends_the_fork(tmp_path: Path, number: int) -> None:
+    with start(tmp_path, **forking.environment()) as process:
+        fork_pid = int(process.stdout.readline().split()[0])
+        process.send_signal(number)
+        assert process.wait(GENEROUS_S) == -number
+        assert fork_pid != process.pid and survivors([fork_pid]) == []
+
+
+def test_the_listed_files_exist() -> None:
+    assert [name for name in forking.FORKING if not (Path(__file__).parents[1] / name).exists()] == []
