@@ -316,7 +316,9 @@ def test_torchrun_leaves_nothing_in_the_temporary_folder(
     from torch.distributed import run
 
     spec = SimpleNamespace(
-        group=GroupConfig(num_ranks=2), link_address=f"ipc://{tmp_path}/link", link_token="token"
+        group=GroupConfig(num_ranks=2, script=Path("train.py")),
+        link_address=f"ipc://{tmp_path}/link",
+        link_token="token",
     )
     command = command_of(cast(GroupSpec, spec))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))

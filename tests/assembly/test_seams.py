@@ -1,0 +1,57 @@
+"""Where features join the core: what passes through the core unread, and what the core alone refuses."""
+
+from dataclasses import astuple
+
+import pytest
+
+from p2pcodistill.assembly.events import EVENTS
+from p2pcodistill.assembly.sum_link import read_fields
+from p2pcodistill.config.core import CoreConfig
+from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.config.strict import parse_model
+from p2pcodistill.errors import ConfigError, MalformedError
+from p2pcodistill.group.link_messages import (
+    EventHappened,
+    ServiceRequest,
+    decode_link_message,
+    encode_link_message,
+)
+from p2pcodistill.privacy.events import PrivacySpent
+from p2pcodistill.sums.asking import SumAsked
+from p2pcodistill.telemetry.records import to_record
+
+ASKED = SumAsked("rows", 2, "int64 [3]", "a b", True, False, b"123", 0, "brief", None)
+ASKED_IN_VERSION_4 = b"\x9b\x07\xa4rows\x02\xa9int64 [3]\xa3a b\xc3\xc2\xc4\x03123\x00\xa5brief\xc0"
+
+
+def test_a_question_for_a_sum_keeps_its_bytes_on_the_link() -> None:
+    assert encode_link_message(ServiceRequest(astuple(ASKED))) == ASKED_IN_VERSION_4
+    request = decode_link_message(ASKED_IN_VERSION_4)
+    assert isinstance(request, ServiceRequest) and read_fields(SumAsked, request.fields) == ASKED
+
+
+@pytest.mark.parametrize("place", range(len(astuple(ASKED))))
+def test_a_field_of_another_type_does_not_reach_the_sums(place: int) -> None:
+    fields = [*astuple(ASKED)]
+    fields[place] = b"" if isinstance(fields[place], str) else "text"
+    with pytest.raises(MalformedError):
+        read_fields(SumAsked, tuple(fields))
+
+
+@pytest.mark.parametrize("fields", [(), (*astuple(ASKED), 1), ([1], *astuple(ASKED)[1:])])
+def test_too_few_too_many_or_nested_fields_are_refused(fields: tuple) -> None:
+    with pytest.raises(MalformedError):
+        read_fields(SumAsked, decode_link_message(encode_link_message(ServiceRequest(fields))).fields)
+
+
+def test_the_event_of_a_feature_passes_the_link_only_with_that_feature() -> None:
+    message = EventHappened(to_record(PrivacySpent(1, 2, 1.0, 1e-6, "row")))
+    assert decode_link_message(encode_link_message(message), EVENTS) == message
+    with pytest.raises(MalformedError, match="privacy-spent"):
+        decode_link_message(encode_link_message(message))
+
+
+@pytest.mark.parametrize("key", sorted(NodeConfig.model_fields.keys() - CoreConfig.model_fields.keys()))
+def test_the_core_alone_does_not_pass_over_the_key_of_a_feature(key: str) -> None:
+    with pytest.raises(ConfigError, match=key):
+        parse_model(CoreConfig, {"name": "oslo", key: {}}, source="the file")
