@@ -7,6 +7,7 @@ import functools
 from collections.abc import Callable, Iterator
 from unittest import mock
 
+from p2pcodistill.checkpoint import fragments
 from p2pcodistill.strategies.global_model import strategy, vectors
 from p2pcodistill.strategies.global_model.background import Background
 
@@ -43,4 +44,11 @@ def as_if_large(delay_steps: int, piece: int = vectors.PIECE) -> Iterator[None]:
         mock.patch.multiple(vectors, LARGE=0, PIECE=piece),
         mock.patch.object(strategy, "background_for", functools.partial(DelayedBackground, delay_steps - 1)),
     ):
+        yield
+
+
+@contextlib.contextmanager
+def in_fragments(max_weights: int) -> Iterator[None]:
+    """Models that join meanwhile are cut into fragments if they have more weights than this."""
+    with mock.patch.object(fragments, "MAX_FRAGMENT_WEIGHTS", max_weights):
         yield

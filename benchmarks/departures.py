@@ -139,7 +139,7 @@ def _noise(own: Contribution, scale: float) -> Contribution:
     return Contribution(
         replace(own.note, has_importance=True),
         Amounts(amounts_N.half()),
-        torch.full_like(own.importance_N, 8),
+        torch.full((len(own.amounts),), 8, dtype=torch.int8),
         own.buffers,
     )
 

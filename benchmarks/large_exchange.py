@@ -5,7 +5,8 @@
 One member runs in a process of its own, with the real threads that encode and decode. Its weights take a random walk in
 place of training, and it pauses after each step until its other threads are idle, as if a GPU were at work. The other
 members' frames are written beforehand, and arrive at different steps. There is no node, so sending and storing them does
-not count.
+not count. The model stays one fragment whatever its size, so these are the costs for each weight that a rank owns;
+`fragment_owners` has them for a model that is cut.
 
 Times are processor times of the exchanges before the last, over that of one copy of the weights in the same process. Memory
 is the peak from before the site joins until it has the global model.
@@ -29,6 +30,7 @@ import psutil
 import torch
 from torch import Tensor, nn
 
+from benchmarks.as_if_large import in_fragments
 from benchmarks.figure import print_figure
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
@@ -155,6 +157,7 @@ def _seconds_of(work: Callable[[], object], device: torch.device) -> float:
     return time.perf_counter() - start_s
 
 
+@in_fragments(sys.maxsize)
 def measure(
     folder: Path,
     num_layers: int,

@@ -148,24 +148,27 @@ class Trainee:
             )
 
     def train(self, codistiller: p2pcodistill.Codistiller | None = None) -> None:
-        """Make all steps. The rate rises for a twentieth of them, and falls to zero over the second half."""
-        num_steps = self._job.num_steps
-        for step in range(1, num_steps + 1):
-            batches = [_windows(self._parts[site], rng, BATCH_SIZE) for site, rng in self._rngs.items()]
-            text = torch.cat(batches)
-            logits = self.model(text[:, :-1])
-            loss = functional.cross_entropy(logits.flatten(0, 1), text[:, 1:].flatten())
-            if codistiller is not None:
-                loss = loss + codistiller.loss(logits, text[:, :-1], text[:, 1:])
-            loss.backward()
-            nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
-            factor = min(1, 20 * step / num_steps, 2 * (num_steps + 1 - step) / num_steps)
-            for optimizer in self.optimizers:
-                optimizer.param_groups[0]["lr"] = factor * self._job.learning_rate
-                optimizer.step()
-                optimizer.zero_grad()
+        """Make all steps."""
+        for step in range(1, self._job.num_steps + 1):
+            self.update(step, codistiller)
             if codistiller is not None:
                 codistiller.step()
+
+    def update(self, step: int, codistiller: p2pcodistill.Codistiller | None = None) -> None:
+        """Make one step. The rate rises for a twentieth of all steps, and falls to zero over the second half."""
+        num_steps = self._job.num_steps
+        text = torch.cat([_windows(self._parts[site], rng, BATCH_SIZE) for site, rng in self._rngs.items()])
+        logits = self.model(text[:, :-1])
+        loss = functional.cross_entropy(logits.flatten(0, 1), text[:, 1:].flatten())
+        if codistiller is not None:
+            loss = loss + codistiller.loss(logits, text[:, :-1], text[:, 1:])
+        loss.backward()
+        nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
+        factor = min(1, 20 * step / num_steps, 2 * (num_steps + 1 - step) / num_steps)
+        for optimizer in self.optimizers:
+            optimizer.param_groups[0]["lr"] = factor * self._job.learning_rate
+            optimizer.step()
+            optimizer.zero_grad()
 
     def outcome(self) -> dict[str, Any]:
         """The digest of the weights. The first site adds the losses, in nats a byte, on windows that are always the same."""

@@ -4,6 +4,9 @@ A keyframe stands alone; a delta frame names its *base*, the version it is appli
 same version yield the same reference, whichever way they get there. So the frames of an origin are the edges of a graph
 whose nodes are versions (plus "nothing", where keyframes start), and catching up means finding the cheapest path in it.
 
+The frames of a large checkpoint form a series, in which each names the frame before it as its base. Only the first frame of
+a chain has none. A series that lacks its record is on the way to a checkpoint, but replaces none.
+
 Everything here is pure and concerns the frames of a single origin.
 """
 
@@ -13,11 +16,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
-from p2pcodistill.checkpoint.manifest import Version
+from p2pcodistill.checkpoint.manifest import Part, Version
 
 MAX_CHAIN_FRAMES = 64
 """The longest path that is used. It limits what one answer announces, what one offer to the ranks lists, and what a store
 keeps."""
+MAX_SERIES_CHAIN_FRAMES = 2048
+"""The same for a chain of series."""
 
 
 class ChainFrame(Protocol):
@@ -35,15 +40,24 @@ class ChainFrame(Protocol):
     def num_bytes(self) -> int:
         """What it costs to fetch."""
 
+    @property
+    def part(self) -> Part:
+        """What it holds of a checkpoint."""
+
 
 T = TypeVar("T", bound=ChainFrame)
+
+
+def max_chain_frames(frame: ChainFrame) -> int:
+    """The longest path that may end with `frame`."""
+    return MAX_CHAIN_FRAMES if frame.part is Part.WHOLE else MAX_SERIES_CHAIN_FRAMES
 
 
 def cheapest_path(frames: Iterable[T], held: Version | None, target: Version | None = None) -> list[T] | None:
     """The frames that lead to `target` in the fewest bytes (then the fewest frames), oldest first.
 
     The path starts at `held`, or with a keyframe. `target` defaults to the highest version among the frames. Returns [] if
-    `held` is the target, and None if no path of at most MAX_CHAIN_FRAMES frames leads there.
+    `held` is the target, and None if no path of at most `max_chain_frames` leads there.
     """
     ordered = sorted(frames, key=lambda frame: frame.version)
     if target is None:
@@ -57,11 +71,13 @@ def cheapest_path(frames: Iterable[T], held: Version | None, target: Version | N
 
 
 def shortest_chain(frames: Iterable[T]) -> list[T]:
-    """The fewest frames (then the fewest bytes) that lead from nothing to the highest version that can be reached."""
-    ways = _ways(sorted(frames, key=lambda frame: frame.version), None)
-    if not ways:
+    """The fewest frames (then the fewest bytes) that lead from nothing to the highest checkpoint that can be reached."""
+    ordered = sorted(frames, key=lambda frame: frame.version)
+    ways = _ways(ordered, None)
+    ends = [frame.version for frame in ordered if frame.part is not Part.FRAGMENT and frame.version in ways]
+    if not ends:
         return []
-    return min(ways[max(ways)], key=lambda way: (way.num_frames, way.num_bytes)).unroll()
+    return min(ways[ends[-1]], key=lambda way: (way.num_frames, way.num_bytes)).unroll()
 
 
 def reachable(frames: Iterable[T]) -> Version | None:
@@ -76,9 +92,13 @@ def worth_keeping(frames: Sequence[T], *, keyframe_bytes: int | None = None) -> 
     a keyframe and number fewer than MAX_CHAIN_FRAMES: anyone further behind is better served by a keyframe. The newest
     keyframe stays if the delta frames after it do. A keyframe is taken to cost `keyframe_bytes`, by default as much as the
     newest one among `frames`; if neither is known, only the number of frames is limited.
+
+    Of series, the whole chain of the newest frame stays, and that of the newest checkpoint.
     """
     if not frames:
         return []
+    if any(frame.part is not Part.WHOLE for frame in frames):
+        return _newest_chains(frames)
     keyframes: dict[Version, T] = {}
     deltas: dict[Version, T] = {}
     for frame in frames:
@@ -104,6 +124,19 @@ def worth_keeping(frames: Sequence[T], *, keyframe_bytes: int | None = None) -> 
         version = delta.base
     kept = [*kept_deltas, *([kept_keyframe] if kept_keyframe is not None else [])]
     return sorted(kept, key=lambda frame: frame.version)
+
+
+def _newest_chains(frames: Sequence[T]) -> list[T]:
+    of_version = {frame.version: frame for frame in frames}
+    checkpoints = (version for version, frame in of_version.items() if frame.part is not Part.FRAGMENT)
+    kept: dict[Version, T] = {}
+    for version in (max(of_version), max(checkpoints, default=None)):
+        for _ in range(MAX_SERIES_CHAIN_FRAMES):
+            if version is None or version not in of_version or version in kept:
+                break
+            kept[version] = of_version[version]
+            version = kept[version].base
+    return [kept[version] for version in sorted(kept)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +175,7 @@ def _ways(ordered: Iterable[T], held: Version | None) -> dict[Version, list[_Way
                 rival.num_bytes <= longer.num_bytes and rival.num_frames <= longer.num_frames
                 for rival in rivals
             )
-            if longer.num_frames <= MAX_CHAIN_FRAMES and not is_beaten:
+            if longer.num_frames <= max_chain_frames(frame) and not is_beaten:
                 ways[frame.version] = [
                     longer,
                     *(

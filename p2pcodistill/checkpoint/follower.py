@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import BinaryIO
 
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
@@ -79,6 +80,10 @@ class ChainFollower:
         """Write the reference as a keyframe. Raises OSError of the sink; `is_long` counts from here even then."""
         self._written = self.version
         return encode_reference_keyframe(self.reference, sink)
+
+    def write_copy(self, step: int, sink: BinaryIO) -> EncodedFrame:
+        """Write the keyframe with which the origin repeats the reference as this `step`. Raises OSError of the sink."""
+        return encode_reference_keyframe(replace(self.reference, step=step), sink)
 
     def _drop(self) -> None:
         self.version = self._reference = None

@@ -10,6 +10,10 @@ and `digests` is the concatenated BLAKE3 hashes of the chunks, in order. The ori
 Ed25519 key; the SHA-256 of the body names the frame everywhere. What is verified, kept and passed on is the body as
 received, never a re-encoding of it.
 
+`codec` is words with spaces between them. The first names the encoding, for people. A further word may be a `Part`, or
+`copies=STEP` if the frame only repeats what the origin's chain holds at that step of the same incarnation. Other words, and
+any that a release does not know, mean nothing.
+
 This module is part of the byte plane: it does not know what is inside a frame, and imports neither torch nor numpy.
 """
 
@@ -17,8 +21,10 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from enum import StrEnum
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -58,6 +64,22 @@ _BYTES_PER_THREAD = 32 << 20
 _MAX_THREADS = 4
 _NUM_FIELDS = 13
 _MAX_NAMES_BYTES = 8 * MAX_NAME_CHARS + 32
+_COPIES = re.compile(r" copies=([0-9]{1,19})(?: |$)")
+
+
+class Part(StrEnum):
+    """What a frame holds of a checkpoint. A large one travels as a *series*: some of its fragments, and then a record."""
+
+    WHOLE = ""
+    FRAGMENT = "fragment"
+    """The ranks have no use for it until the record has followed."""
+    RECORD = "record"
+
+
+def codec_words(encoding: str, part: Part = Part.WHOLE, *, copied_step: int | None = None) -> str:
+    """The `codec` of a manifest."""
+    copies = "" if copied_step is None else f"copies={copied_step}"
+    return " ".join(word for word in (encoding, part, copies) if word)
 
 
 class Version(NamedTuple):
@@ -127,6 +149,18 @@ class Manifest:
     def kind(self) -> Literal["keyframe", "delta"]:
         """The kind of frame."""
         return "keyframe" if self.base is None else "delta"
+
+    @property
+    def part(self) -> Part:
+        """What the frame holds of a checkpoint."""
+        words = self.codec.split(" ")[1:]
+        return next((part for part in (Part.FRAGMENT, Part.RECORD) if part in words), Part.WHOLE)
+
+    @property
+    def copied(self) -> Version | None:
+        """The version from which whoever holds it can make this frame, instead of fetching it; None for most frames."""
+        found = _COPIES.search(self.codec)
+        return None if found is None else Version(self.version.incarnation, int(found[1]))
 
     @property
     def num_chunks(self) -> int:
@@ -226,10 +260,12 @@ class SignedManifest:
     """The manifest's base."""
     num_bytes: int = field(init=False, repr=False, compare=False)
     """The frame's size."""
+    part: Part = field(init=False, repr=False, compare=False)
+    """What the frame holds of a checkpoint."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "frame_id", hashlib.sha256(self.body).hexdigest())
-        for name in ("version", "base", "num_bytes"):
+        for name in ("version", "base", "num_bytes", "part"):
             object.__setattr__(self, name, getattr(self.manifest, name))
 
 

@@ -30,14 +30,23 @@ def whole(tensor: Any) -> Tensor:
     return gathered
 
 
+def has_plain_shards(tensor: Any) -> bool:
+    """Whether `tensor` is sharded, and each rank's part is a box within it."""
+    if not is_sharded(tensor):
+        return False
+    from torch.distributed.tensor import Replicate, Shard
+
+    return all(type(placement) in (Shard, Replicate) for placement in tensor.placements)
+
+
 def cut_like(tensor: Tensor, sharded: Any) -> Tensor:
     """The part of the whole `tensor` that this rank holds of `sharded`. Needs no other rank."""
     if not is_sharded(sharded):
         return tensor
-    from torch.distributed.tensor import Replicate, Shard, distribute_tensor
+    from torch.distributed.tensor import Shard, distribute_tensor
 
     mesh, placements = sharded.device_mesh, sharded.placements
-    if not all(type(placement) in (Shard, Replicate) for placement in placements):
+    if not has_plain_shards(sharded):
         # It moves the whole tensor to the device first, which plain shards can do without.
         return distribute_tensor(tensor, mesh, placements, src_data_rank=None).to_local()
     for axis, placement in enumerate(placements):

@@ -26,7 +26,7 @@ from p2pcodistill.checkpoint.codec.entries import TensorEntry
 from p2pcodistill.checkpoint.codec.frames import FrameHeader, read_header
 from p2pcodistill.checkpoint.codec.quantize import ALPHABETS, BLOCK_ELEMENTS, Alphabet
 from p2pcodistill.checkpoint.codec.reference import Reference
-from p2pcodistill.checkpoint.manifest import Manifest, Version, digest_chunks
+from p2pcodistill.checkpoint.manifest import Manifest, Part, Version, digest_chunks
 from p2pcodistill.checkpoint.snapshot import dtype_name
 from p2pcodistill.checkpoint.store.frame_files import read_manifest
 from p2pcodistill.errors import RefusedError, UserError
@@ -307,6 +307,11 @@ def _find_chain(store: Path, origin: str | None) -> tuple[list[Path], Version]:
     chain = shortest_chain(own)
     if not chain:
         raise UserError(f"{store} has no keyframe of {origin}, so its frames cannot be decoded")
+    if chain[-1].part is not Part.WHOLE:
+        raise UserError(
+            f"the frames of {origin} are fragments of a contribution to a global model, and make no checkpoint: use the "
+            "model that the run saves"
+        )
     for manifest in chain:
         if digest_chunks(frames[manifest], manifest.chunk_bytes) != manifest.chunk_digests:
             raise UserError(f"{frames[manifest]} is damaged: it does not match its manifest")

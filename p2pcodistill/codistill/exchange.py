@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,6 +11,7 @@ from typing import Protocol
 from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.offer import Offer
+from p2pcodistill.checkpoint.series import Follower, Series
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.telemetry.event import Event
 
@@ -83,3 +84,12 @@ class MemberExchange(Exchange, Protocol):
 
     def forget(self, teacher: str) -> None:
         """Free what the frames of `teacher` have decoded to."""
+
+    def publish_series(self, series: Series) -> None:
+        """Rank 0: like `publish`, for a checkpoint with many fragments."""
+
+    def follow_with(self, make_follower: Callable[..., Follower]) -> None:
+        """Rank 0, before anything is prepared: decode each member's chains with `make_follower(max_bytes=...)`."""
+
+    def after_close(self, call: Callable[[], None]) -> None:
+        """Make `call` when nothing is encoded or decoded any more."""

@@ -12,9 +12,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
+from p2pcodistill.checkpoint.chain import max_chain_frames
 from p2pcodistill.checkpoint.manifest import (
     MAX_CREDIBLE_INCARNATION,
     MAX_MANIFEST_BYTES,
+    Part,
     SignedManifest,
     Version,
     verify_manifest,
@@ -41,8 +43,16 @@ SCHEMA_COST = 100.0
 MAX_PLAN_MANIFEST_BYTES = 4 * MAX_MANIFEST_BYTES
 """The cap on all manifests of a plan or a path: no origin can make this site hold more. An honest path costs at most
 about as much as two keyframes, and so do its manifests."""
+_SERIES_MANIFESTS_FACTOR = 6
 
 Verify: TypeAlias = Callable[[bytes, bytes, PublicIdentity], SignedManifest]
+
+
+def max_manifest_bytes(signed: SignedManifest) -> int:
+    """The cap on all manifests of a plan or a path with this frame. Chains of series are longer."""
+    if signed.part is Part.WHOLE:
+        return MAX_PLAN_MANIFEST_BYTES
+    return _SERIES_MANIFESTS_FACTOR * MAX_PLAN_MANIFEST_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,12 +201,14 @@ class Announcements:
         try:
             if asked is None:
                 raise MalformedError(f"{peer} announced a path that nobody asked for")
-            path.num_manifest_bytes += len(announce.body)
-            if path.num_manifest_bytes > MAX_PLAN_MANIFEST_BYTES:
-                raise OversizedError(
-                    f"{peer} announced a path whose manifests are over the cap of {MAX_PLAN_MANIFEST_BYTES} bytes"
-                )
             signed, before = self._verify(peer, origin, announce), path.frames
+            path.num_manifest_bytes += len(announce.body)
+            if path.num_manifest_bytes > (max_bytes := max_manifest_bytes(signed)):
+                raise OversizedError(
+                    f"{peer} announced a path whose manifests are over the cap of {max_bytes} bytes"
+                )
+            if len(before) + path.num_more >= max_chain_frames(signed):
+                raise MalformedError(f"{peer} announced a path of over {max_chain_frames(signed)} frames")
             if signed.base not in ((before[-1].version,) if before else (None, asked.held)):
                 raise MalformedError(f"{peer} announced a path whose frames do not follow from one another")
             if before and signed.manifest.schema_hash != before[0].manifest.schema_hash:

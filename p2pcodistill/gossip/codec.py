@@ -44,7 +44,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgpack
 
-from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
+from p2pcodistill.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
 from p2pcodistill.checkpoint.manifest import (
     DIGEST_BYTES,
     MAX_CHUNK_BYTES,
@@ -336,8 +336,8 @@ def _num_more(value: object) -> int | None:
     if value is None:
         return None
     checked = _number(value, "number of frames that follow")
-    if checked >= MAX_CHAIN_FRAMES:
-        raise MalformedError(f"a path has at most {MAX_CHAIN_FRAMES} frames")
+    if checked >= MAX_SERIES_CHAIN_FRAMES:
+        raise MalformedError(f"a path has at most {MAX_SERIES_CHAIN_FRAMES} frames")
     return checked
 
 

@@ -7,10 +7,10 @@ from bisect import bisect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES, cheapest_path
-from p2pcodistill.checkpoint.manifest import SignedManifest, Version
+from p2pcodistill.checkpoint.chain import cheapest_path, max_chain_frames, shortest_chain
+from p2pcodistill.checkpoint.manifest import Part, SignedManifest, Version
 from p2pcodistill.errors import UnknownPeerError
-from p2pcodistill.gossip.announcements import MAX_PLAN_MANIFEST_BYTES, Accepted, Announcements
+from p2pcodistill.gossip.announcements import Accepted, Announcements, max_manifest_bytes
 from p2pcodistill.gossip.codec import send
 from p2pcodistill.gossip.events import (
     Action,
@@ -242,7 +242,11 @@ class Sharing:
             if peer != origin and peer in self._students_of.get(origin, ()):
                 self._listeners.setdefault(origin, {})[peer] = None
                 if frames := self._chains.get(origin):
-                    actions += self._tell([peer], frames[-1], has_all=True)
+                    # A fragment that begins a new chain would hide the last checkpoint.
+                    newest = next(
+                        (each for each in frames[::-1] if each.part is not Part.FRAGMENT), frames[-1]
+                    )
+                    actions += self._tell([peer], newest, has_all=True)
         return actions
 
     def _dismiss_relay(self, teacher: str) -> list[Action]:
@@ -502,9 +506,9 @@ class Sharing:
             frames = [signed for signed in frames if signed.base is None][-1:]
             path = frames if frames and frames[0].version == self._chains[origin][-1].version else None
         else:
-            path = cheapest_path(frames, request.held)
+            path = cheapest_path(frames, request.held, _last_checkpoint(frames, request.held))
         is_news = path and (request.held is None or path[-1].version > request.held)
-        if not path or not is_news or sum(len(signed.body) for signed in path) > MAX_PLAN_MANIFEST_BYTES:
+        if not path or not is_news or sum(len(signed.body) for signed in path) > max_manifest_bytes(path[-1]):
             return []
         self._num_answers[peer, origin] = num_answers + 1
         return path
@@ -567,8 +571,15 @@ class Sharing:
     def _note_told(self, peer: str, signed: SignedManifest) -> None:
         told = self._told.setdefault((peer, signed.manifest.origin), {})
         told[signed.frame_id] = None
-        while len(told) > 2 * MAX_CHAIN_FRAMES:
+        while len(told) > 2 * max_chain_frames(signed):
             del told[next(iter(told))]
+
+
+def _last_checkpoint(frames: Sequence[SignedManifest], held: Version | None) -> Version | None:
+    """The version to which a peer that has `held` is led first, if the newest of `frames` is a fragment: its origin may have
+    died before the record. None: the newest."""
+    chain = shortest_chain(frames) if frames[-1].part is Part.FRAGMENT else []
+    return chain[-1].version if chain and (held is None or held < chain[-1].version) else None
 
 
 class RelaySearch:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES, worth_keeping
-from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest
+from p2pcodistill.checkpoint.chain import max_chain_frames, worth_keeping
+from p2pcodistill.checkpoint.manifest import Manifest, Part, SignedManifest
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.gossip.announcements import MAX_PLAN_MANIFEST_BYTES
+from p2pcodistill.gossip.announcements import max_manifest_bytes
 from p2pcodistill.gossip.codec import send
 from p2pcodistill.gossip.events import (
     Action,
@@ -96,8 +96,8 @@ class Serving:
             frames.sort(key=lambda frame: frame.version)
         num_manifest_bytes = self._num_manifest_bytes.get(origin, 0) + len(signed.body)
         self._num_manifest_bytes[origin] = num_manifest_bytes
-        is_long = len(frames) > MAX_CHAIN_FRAMES or num_manifest_bytes > MAX_PLAN_MANIFEST_BYTES
-        if signed.base is not None and not is_long:
+        is_long = len(frames) > max_chain_frames(signed) or num_manifest_bytes > max_manifest_bytes(signed)
+        if signed.base is not None and signed.part is not Part.RECORD and not is_long:
             self._held[signed.frame_id] = signed.manifest
             self._offered.setdefault(origin, {})[signed.frame_id] = None
             return
@@ -171,6 +171,6 @@ class Serving:
         """Forget the oldest frames of an origin whose manifests take too much memory: no path may be that long."""
         frames = self.chains[origin]
         num_bytes = sum(len(signed.body) for signed in frames)
-        while num_bytes > MAX_PLAN_MANIFEST_BYTES:
+        while frames and num_bytes > max_manifest_bytes(frames[-1]):
             num_bytes -= len(frames.pop(0).body)
         self._num_manifest_bytes[origin] = num_bytes

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
+from p2pcodistill.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
 from p2pcodistill.checkpoint.manifest import claimed_origin
 from p2pcodistill.errors import NotAgreedError
 from p2pcodistill.gossip.codec import is_announcement
@@ -36,7 +36,7 @@ def encode_names(names: Collection[str]) -> bytes:
 @dataclass(slots=True)
 class _Waiting:
     since_s: float
-    announcements: deque[SendPayload] = field(default_factory=lambda: deque(maxlen=MAX_CHAIN_FRAMES))
+    announcements: deque[SendPayload] = field(default_factory=lambda: deque(maxlen=MAX_SERIES_CHAIN_FRAMES))
     is_reported: bool = False
 
 

@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from p2pcodistill.checkpoint.fragments import MAX_FRAGMENTS, fragment_sizes, owned_weights
 from p2pcodistill.checkpoint.manifest import MAX_FRAME_BYTES
 from p2pcodistill.checkpoint.shards import own_part
 from p2pcodistill.checkpoint.snapshot import Snapshot
@@ -28,7 +29,7 @@ def largest_frame_bytes(state: Snapshot, spec: CoreSpec) -> int:
     weights = [tensor for name, tensor in state.tensors.items() if name not in state.buffers]
     num_bytes: float = sum(state.tensors[name].nbytes for name in state.buffers)
     if spec.shares_model:
-        num_bytes += sum(map(torch.numel, weights)) * (2 + spec.extra_bytes_per_weight)
+        num_bytes += max(fragment_sizes(_sizes_of(state))) * (2 + spec.extra_bytes_per_weight)
     else:
         # Weights that are averaged travel in float32 wherever fp16 would round their changes away.
         most_bytes = 4 if spec.frames.keyframe == "fp32" or spec.codistillation.averaging_share > 0 else 2
@@ -38,6 +39,11 @@ def largest_frame_bytes(state: Snapshot, spec: CoreSpec) -> int:
 
 def require_frames_fit(state: Snapshot, spec: CoreSpec) -> None:
     """Raise ConfigError if sites with the settings of `spec` could come to refuse each other's frames of this model."""
+    if spec.shares_model and (num_fragments := len(fragment_sizes(_sizes_of(state)))) > MAX_FRAGMENTS:
+        raise ConfigError(
+            f"this model has {num_fragments} fragments, and a global model can have {MAX_FRAGMENTS}: train adapters or "
+            "fewer layers"
+        )
     num_bytes = largest_frame_bytes(state, spec)
     if num_bytes <= min(spec.max_frame_bytes, MAX_FRAME_BYTES) or not (
         spec.num_students or any(spec.teachers)
@@ -60,8 +66,13 @@ def require_capacity(part: ModelPart, spec: CoreSpec, group: dist.ProcessGroup |
     state, ranks, refusal = part.read(), Agreement([], group, num_columns=0), ""
     require_frames_fit(state, spec)
     num_others = len({name for table in spec.teachers for name in table})
-    num_weights = sum(tensor.numel() for name, tensor in state.tensors.items() if name not in state.buffers)
+    num_weights = num_held = sum(_sizes_of(state).values())
     num_local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    if spec.shares_model:
+        first_rank = ranks.place[0] - int(os.environ.get("LOCAL_RANK", "0"))
+        num_held = sum(
+            owned_weights(_sizes_of(state), ranks.place[1])[first_rank : first_rank + num_local_ranks]
+        )
     per_weight = exchange_bytes(
         num_others=num_others,
         num_ranks=num_local_ranks,
@@ -70,13 +81,17 @@ def require_capacity(part: ModelPart, spec: CoreSpec, group: dist.ProcessGroup |
         encodes_on_host=spec.frames.device != "model",
     )
     try:
-        require_memory(per_weight * num_weights + num_local_ranks * _bytes_on_host(part.module), num_weights)
+        require_memory(per_weight * num_held + num_local_ranks * _bytes_on_host(part.module), num_weights)
         if not spec.shares_model:
             require_device_memory(part, spec.codistillation.teacher_precision, num_others)
     except ConfigError as error:
         refusal = str(error)
     if refusal := _first_of_all(refusal, ranks):
         raise ConfigError(refusal)
+
+
+def _sizes_of(state: Snapshot) -> dict[str, int]:
+    return {name: tensor.numel() for name, tensor in state.tensors.items() if name not in state.buffers}
 
 
 def _bytes_on_host(model: nn.Module) -> int:

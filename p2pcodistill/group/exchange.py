@@ -27,6 +27,7 @@ from typing import Protocol
 from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.checkpoint.offer import Offer
+from p2pcodistill.checkpoint.series import Follower, Series
 from p2pcodistill.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.codistill import preemption
 from p2pcodistill.codistill.exchange import NO_VERSION, Inbox
@@ -36,6 +37,7 @@ from p2pcodistill.group.job.broadcast import FrameBroadcast
 from p2pcodistill.group.job.link import JobLink
 from p2pcodistill.group.link import RankLink
 from p2pcodistill.group.link_messages import (
+    CopyWanted,
     FrameOffered,
     FrameTaken,
     KeyframeWanted,
@@ -95,6 +97,7 @@ class RankExchange:
     ) -> None:
         self._sender, self._receiver, self._clock = sender, receiver, clock
         self._lock = threading.Lock()
+        self._after_close: list[Callable[[], None]] = []
         self._offers: dict[str, Offer] = {}
         self._announced: dict[str, Version] = {}
         # When the versions listed in the node's welcome were announced.
@@ -146,6 +149,19 @@ class RankExchange:
         """See `MemberExchange`."""
         self._receiver.forget(teacher)
 
+    def publish_series(self, series: Series) -> None:
+        """See `MemberExchange`."""
+        if self._sender is not None:
+            self._sender.publish(series)
+
+    def follow_with(self, make_follower: Callable[..., Follower]) -> None:
+        """See `MemberExchange`."""
+        self._receiver.make_follower = make_follower
+
+    def after_close(self, call: Callable[[], None]) -> None:
+        """See `MemberExchange`."""
+        self._after_close.append(call)
+
     def report(self, event: Event) -> None:
         """Send an event to the node. Ranks other than 0 drop it."""
         if self._sender is not None:
@@ -159,6 +175,8 @@ class RankExchange:
         self._receiver.close()
         if self._sender is not None:
             self._sender.close(timeout_s)
+        while self._after_close:
+            self._after_close.pop()()
 
     def greet(self, welcome: Welcome) -> None:
         """Take what the node holds and knows when the ranks join it."""
@@ -184,6 +202,8 @@ class RankExchange:
                 self._sender.set_link_rate(rate_bytes_per_s)
             case KeyframeWanted():
                 self._sender.want_keyframe()
+            case CopyWanted():
+                self._receiver.copy(order)
             case OwnFramesRecovered():
                 self._has_recovered = True
             case StopRequested():

@@ -21,9 +21,10 @@ _PUBLISHING_BYTES, _REFERENCE_BYTES = 6, 2
 def exchange_bytes(
     *, num_others: int, num_ranks: int, shares_model: bool, encodes_on_host: bool, has_lead: bool = True
 ) -> int:
-    """What the exchange takes for each trained parameter, on a machine with `num_ranks`; with `has_lead`, rank 0 is one."""
+    """What the exchange takes for each trained parameter, on a machine with `num_ranks`; with `has_lead`, rank 0 is one. Of
+    a shared model, only the parameters count that these ranks own."""
     if shares_model:
-        return _SHARED_MODEL_BYTES + _MEMBER_BYTES * num_others if has_lead else 0
+        return _SHARED_MODEL_BYTES + _MEMBER_BYTES * num_others
     publishes = has_lead and encodes_on_host and num_others > 0
     return (_PUBLISHING_BYTES if publishes else 0) + _REFERENCE_BYTES * num_others * num_ranks
 

@@ -13,13 +13,14 @@ from typing import Any, TypeAlias, get_args
 
 import msgpack
 
-from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
+from p2pcodistill.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
 from p2pcodistill.checkpoint.offer import Offer, read_offer
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.telemetry.records import CORE_EVENTS, EventTypes, Record
 
-MAX_LINK_MESSAGE_BYTES = 1 << 20
 Plain: TypeAlias = str | bytes | int | None
+MAX_LINK_MESSAGE_BYTES = 12 << 20
+"""Room for a welcome with the longest chains of all members of a global model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +47,8 @@ class FrameReady:
 
 @dataclass(frozen=True, slots=True)
 class ReferenceReady:
-    """rank -> node: the ranks have written a teacher's checkpoint to the outbox as a keyframe, to replace a long chain."""
+    """rank -> node: the ranks have written a teacher's checkpoint to the outbox as a keyframe: to replace a long chain, or
+    because of a `CopyWanted`."""
 
     path: str
     origin: str
@@ -173,6 +175,17 @@ class ServiceAnswer:
     fields: tuple[Plain, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class CopyWanted:
+    """node -> rank: the frame with this `step` of `origin` only repeats its checkpoint of `copied_step`, which is on offer.
+    If the ranks write the same frame, it need not travel."""
+
+    origin: str
+    incarnation: int
+    step: int
+    copied_step: int
+
+
 RankMessage: TypeAlias = (
     Joined | FrameReady | ReferenceReady | ChainBroken | EventHappened | Stepping | Left | ServiceRequest
 )
@@ -187,6 +200,7 @@ NodeOrder: TypeAlias = (
     | TeachersFinished
     | ServiceAnswer
     | OwnFramesRecovered
+    | CopyWanted
 )
 """What the node sends after its welcome."""
 NodeMessage: TypeAlias = Welcome | NodeOrder
@@ -245,8 +259,8 @@ def decode_link_message(data: bytes, event_types: EventTypes = CORE_EVENTS) -> R
 
 def _read_offer(*fields: Any) -> Offer:
     offer = read_offer(*fields)
-    if not 0 < len(offer.frames) <= MAX_CHAIN_FRAMES:
-        raise ValueError(f"a chain has 1 to {MAX_CHAIN_FRAMES} frames")
+    if not 0 < len(offer.frames) <= MAX_SERIES_CHAIN_FRAMES:
+        raise ValueError(f"a chain has 1 to {MAX_SERIES_CHAIN_FRAMES} frames")
     return offer
 
 

@@ -9,6 +9,7 @@ from pinned memory while training goes on.
 from __future__ import annotations
 
 import errno
+import functools
 import logging
 import mmap
 import os
@@ -17,15 +18,17 @@ from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
-from typing import Protocol
+from typing import BinaryIO, Protocol
 
+from p2pcodistill.checkpoint.codec.encoder import EncodedFrame
 from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.follower import ChainFollower
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.checkpoint.series import Follower
 from p2pcodistill.checkpoint.snapshot import Schema
 from p2pcodistill.errors import MalformedError, OversizedError, RefusedError, SchemaMismatchError
-from p2pcodistill.group.link_messages import ChainBroken, ReferenceReady
+from p2pcodistill.group.link_messages import ChainBroken, CopyWanted, ReferenceReady
 from p2pcodistill.group.machine import THIS_MACHINE, Machine, submit
 
 _BLOCK_BYTES = 1 << 20
@@ -127,8 +130,11 @@ class FrameReceiver:
         self._schema, self._schemas, self._pin_memory = schema, schemas, pin_memory
         self._source, self._machine = source or StoredFrames(max_frame_bytes), machine
         self._shortens_chains = shortens_chains
+        self.make_follower: Callable[..., Follower] | None = None
+        """For checkpoints that travel as series."""
         # Only the decoding thread uses these.
-        self._followers: dict[str, ChainFollower] = {}
+        self._followers: dict[str, Follower] = {}
+        self._wanted: dict[str, CopyWanted] = {}
         self._unreadable: set[str] = set()
         self._missing: dict[str, Version] = {}
         self._thread = machine.start_thread("p2pcodistill-decode")
@@ -145,6 +151,15 @@ class FrameReceiver:
         """Free the teacher's reference. Its next offer is decoded from the keyframe."""
         self._thread.put(lambda: self._followers.pop(teacher, None))
 
+    def copy(self, wanted: CopyWanted) -> None:
+        """Write the frame that the node wants, as soon as the checkpoint that it copies has been decoded."""
+
+        def note() -> None:
+            self._wanted[wanted.origin] = wanted
+            self._copy_if_due(wanted.origin)
+
+        self._thread.put(note)
+
     def close(self) -> None:
         """Finish what is being decoded and end the thread. Safe to call twice."""
         self._source.stop()
@@ -152,13 +167,14 @@ class FrameReceiver:
 
     def _advance(self, offer: Offer) -> Reference:
         if offer.teacher not in self._followers:
-            self._followers[offer.teacher] = ChainFollower(
-                max_bytes=self._max_frame_bytes, schema=self._schemas.get(offer.teacher, self._schema)
-            )
+            schema = self._schemas.get(offer.teacher, self._schema)
+            make_follower = self.make_follower or functools.partial(ChainFollower, schema=schema)
+            self._followers[offer.teacher] = make_follower(max_bytes=self._max_frame_bytes)
         follower = self._followers[offer.teacher]
         try:
             files = follower.remaining(offer.frames)
             self._source.deliver(offer, files, lambda file, frame: follower.apply(file.version, frame))
+            reference = follower.reference
         except Exception as error:
             if self._send is not None and self._is_damaged(offer, error):
                 self._send(ChainBroken(offer.teacher, offer.incarnation, offer.step))
@@ -167,10 +183,12 @@ class FrameReceiver:
         self._missing.pop(offer.teacher, None)
         if self._send is not None and self._shortens_chains and self._is_long(follower, offer):
             self._thread.put(lambda: self._replace_chain(offer.teacher))
+        self._thread.put(lambda: self._copy_if_due(offer.teacher))
         if not self._pin_memory:
-            return follower.reference
-        pinned = {name: tensor.pin_memory() for name, tensor in follower.reference.tensors.items()}
-        return replace(follower.reference, tensors=pinned)
+            return reference
+        return replace(
+            reference, tensors={name: each.pin_memory() for name, each in reference.tensors.items()}
+        )
 
     def _is_damaged(self, offer: Offer, error: Exception) -> bool:
         """Whether the stored frames are at fault and have to be fetched again: they were refused, or unreadable
@@ -192,7 +210,8 @@ class FrameReceiver:
             return is_again
         return isinstance(error, RefusedError) and not isinstance(error, SchemaMismatchError)
 
-    def _is_long(self, follower: ChainFollower, offer: Offer) -> bool:
+    def _is_long(self, follower: Follower, offer: Offer) -> bool:
+        assert isinstance(follower, ChainFollower), "chains of series stay as they were signed"
         try:
             return follower.is_long(offer.frames, self._source.sizes_bytes(offer))
         except FileNotFoundError:
@@ -200,16 +219,28 @@ class FrameReceiver:
 
     def _replace_chain(self, teacher: str) -> None:
         """Give the node a keyframe of the teacher's reference, so that it need not keep the long chain that led there."""
+        follower = self._followers[teacher]
+        assert isinstance(follower, ChainFollower) and follower.version is not None
+        self._write_keyframe(teacher, follower.version, follower.write_keyframe)
+
+    def _copy_if_due(self, origin: str) -> None:
+        wanted, follower = self._wanted.get(origin), self._followers.get(origin)
+        if wanted and follower and follower.version == (wanted.incarnation, wanted.copied_step):
+            del self._wanted[origin]
+            version = Version(wanted.incarnation, wanted.step)
+            self._write_keyframe(origin, version, functools.partial(follower.write_copy, wanted.step))
+
+    def _write_keyframe(
+        self, teacher: str, version: Version, write: Callable[[BinaryIO], EncodedFrame]
+    ) -> None:
         assert self._send is not None
         if self._thread.is_closed:
             return
-        follower = self._followers[teacher]
-        assert follower.version is not None
-        incarnation, step = follower.version
+        incarnation, step = version
         path = self._outbox / f"{teacher}-{incarnation}-{step}.reference"
         try:
             with self._machine.create(path) as file:
-                frame = follower.write_keyframe(file)
+                frame = write(file)
         except Exception as error:  # such as a full disk: the chain will do for a while
             _logger.warning("the checkpoint of %s could not be written as a keyframe: %s", teacher, error)
             return

@@ -3,7 +3,7 @@ node one by one.
 
 Each frame builds on the one before, so none may be lost: the next one is encoded only after the node has taken the last.
 Meanwhile, one snapshot waits; if a newer one arrives, the older one is skipped. The training thread never waits for any of
-this.
+this. A `Series` is published like a snapshot, and makes several frames.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import functools
 import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -21,6 +22,8 @@ from torch import Tensor
 from p2pcodistill.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.checkpoint.codec.rate import LinkBudget
 from p2pcodistill.checkpoint.codec.reference import Reference
+from p2pcodistill.checkpoint.manifest import codec_words
+from p2pcodistill.checkpoint.series import Series
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.config.codistillation import FramesConfig
 from p2pcodistill.errors import NonFiniteError
@@ -34,9 +37,11 @@ from p2pcodistill.transport.rate_limit import MAX_FRAMES_PER_S, publishing_rate_
 
 MAX_PASSED_ON_DELTAS = 60
 """A chain that other members pass on begins anew after this many delta frames. They can only hand out what its origin has
-signed, so a newcomer needs all of it, and the protocol allows 64 frames."""
+signed, so a newcomer needs all of it, and the protocol allows 64 frames. The new chain begins with a copy of what the old
+one leads to, which need not travel (see `node.copies`)."""
 _MIN_PASSED_ON_DELTAS, _MAX_CHAIN_SIZE_RATIO = 24, 6.0
 """From this many delta frames on, it also begins anew once they are this many times as large as the model in fp16."""
+_SPARE_DELTAS = 2
 _SLOW_DISK_BYTES_PER_S = 20e6
 
 _logger = logging.getLogger("p2pcodistill")
@@ -56,9 +61,9 @@ class FrameSender:
         is_passed_on: bool = False,
     ) -> None:
         self._outbox, self._send, self._machine = outbox, send, machine
-        self._is_passed_on = is_passed_on
+        self._config, self._is_passed_on = config, is_passed_on
         self._lock = threading.Lock()
-        self._waiting: Snapshot | None = None
+        self._waiting: Snapshot | Series | None = None
         self._budget = LinkBudget()
         self._is_closing = False
         self._answered = threading.Event()
@@ -69,9 +74,12 @@ class FrameSender:
         self._untaken: FrameReady | None = None
         self._num_untaken_bytes = 0
         self._keyframe_wanted = False
+        self._series: Series | None = None  # the last one that was begun
+        self._rest_of_series: Iterator[tuple[EncodedFrame, bytes]] | None = None
+        self._is_series_chain_broken = False
         self._thread = machine.start_thread("p2pcodistill-send")
 
-    def publish(self, snapshot: Snapshot) -> None:
+    def publish(self, snapshot: Snapshot | Series) -> None:
         """Encode `snapshot` as soon as the node has taken the previous frame, unless a newer snapshot comes first."""
         if self._thread.is_closed:
             return
@@ -135,21 +143,65 @@ class FrameSender:
         if self._untaken is None and self._keyframe_wanted:
             self._encode_keyframe()
         # If nothing is waiting, a newer snapshot has already been sent.
-        if self._untaken is not None or self._waiting is None:
+        if self._untaken is not None or (self._waiting is None and self._rest_of_series is None):
             return
         while not (self._is_closing or self._rate_limit.take(self._machine.clock())):
             if not self._thread.sleep(1 / MAX_FRAMES_PER_S):
                 return
-        with self._lock:
-            snapshot, self._waiting = self._waiting, None
-        assert snapshot is not None, "only this thread takes it"
-        self._encode(snapshot)
+        if self._rest_of_series is not None:
+            self._go_on_with_series(self._rest_of_series)
+        elif not (self._is_passed_on and self._is_chain_long and self._copy_reference()):
+            with self._lock:
+                snapshot, self._waiting = self._waiting, None
+            assert snapshot is not None, "only this thread takes it"
+            self._encode(snapshot) if isinstance(snapshot, Snapshot) else self._begin_series(snapshot)
+
+    def _begin_series(self, series: Series) -> None:
+        begins_chain, self._is_series_chain_broken = self._is_series_chain_broken, False
+        frames = series.frames(self._config, limit_bytes=self._budget.num_bytes, begins_chain=begins_chain)
+        self._series, self._rest_of_series = series, frames
+        self._go_on_with_series(frames)
+
+    def _go_on_with_series(self, frames: Iterator[tuple[EncodedFrame, bytes]]) -> None:
+        assert self._series is not None
+        try:
+            frame, data = next(frames)
+            path = self._outbox / f"step-{frame.step:08d}.frame"
+            with self._machine.create(path) as file:
+                file.write(data)
+        except Exception as error:
+            self._fail(self._series.step, error)
+            self._encode_next()
+            return
+        if frame.step == self._series.step:
+            self._rest_of_series = None
+        self._hand_over(path, frame)
+
+    def _copy_reference(self) -> bool:
+        """Begin a new chain with a copy of the reference, once a step is free for it. If that takes too long, the next
+        snapshot begins it. Returns whether a copy has been handed over."""
+        reference, waiting = self._encoder.reference, self._waiting
+        assert reference is not None and waiting is not None
+        copied_step, step = reference.step, reference.step + 1
+        path = self._outbox / f"step-{step:08d}.frame"
+        frame = None
+        if step < waiting.step:
+            try:
+                with self._machine.create(path) as file:
+                    frame = self._encoder.encode_keyframe_of_reference(file, step)
+            except Exception:  # the snapshot will meet the same, and report it
+                frame = None
+        elif self._encoder.num_deltas < MAX_PASSED_ON_DELTAS + _SPARE_DELTAS:
+            return False
+        if frame is None:
+            self._encoder.restart()
+            return False
+        self._hand_over(path, replace(frame, codec=codec_words(frame.codec, copied_step=copied_step)))
+        return True
 
     def _encode(self, snapshot: Snapshot) -> None:
         if (limit_bytes := self._budget.num_bytes) is not None:
             self._encoder.limit(limit_bytes)
-        if self._is_passed_on and self._is_chain_long:
-            self._encoder.restart()
         path = self._outbox / f"step-{snapshot.step:08d}.frame"
         try:
             with self._machine.create(path) as file, self._beside_training(snapshot.tensors):
@@ -158,13 +210,21 @@ class FrameSender:
             why = f"{error}. Either training has diverged, or a constant buffer needs persistent=False"
             self._skip(snapshot.step, error.reason, why)
             return
-        except Exception as error:  # usually a full disk; training continues
-            _logger.warning("step %d could not be encoded", snapshot.step, exc_info=error)
-            self._encoder.restart()  # the reference may have changed without its receivers
-            is_full = isinstance(error, OSError) and is_full_disk(error)
-            self._skip(snapshot.step, "failed", FULL_DISK if is_full else str(error))
+        except Exception as error:
+            self._fail(snapshot.step, error)
             return
         self._hand_over(path, frame)
+
+    def _fail(self, step: int, error: Exception) -> None:
+        """Usually, the disk is full. Training continues."""
+        _logger.warning("step %d could not be encoded", step, exc_info=error)
+        self._restart()  # the reference may have changed without its receivers
+        is_full = isinstance(error, OSError) and is_full_disk(error)
+        self._skip(step, "failed", FULL_DISK if is_full else str(error))
+
+    def _restart(self) -> None:
+        self._encoder.restart()
+        self._rest_of_series, self._is_series_chain_broken = None, True
 
     @property
     def _is_chain_long(self) -> bool:
@@ -192,8 +252,10 @@ class FrameSender:
         before()
         self._untaken, self._keyframe_wanted = None, False
         self._answered.set()
+        with self._lock:
+            self._waiting = self._waiting or self._series
         if self._waiting is not None:
-            self._encoder.restart()
+            self._restart()
             self._encode_next()
             return
         self._encode_keyframe(in_any_case=True)
@@ -201,7 +263,7 @@ class FrameSender:
             self._encoder.restart()
 
     def _encode_keyframe_soon(self) -> None:
-        self._keyframe_wanted = True
+        self._keyframe_wanted = self._is_series_chain_broken = True
         self._encode_next()
 
     def _encode_keyframe(self, *, in_any_case: bool = False) -> None:
@@ -235,7 +297,7 @@ class FrameSender:
         self._untaken = None
         self._answered.set()
         if not taken.accepted:
-            self._encoder.restart()
+            self._restart()
         self._encode_next()
 
     def _skip(self, step: int, reason: str, why: str) -> None:

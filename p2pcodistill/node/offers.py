@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 
 from p2pcodistill.checkpoint.ages import AgeClock
+from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.store.backend import Frame
@@ -21,10 +22,13 @@ _MAX_VERSIONS_KNOWN = 32
 class Offers:
     """Begins with what `store` has of `teachers`. Other origins, whose frames are only relayed, are ignored.
 
-    For a global model, the site itself is among the `teachers`: its ranks read what they have published."""
+    For a global model, the site itself is among the `teachers`: its ranks read what they have published.
+    Only such a site `takes_series`, whose chains are longer than its ranks could otherwise pass on to each other."""
 
-    def __init__(self, teachers: Collection[str], store: AnyStore, clock: Callable[[], float]) -> None:
-        self._store = store
+    def __init__(
+        self, teachers: Collection[str], store: AnyStore, clock: Callable[[], float], *, takes_series: bool
+    ) -> None:
+        self._store, self._takes_series = store, takes_series
         self._offered: dict[str, list[tuple[Frame, ...]]] = {teacher: [] for teacher in teachers}
         self._ages = AgeClock(clock, max_versions=_MAX_VERSIONS_KNOWN)
         for teacher in teachers:
@@ -34,7 +38,7 @@ class Offers:
     def extend(self, teacher: str) -> Offer | None:
         """Put the stored chain of `teacher` on offer; None if there is none."""
         chain = self._store.chain(teacher)
-        if not chain:
+        if not chain or (len(chain) > MAX_CHAIN_FRAMES and not self._takes_series):
             return None
         self._offered[teacher] = [*self._offered[teacher], chain][-_NUM_OFFERS_KEPT:]
         self._ages.forget(teacher, chain[-1].signed.version)

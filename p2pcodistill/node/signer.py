@@ -4,7 +4,8 @@ A delta frame is useless without its base, so frames are never skipped or reorde
 encodes the next frame, which limits the size of the outbox. A frame is signed under the incarnation that is current when it
 is announced, and dropped if the launch that made it is over.
 
-Keyframes with which the ranks replace a teacher's chain take the same path, but only into the store.
+Keyframes with which the ranks replace a teacher's chain take the same path, but only into the store. Those that are
+`copies` of a frame that is being fetched take the place of its chunks.
 """
 
 from __future__ import annotations
@@ -19,8 +20,10 @@ from pathlib import Path
 
 from p2pcodistill.checkpoint.chain import worth_keeping
 from p2pcodistill.checkpoint.manifest import (
+    DEFAULT_CHUNK_BYTES,
     MAX_CREDIBLE_INCARNATION,
     Manifest,
+    Part,
     SignedManifest,
     Version,
     digest_chunks,
@@ -28,9 +31,12 @@ from p2pcodistill.checkpoint.manifest import (
 from p2pcodistill.errors import MalformedError, OversizedError, RefusedError
 from p2pcodistill.gossip.role import Role
 from p2pcodistill.group.link_messages import FrameReady, FrameTaken, ReferenceReady
+from p2pcodistill.node.copies import Copies
 from p2pcodistill.node.world import World
 from p2pcodistill.runfolder import is_full_disk
 from p2pcodistill.telemetry.node_events import FramePublished, Refused
+
+_MAX_SMALL_CHUNKS = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +65,9 @@ class Signer:
         gossip_lock: asyncio.Lock,
         announce: Callable[[SignedManifest], Awaitable[None]],
         chunk_bytes: Callable[[int], int],
+        copies: Copies | None = None,
     ) -> None:
+        self._copies = copies
         self._role, self._world, self._store = role, world, world.store
         self._gossip_lock, self._announce, self._chunk_bytes = gossip_lock, announce, chunk_bytes
         self._waiting: deque[tuple[FrameReady | ReferenceReady, Path]] = deque()
@@ -114,6 +122,8 @@ class Signer:
         """Publish or refuse one frame, and tell rank 0 which. The one before must have been taken."""
         launch = self._launch
         try:
+            if self._copies and isinstance(ready, ReferenceReady) and await self._copies.take(ready, source):
+                return
             frame = await self._hash(ready, source)
             async with self._gossip_lock:  # incarnation and chains stay what they are
                 if isinstance(ready, ReferenceReady):
@@ -169,6 +179,8 @@ class Signer:
             name = Path(ready.path).name
             raise MalformedError(f"the ranks announced {name}, which is not in the outbox") from None
         chunk_bytes = self._chunk_bytes(num_bytes)
+        if Part.FRAGMENT in ready.codec.split(" "):  # the manifests of a long chain have a cap
+            chunk_bytes = max(chunk_bytes, min(DEFAULT_CHUNK_BYTES, num_bytes // _MAX_SMALL_CHUNKS))
         syncing = aside(medium.sync_source, source)
         try:
             digests = await aside(digest_chunks, source, chunk_bytes)

@@ -18,7 +18,13 @@ import math
 from collections.abc import Sequence
 from typing import Any, assert_never
 
-from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES, SignedManifest, Version
+from p2pcodistill.checkpoint.manifest import (
+    DEFAULT_CHUNK_BYTES,
+    MIN_CHUNK_BYTES,
+    Part,
+    SignedManifest,
+    Version,
+)
 from p2pcodistill.config.roster import Status
 from p2pcodistill.errors import MalformedError, NoRoomError, RefusedError, UnaskedError
 from p2pcodistill.gossip import events as gossip
@@ -35,6 +41,7 @@ from p2pcodistill.group.link_messages import (
     TeachersFinished,
     VersionKnown,
 )
+from p2pcodistill.node.copies import Copies
 from p2pcodistill.node.link_meter import LinkMeter, Measurements
 from p2pcodistill.node.offers import Offers
 from p2pcodistill.node.service import Service
@@ -80,7 +87,7 @@ class Site:
         stored_state = StoredState(
             incarnation=store.incarnation,
             own_frames=[stored.signed for stored in store.frames(role.name)],
-            held={name: chain[-1].version for name in role.teachers if (chain := store.chain(name))},
+            held={name: version for name in role.teachers if (version := store.held(name))},
             chains={
                 name: [stored.signed for stored in store.frames(name) if not stored.is_local]
                 for name in role.teachers
@@ -96,7 +103,8 @@ class Site:
         """Set whenever gossip has been fed."""
         self._refusals = RefusalLog(self._report_refusal, REFUSAL_INTERVAL_S)
         self._reads_own = role.neighbours_of is not None
-        self.offers = Offers([*role.teachers, *([role.name] if self._reads_own else [])], store, world.clock)
+        offered = [*role.teachers, *([role.name] if self._reads_own else [])]
+        self.offers = Offers(offered, store, world.clock, takes_series=self._reads_own)
         self._through: dict[str, str] = {}  # the relay of each peer whose last session had one
         self.uploads = Uploads(world, role.caps, self._refusals, self._through)
         self._links = LinkMeter(
@@ -109,12 +117,14 @@ class Site:
             self._through,
         )
         self.measurements = Measurements(world, self._links)
+        self._copies = Copies(world, self.feed)
         self.signer = Signer(
             role,
             world,
             gossip_lock=self._lock,
             announce=self._announce,
             chunk_bytes=self._chunk_bytes,
+            copies=self._copies,
         )
         self._finished_teachers: tuple[str, ...] = ()
         self._pruned_s = -math.inf
@@ -158,6 +168,8 @@ class Site:
             for service in self._services:
                 await service.tick()
             now_s = self.world.clock()
+            for begun in self._copies.give_up(now_s):
+                await self._feed_locked(begun)
             self._refusals.flush(now_s)
             self.uploads.charge(now_s)
             if (rate_bytes_per_s := self.measurements.tick(now_s)) is not None:
@@ -231,7 +243,8 @@ class Site:
     async def _announce(self, signed: SignedManifest) -> None:
         """A frame of this site's ranks is in the store."""
         await self._feed_locked(gossip.FramePublished(signed))
-        if self._reads_own and (offer := self.offers.extend(self.role.name)):
+        is_checkpoint = signed.part is not Part.FRAGMENT
+        if self._reads_own and is_checkpoint and (offer := self.offers.extend(self.role.name)):
             await self.world.ranks.send(FrameOffered(offer))
 
     async def perform(self, action: gossip.Action) -> Sequence[gossip.Event]:
@@ -253,8 +266,8 @@ class Site:
                 self.uploads.serve(action.peer, action.frame_id, action.index)
             case gossip.StoreChunk() | gossip.BeginFetch() | gossip.CompleteFrame():
                 return await self._fetch(action)
-            case gossip.OfferFrame():
-                if offer := self.offers.extend(action.signed.manifest.origin):
+            case gossip.OfferFrame(signed):
+                if signed.part is not Part.FRAGMENT and (offer := self.offers.extend(signed.manifest.origin)):
                     await world.ranks.send(FrameOffered(offer))
             case gossip.AbandonFrame(frame_id):
                 await world.aside(store.abandon, frame_id)  # it may wait for the disk
@@ -299,11 +312,11 @@ class Site:
                 self._flush_store(frame_id, len(action.data))
                 return []
             if isinstance(action, gossip.BeginFetch):
-                return [gossip.FetchBegun(frame_id, await aside(store.begin, action.signed))]
+                begun = gossip.FetchBegun(frame_id, await aside(store.begin, action.signed))
+                return [] if self._reads_own and await self._copies.ask(action.signed, begun) else [begun]
             with contextlib.suppress(ValueError):  # a chunk is missing, for which there was no room
                 stored = await aside(store.complete, frame_id)
-                chain = store.chain(stored.signed.manifest.origin)
-                return [gossip.FrameStored(frame_id, held=chain[-1].version if chain else None)]
+                return [gossip.FrameStored(frame_id, held=store.held(stored.signed.manifest.origin))]
         except RefusedError as error:
             return [gossip.FetchRefused(frame_id, error.reason, str(error))]
         except OSError as error:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import io
+import sys
 from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from dataclasses import replace
 
 from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.checkpoint.codec.reference import Reference
-from p2pcodistill.checkpoint.offer import Offer
+from p2pcodistill.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.checkpoint.series import Follower, Series
 from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.codistill.exchange import Exchange, Inbox
 from p2pcodistill.config.site import FramesConfig
-from p2pcodistill.errors import NonFiniteError
+from p2pcodistill.errors import NonFiniteError, RefusedError
 from p2pcodistill.telemetry.event import Event
 from p2pcodistill.telemetry.node_events import FramePublished
 from p2pcodistill.telemetry.training_events import SnapshotSkipped
@@ -25,6 +27,8 @@ class MemoryBoard:
     def __init__(self) -> None:
         self.newest: dict[str, Reference] = {}
         """The newest checkpoint of each student, as its frames carry it."""
+        self.chains: dict[str, dict[ChainFile, bytes]] = {}
+        """Instead of that, the frames of each student whose checkpoints travel as series."""
 
     def exchange(
         self,
@@ -35,8 +39,7 @@ class MemoryBoard:
         on_event: Callable[[Event], None] = lambda _event: None,
     ) -> Exchange:
         """Create the exchange of `student`, which learns from `teachers`. Its events go to `on_event`."""
-        encoder = FrameEncoder(frames or FramesConfig())
-        return _MemoryExchange(self, student, tuple(teachers), encoder, on_event)
+        return _MemoryExchange(self, student, tuple(teachers), frames or FramesConfig(), on_event)
 
 
 class _MemoryExchange:
@@ -49,14 +52,18 @@ class _MemoryExchange:
         board: MemoryBoard,
         student: str,
         teachers: tuple[str, ...],
-        encoder: FrameEncoder,
+        frames: FramesConfig,
         on_event: Callable[[Event], None],
     ) -> None:
         self._board = board
         self._student = student
         self._teachers = teachers
-        self._encoder = encoder
+        self._frames, self._encoder = frames, FrameEncoder(frames)
+        self._incarnation = 1 + max((file.incarnation for file in board.chains.get(student, ())), default=0)
+        self._followers: dict[str, Follower] = {}
         self._on_event = on_event
+        self._chains: dict[str, dict[ChainFile, bytes]] = {}
+        self._after_close: Callable[[], None] = lambda: None
         self._offered: dict[str, Reference] = {}
 
     def publish(self, snapshot: Snapshot) -> None:
@@ -76,14 +83,41 @@ class _MemoryExchange:
     def inbox(self) -> Inbox:
         newest = self._board.newest
         self._offered = {teacher: newest[teacher] for teacher in self._teachers if teacher in newest}
-        return Inbox(
-            {teacher: Offer(teacher, 0, held.step, "", ()) for teacher, held in self._offered.items()}
-        )
+        offers = {teacher: Offer(teacher, 0, held.step, "", ()) for teacher, held in self._offered.items()}
+        self._chains = {
+            teacher: self._board.chains[teacher] for teacher in self._followers.keys() & self._board.chains
+        }
+        for teacher, files in ((teacher, tuple(chain)) for teacher, chain in self._chains.items()):
+            offers[teacher] = Offer(teacher, *files[-1].version, "", files)
+        return Inbox(offers)
 
     def prepare(self, offer: Offer) -> Future[Reference]:
         future: Future[Reference] = Future()
-        future.set_result(self._offered[offer.teacher])
+        if not offer.frames:
+            future.set_result(self._offered[offer.teacher])
+            return future
+        follower = self._followers[offer.teacher]
+        try:
+            for file in follower.remaining(offer.frames):
+                follower.apply(file.version, self._chains[offer.teacher][file])
+            future.set_result(follower.reference)
+        except RefusedError as error:
+            future.set_exception(error)
         return future
+
+    def publish_series(self, series: Series) -> None:
+        chain = dict(self._board.chains.get(self._student, {}))
+        for frame, data in series.frames(self._frames, limit_bytes=None, begins_chain=False):
+            if frame.base_step is None:
+                chain = {}
+            chain[ChainFile(self._incarnation, frame.step, "")] = data
+        self._board.chains[self._student] = chain
+
+    def follow_with(self, make_follower: Callable[..., Follower]) -> None:
+        self._followers = {teacher: make_follower(max_bytes=sys.maxsize) for teacher in self._teachers}
+
+    def after_close(self, call: Callable[[], None]) -> None:
+        self._after_close = call
 
     def last_sent(self) -> Reference | None:
         return self._encoder.reference
@@ -95,4 +129,4 @@ class _MemoryExchange:
         self._on_event(event)
 
     def close(self) -> None:
-        pass
+        self._after_close()

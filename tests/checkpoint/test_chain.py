@@ -11,13 +11,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES, cheapest_path, reachable, worth_keeping
-from p2pcodistill.checkpoint.manifest import Version
+from p2pcodistill.checkpoint.manifest import Part, Version
 
 
 class Frame(NamedTuple):
     version: Version
     base: Version | None
     num_bytes: int
+    part: Part = Part.WHOLE
 
 
 def at(step: int) -> Version:

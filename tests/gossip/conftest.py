@@ -14,6 +14,7 @@ from p2pcodistill.checkpoint.chain import cheapest_path, reachable
 from p2pcodistill.checkpoint.manifest import (
     MIN_CHUNK_BYTES,
     Manifest,
+    Part,
     SignedManifest,
     Version,
     digest_chunk,
@@ -74,6 +75,10 @@ class Frame:
     @property
     def version(self) -> Version:
         return self.signed.version
+
+    @property
+    def part(self) -> Part:
+        return self.signed.part
 
     @property
     def base(self) -> Version | None:

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
+from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES, MAX_SERIES_CHAIN_FRAMES
 from p2pcodistill.checkpoint.manifest import MAX_CHUNK_BYTES, MAX_MANIFEST_BYTES, Version
 from p2pcodistill.errors import MalformedError, OversizedError
 from p2pcodistill.gossip.codec import MAX_HEADER_BYTES, decode_message, encode_message, lane_of
@@ -200,7 +200,7 @@ def pack(*fields: object) -> bytes:
         ((pack(2, bytes(64)), b"body"), "ANNOUNCE has 3 fields, not 1"),
         ((pack(2, bytes(64), -1, True), b"body"), "between 0 and"),
         ((pack(2, bytes(64), True, True), b"body"), "of type int"),
-        ((pack(2, bytes(64), MAX_CHAIN_FRAMES, True), b"body"), "at most 64 frames"),
+        ((pack(2, bytes(64), MAX_SERIES_CHAIN_FRAMES, True), b"body"), "at most 2048 frames"),
         ((pack(2, bytes(64), None, 1), b"body"), "of type bool"),
         ((pack(8, 1),), "CATCH_UP has 4 fields, not 1"),
         ((pack(8, 1, None, False, None),), "of type int"),

@@ -658,7 +658,7 @@ def test_the_manifests_of_an_origin_take_no_more_memory_than_a_path_may(
 ) -> None:
     chain = sites.chain("tokyo", 6)
     cap_bytes = sum(len(frame.signed.body) for frame in chain[-3:])
-    monkeypatch.setattr("p2pcodistill.gossip.serving.MAX_PLAN_MANIFEST_BYTES", cap_bytes)
+    monkeypatch.setattr("p2pcodistill.gossip.announcements.MAX_PLAN_MANIFEST_BYTES", cap_bytes)
     tokyo, berlin, lima = teacher(sites), student(sites, "berlin"), student(sites, "lima")
     net = sites.net(tokyo, berlin, lima, apart=[("tokyo", "lima"), ("berlin", "lima")])
     for frame in chain:

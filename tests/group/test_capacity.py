@@ -15,11 +15,12 @@ from torch import nn
 from p2pcodistill.assembly import joining
 from p2pcodistill.assembly.joining import join
 from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.checkpoint.snapshot import Snapshot
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupSpec
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.group import host_memory
-from p2pcodistill.group.capacity import largest_frame_bytes
+from p2pcodistill.group.capacity import largest_frame_bytes, require_frames_fit
 from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note
 from p2pcodistill.strategies.global_model.vectors import Amounts
 from p2pcodistill.teachers import device_memory
@@ -60,6 +61,16 @@ def test_frames_that_can_outgrow_the_cap_are_refused_with_a_cap_that_works(paire
     join(nn.Linear(100, 100)).close()
     paired(max_frame_bytes=10_000, teachers=({},), num_students=0)
     join(nn.Linear(100, 100)).close()
+
+
+def test_no_frame_of_a_large_global_model_outgrows_the_usual_cap(spec: GroupSpec) -> None:
+    spec = spec.model_copy(update={"global_model": GlobalModelConfig(), "num_students": 1})
+    weights = {str(index): torch.empty(4096, 14336, device="meta") for index in range(2000)}
+    state = Snapshot(0, dict([*weights.items()][:140]), {})
+    assert largest_frame_bytes(state, spec) < 256e6
+    require_frames_fit(state, spec)
+    with pytest.raises(ConfigError, match="2000 fragments"):
+        require_frames_fit(Snapshot(0, weights, {}), spec)
 
 
 def test_a_global_model_that_the_host_cannot_hold_is_refused(

@@ -17,6 +17,7 @@ from p2pcodistill.errors import MachineError, MalformedError
 from p2pcodistill.group.link import NodeLink, RankLink
 from p2pcodistill.group.link_messages import (
     ChainBroken,
+    CopyWanted,
     EventHappened,
     FrameOffered,
     FrameReady,
@@ -26,6 +27,8 @@ from p2pcodistill.group.link_messages import (
     Left,
     LinksMeasured,
     ReferenceReady,
+    ServiceAnswer,
+    ServiceRequest,
     Stepping,
     StopRequested,
     TeachersFinished,
@@ -65,6 +68,9 @@ MESSAGES = [
     FrameTaken(50, 0, accepted=True),
     FrameTaken(50, None, accepted=False),
     KeyframeWanted(),
+    CopyWanted("tokyo", 1, 51, 50),
+    ServiceRequest(("sum", 1)),
+    ServiceAnswer((b"total", None)),
     StopRequested(),
     KNOWN,
     LinksMeasured(1.5e6),
@@ -79,10 +85,10 @@ def test_messages_round_trip(message):
     assert decode_link_message(encode_link_message(message)) == message
 
 
-@pytest.mark.parametrize("num_frames", [0, 65])
+@pytest.mark.parametrize("num_frames", [0, 2049])
 def test_a_chain_has_a_bounded_number_of_frames(num_frames):
     offer = replace(OFFER, frames=OFFER.frames[:1] * num_frames)
-    with pytest.raises(MalformedError, match="1 to 64 frames"):
+    with pytest.raises(MalformedError, match="1 to 2048 frames"):
         decode_link_message(encode_link_message(FrameOffered(offer)))
 
 

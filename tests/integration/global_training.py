@@ -9,6 +9,7 @@ import torch.distributed as dist
 import torch.nn.functional as F
 
 import p2pcodistill
+from p2pcodistill.checkpoint import fragments
 from p2pcodistill.checkpoint.shards import whole
 from p2pcodistill.strategies.global_model import vectors
 from p2pcodistill.strategies.global_model.training import weights
@@ -16,6 +17,8 @@ from p2pcodistill.strategies.global_model.training import weights
 kind, first_class, num_steps = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 if "as-if-large" in sys.argv:
     vectors.LARGE, vectors.PIECE, weights._BATCH = 0, 50, 100
+if "in-fragments" in sys.argv:
+    vectors.LARGE, vectors.PIECE, weights._BATCH, fragments.MAX_FRAGMENT_WEIGHTS = 0, 50, 100, 100
 if kind != "plain":
     dist.init_process_group("gloo")
 rank = dist.get_rank() if kind != "plain" else 0

@@ -56,7 +56,8 @@ async def test_unequal_sites_on_a_star_end_alike_although_one_is_killed(sites):
     [
         pytest.param(("fsdp", "plain"), "small", id="fsdp-plain"),
         pytest.param(("ddp", "fsdp"), "small", id="ddp-fsdp", marks=pytest.mark.soak),
-        pytest.param(("ddp", "fsdp"), "as-if-large", id="large"),
+        pytest.param(("ddp", "fsdp"), "as-if-large", id="large", marks=pytest.mark.soak),
+        pytest.param(("ddp", "fsdp"), "in-fragments", id="fragments"),
     ],
 )
 async def test_all_ranks_of_all_sites_end_with_the_same_weights(sites, kinds, size):

@@ -91,11 +91,12 @@ class FrameEncoder:
     as the first. If an error occurs after something has been written for a frame, the chain starts again with a keyframe.
     """
 
-    def __init__(self, config: FramesConfig) -> None:
+    def __init__(self, config: FramesConfig, quantizers: Quantizers | None = None) -> None:
+        """Encoders that take turns may share their `quantizers`."""
         self._config = config
         self._reference: Reference | None = None
         self._rate = RateControl(config) if config.delta not in ("lossless", "off") else None
-        self._quantizers = Quantizers()
+        self._quantizers = quantizers or Quantizers()
         self._num_keyframe_bytes = 0
         self._num_delta_bytes = 0
         self.num_deltas = 0
@@ -156,11 +157,13 @@ class FrameEncoder:
             self.num_deltas += 1
         return frame
 
-    def encode_keyframe_of_reference(self, sink: BinaryIO) -> EncodedFrame | None:
+    def encode_keyframe_of_reference(self, sink: BinaryIO, step: int | None = None) -> EncodedFrame | None:
         """Write what the receivers hold as a keyframe, for students without the frames before it. None before the first
-        frame."""
+        frame. With a `step`, the keyframe has that number, and the next frame builds on it."""
         if self._reference is None:
             return None
+        if step is not None:
+            self._reference.step = step
         frame = encode_reference_keyframe(self._reference, sink)
         self._begin_chain(frame)
         return frame

@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
-from p2pcodistill.checkpoint.manifest import SignedManifest, Version
+from p2pcodistill.checkpoint.manifest import Part, SignedManifest, Version
 from p2pcodistill.checkpoint.offer import Offer
 
 
@@ -34,6 +34,11 @@ class Frame:
     def num_bytes(self) -> int:
         """The frame's size."""
         return self.signed.num_bytes
+
+    @property
+    def part(self) -> Part:
+        """What the frame holds of a checkpoint."""
+        return self.signed.part
 
 
 class Partial(Protocol):

@@ -18,14 +18,15 @@ neither torch nor numpy.
 
 from __future__ import annotations
 
+import itertools
 import threading
 from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Generic, TypeAlias, TypeVar
 
-from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES, reachable, shortest_chain
-from p2pcodistill.checkpoint.manifest import MAX_FRAME_BYTES, SignedManifest, Version
+from p2pcodistill.checkpoint.chain import max_chain_frames, reachable, shortest_chain
+from p2pcodistill.checkpoint.manifest import MAX_FRAME_BYTES, Part, SignedManifest, Version
 from p2pcodistill.checkpoint.store.backend import Frame, Medium, Partial, Source
 from p2pcodistill.checkpoint.store.frame_files import FrameFiles, StoredFrame
 from p2pcodistill.checkpoint.store.site_record import SiteRecord
@@ -33,6 +34,9 @@ from p2pcodistill.errors import ChecksumError, OversizedError
 from p2pcodistill.identity import PublicIdentity
 
 DEFAULT_MAX_STORE_BYTES = MAX_FRAME_BYTES
+_SERIES_ROOM = 12
+"""A site whose own checkpoints are series has room for so many of them in fp16 for each origin, whatever its cap: a chain
+takes up to eight, and the next one begins before it is dropped."""
 
 F_co = TypeVar("F_co", bound=Frame, covariant=True)
 
@@ -263,10 +267,18 @@ class Store(Generic[F_co, Source]):
             return tuple(self._frames(origin))
 
     def chain(self, origin: str) -> tuple[F_co, ...]:
-        """The fewest frames that lead from nothing to the highest reachable version of `origin`, oldest first; () without a
+        """The fewest frames that lead from nothing to the newest checkpoint of `origin`, oldest first; () without a
         keyframe."""
         with self._lock:
             return self._chain(origin)
+
+    def held(self, origin: str) -> Version | None:
+        """The version on which the next frame of `origin` can build: the end of its `chain`, or a fragment beyond that."""
+        with self._lock:
+            if any(stored.part is Part.FRAGMENT for stored in self._of_origin.get(origin, {}).values()):
+                return reachable(self._frames(origin))
+            chain = self._chain(origin)
+            return chain[-1].version if chain else None
 
     def prune(
         self, *, keep_frame_ids: Container[str], relayed_origins: Container[str] = ()
@@ -351,6 +363,8 @@ class Store(Generic[F_co, Source]):
         """The ids of the frames to remove to make room for this one. Raises OversizedError if that would not be enough."""
         begun = [*[partial.signed for partial in self._partials.values()], *self._leftovers.values()]
         num_held_bytes = self._num_complete_bytes + sum([one.num_bytes for one in begun])
+        if num_held_bytes + signed.num_bytes > self._max_bytes:
+            self._max_bytes = max(self._max_bytes, self._room_for_series())
         num_excess_bytes = num_held_bytes + signed.num_bytes - self._max_bytes
         if num_excess_bytes <= 0:
             return []
@@ -372,6 +386,12 @@ class Store(Generic[F_co, Source]):
             removed.append(oldest.frame_id)
             num_excess_bytes -= oldest.num_bytes
         return removed
+
+    def _room_for_series(self) -> int:
+        manifests = [stored.signed.manifest for stored in self._chain(self._site)]
+        fragments = itertools.takewhile(lambda manifest: manifest.part is Part.FRAGMENT, manifests)
+        num_fp16_bytes = sum(manifest.num_fp16_bytes for manifest in fragments)
+        return _SERIES_ROOM * num_fp16_bytes * len(self._of_origin)
 
     def _evict(self, frame_ids: Sequence[str]) -> None:
         for frame_id in frame_ids:
@@ -405,7 +425,11 @@ class Store(Generic[F_co, Source]):
         is_newest = origin not in self._newest or signed.version > self._newest[origin]
         if is_newest:  # no other frame can build on it yet, so its chain usually needs no search
             self._newest[origin] = signed.version
-            if chain and signed.base == chain[-1].signed.version and len(chain) < MAX_CHAIN_FRAMES:
+            if signed.part is Part.FRAGMENT:
+                if chain is not None:
+                    self._chains[origin] = chain
+                return
+            if chain and signed.base == chain[-1].signed.version and len(chain) < max_chain_frames(signed):
                 self._chains[origin] = (*chain, stored)
                 self.is_prunable |= origin == self._site
                 return

@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
+from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES, max_chain_frames
 from p2pcodistill.checkpoint.manifest import (
+    Part,
     SignedManifest,
     Version,
     digest_chunk,
@@ -18,7 +19,7 @@ from p2pcodistill.errors import (
     ChecksumError,
     MalformedError,
 )
-from p2pcodistill.gossip.announcements import MAX_PLAN_MANIFEST_BYTES
+from p2pcodistill.gossip.announcements import max_manifest_bytes
 from p2pcodistill.gossip.messages import CatchUp, Chunk
 
 MAX_REQUESTS_WITHOUT_NEWS = 8
@@ -197,7 +198,8 @@ class Plan:
     A plan is a list of frames, oldest first, that lead from what the store holds to the newest version announced. The head
     is fetched, then the next: of delta frames, the oldest missing one comes first. Only a keyframe may overtake. It
     replaces whatever in the plan has not begun to arrive, but a download that has begun is finished first, so that even
-    over a slow link every frame that begins to arrive is completed.
+    over a slow link every frame that begins to arrive is completed. A keyframe that copies the last version of the plan
+    overtakes nothing, because it need not travel once that version is here.
 
     A path is requested if an announced frame does not build on what is held or planned, if the plan has become more
     expensive than a checkpoint, or if a frame in it cannot be had. The path replaces the plan. The origin is asked for it,
@@ -238,7 +240,9 @@ class Plan:
     @property
     def is_head_skippable(self) -> bool:
         """Whether the next frame of the plan can do without the head."""
-        return len(self.frames) > 1 and self.frames[1].base in (None, self.held)
+        if len(self.frames) < 2 or self.frames[1].signed.manifest.copied == self.frames[0].version:
+            return False
+        return self.frames[1].base in (None, self.held)
 
     def find(self, frame_id: str) -> PlannedFrame | None:
         """The planned frame with this id."""
@@ -268,12 +272,15 @@ class Plan:
         self._num_requests = 0
         frame = PlannedFrame(signed, {})
         frame.add(peer, has_all=has_all)
-        if signed.base is None:
+        if last is not None and signed.base is None and signed.manifest.copied == last:
+            self.frames.append(frame)
+            self._shorten(signed)
+        elif signed.base is None:
             self._needs_path = False
             self.frames = [*self._fetched_head(), frame]
         elif signed.base == last:
             self.frames.append(frame)
-            self._shorten(max_bytes=signed.manifest.num_fp16_bytes)
+            self._shorten(signed)
         else:
             self._needs_path = True
         return True
@@ -444,19 +451,23 @@ class Plan:
 
     # --- inside ------------------------------------------------------------------------------------------------------
 
-    def _shorten(self, *, max_bytes: int) -> None:
-        """Drop the waiting delta frames, and leave them to a later path, if they are more than `max_bytes` or too many: the
-        origin will not have kept them all, and a keyframe costs less. The same if the manifests would take too much
+    def _shorten(self, newest: SignedManifest) -> None:
+        """Drop the waiting delta frames, and leave them to a later path, if they are larger than the checkpoint or too many:
+        the origin will not have kept them all, and a keyframe costs less. The same if the manifests would take too much
         memory."""
         if len(self.frames) == 1:
             return
-        num_kept = 1 + max(
-            (index for index, frame in enumerate(self.frames) if frame.base is None), default=0
+        starts = (
+            index
+            for index, frame in enumerate(self.frames)
+            if frame.base is None and not frame.signed.manifest.copied
         )
+        num_kept = 1 + max(starts, default=0)
         waiting = self.frames[num_kept:]
-        is_dear = sum(frame.signed.num_bytes for frame in waiting) > max_bytes
-        is_large = sum(len(frame.signed.body) for frame in self.frames) > MAX_PLAN_MANIFEST_BYTES
-        if len(waiting) >= MAX_CHAIN_FRAMES or is_dear or is_large:
+        num_bytes = sum(frame.signed.num_bytes for frame in waiting if not frame.signed.manifest.copied)
+        is_dear = newest.part is Part.WHOLE and num_bytes > newest.manifest.num_fp16_bytes
+        is_large = sum(len(frame.signed.body) for frame in self.frames) > max_manifest_bytes(newest)
+        if len(waiting) >= max_chain_frames(newest) or is_dear or is_large:
             self.frames = self.frames[:num_kept]
             self._needs_path = True
 

@@ -19,6 +19,7 @@ import msgpack
 
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.group.link_messages import (
+    MAX_LINK_MESSAGE_BYTES,
     EventHappened,
     FrameReady,
     NodeMessage,
@@ -33,7 +34,7 @@ JOB_LINK_VERSION = 4
 """A node turns away a job of another version. Raise it for anything that the other end of an earlier release could not read:
 a message or field here or in `link_messages`, an event of training, a key of the spec."""
 PART_BYTES = 1 << 20
-MAX_JOB_MESSAGE_BYTES = 2 * PART_BYTES
+MAX_JOB_MESSAGE_BYTES = MAX_LINK_MESSAGE_BYTES + PART_BYTES
 ALIVE_INTERVAL_S = 0.5
 SILENCE_S = 20.0
 """Either end takes the other for gone if it has heard nothing for this long."""

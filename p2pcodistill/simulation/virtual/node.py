@@ -18,6 +18,7 @@ from p2pcodistill.gossip.messages import Payload
 from p2pcodistill.gossip.role import Role
 from p2pcodistill.group.link_messages import (
     ChainBroken,
+    CopyWanted,
     FrameReady,
     KeyframeWanted,
     NodeOrder,
@@ -226,7 +227,7 @@ class VirtualNode:
 
     async def send(self, message: NodeOrder) -> None:
         """See `world.RankZero`."""
-        if isinstance(message, KeyframeWanted):  # one keyframe for all who ask at this moment
+        if isinstance(message, KeyframeWanted | CopyWanted):  # the ranks answer once the node is free
             self._clock.call_later(0.0, self._order, message, self.num_starts)
         else:
             self.ranks.obey(message)

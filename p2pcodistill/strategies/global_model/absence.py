@@ -12,42 +12,49 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 
+import torch
 from torch import Tensor
 
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note
 from p2pcodistill.strategies.global_model.history import Apart
+from p2pcodistill.strategies.global_model.owners import Owners
 from p2pcodistill.strategies.global_model.vectors import Amounts, empty_halves, pieces, set_aside
 
 
 class Separations:
-    """The times that `site` trains apart from other members, and its amounts when each of them began."""
+    """The times that `site` trains apart from other members, and its amounts when each of them began. A scalar stands for
+    amounts that are all the same."""
 
-    def __init__(self, site: str, before: Mapping[str, Tensor], max_share: float | None) -> None:
-        self._site, self._max_share = site, max_share
+    def __init__(
+        self, site: str, before: Mapping[str, Amounts | Tensor], max_share: float | None, owners: Owners
+    ) -> None:
+        self._site, self._max_share, self._owners = site, max_share, owners
         self.before = dict(before)
         """For each member that is away: this site's amounts as it last had them."""
-        self._shared: dict[str, Tensor] = {}  # the same for those that are not known to be away yet
+        self._shared: dict[str, Amounts | Tensor] = {}  # the same for those that are not known to be away yet
         self._in_memory: set[str] = set()  # those for whom the last exchange has put amounts there
 
     def make_room(self, arriving: str, folder: Path | None) -> None:
-        """Newer frames of a member with a large model are `arriving`, and need memory. That member is not away, and the
+        """Newer frames of a member with one large fragment are `arriving`, and need memory. That member is not away, and the
         amounts that are kept for the others move to `folder`."""
         self._shared.pop(arriving, None)
         names, self._in_memory = self._in_memory - {arriving}, set()
         if folder is not None and (moving := [name for name in names if name in self._shared]):
-            self._shared |= dict.fromkeys(moving, set_aside(self._shared[moving[0]], folder))
+            shared = self._shared[moving[0]]
+            assert isinstance(shared, Amounts), "scalars take no memory"
+            self._shared |= dict.fromkeys(moving, Amounts(set_aside(shared.flat_N, folder)))
 
     def count(self, own: Contribution, absent: Collection[str], level: Collection[str]) -> Note:
         """The note of `own`, which is about to grow by an interval without the `absent`. The members that are `level`
         with it are taken to have it as it is."""
         apart = dict(own.note.history.apart)
-        amounts_N = own.amounts.flat_N if own.note.num_exchanges else own.amounts.flat_N.new_zeros(())
-        self._shared |= dict.fromkeys(level, amounts_N)
-        self._in_memory = {*level} if amounts_N.ndim else set()
+        amounts = own.amounts if own.note.num_exchanges else _nothing()
+        self._shared |= dict.fromkeys(level, amounts)
+        self._in_memory = {*level} if own.note.num_exchanges else set()
         for name in absent:
-            shared_N = self._shared.pop(name, amounts_N)
+            shared = self._shared.pop(name, amounts)
             if not apart.get(name, Apart()).num_open:
-                self.before[name] = shared_N
+                self.before[name] = shared
         for name in {*absent, *apart}:
             known = apart.get(name, Apart())
             if name in absent:
@@ -83,17 +90,23 @@ class Separations:
                 )
             kept_share = ours / (ours + weights[name] * (num_met - known.num_met))
             if name not in self.before:  # no training checkpoint has it, so take the growth to have been even
-                self.before[name] = amounts.flat_N * max(0.0, 1 - known.num_open / own.note.num_exchanges)
-            amounts = _between(self.before[name], amounts, kept_share)
+                earlier_share = max(0.0, 1 - known.num_open / own.note.num_exchanges)
+                self.before[name] = self._owners.make(_between, _nothing(), amounts, earlier_share)
+            amounts = self._owners.make(_between, self.before[name], amounts, kept_share)
             known = known._replace(num_met=num_met)
         known = known._replace(num_settled=known.num_settled + num_new)
         note = own.note.with_history(apart=dict(sorted((own.note.history.apart | {name: known}).items())))
         return replace(own, note=note, amounts=amounts)
 
 
-def _between(before_N: Tensor, now: Amounts, share: float) -> Amounts:
-    """This `share` of the way from `before_N`, which may be a scalar."""
-    before_N, amounts_N = before_N.expand(len(now)), empty_halves(len(now))
+def _nothing() -> Tensor:
+    return torch.zeros((), dtype=torch.float16, device="cpu")
+
+
+def _between(before: Amounts | Tensor, now: Amounts, share: float) -> Amounts:
+    """At one rank: this `share` of the way from `before`."""
+    before_N = before.expand(len(now)) if isinstance(before, Tensor) else before
+    amounts_N = empty_halves(len(now))
     for piece in pieces(len(now)):
         before_P = before_N[piece].float()
         amounts_N[piece] = before_P + share * (now[piece] - before_P)

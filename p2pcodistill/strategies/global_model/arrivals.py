@@ -14,7 +14,13 @@ from p2pcodistill.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.snapshot import START
 from p2pcodistill.errors import MalformedError, NonFiniteError, RefusedError, SchemaMismatchError
-from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note, are_finite
+from p2pcodistill.strategies.global_model.contribution import (
+    Contribution,
+    Layout,
+    Note,
+    SpreadReference,
+    are_finite,
+)
 from p2pcodistill.strategies.global_model.vectors import Amounts, is_large
 
 if TYPE_CHECKING:
@@ -36,8 +42,8 @@ class OtherStartError(SchemaMismatchError):
 class Arrivals:
     """The newest frames of `members`, this site included: the node offers its own, too. For rank 0.
 
-    With a large model, what a member's frames have decoded to is its contribution. Newer frames move that in place and may
-    yet be refused, so the version that counts is copied first. Members take turns at this, and one copy serves them all.
+    With one large fragment, what a member's frames have decoded to is its contribution. Newer frames move that in place
+    and may yet be refused, so the version that counts is copied first. Members queue for this, and one copy serves them all.
     """
 
     def __init__(
@@ -164,6 +170,6 @@ class Arrivals:
                 contribution.note,
             )
         self._fitting[member] = outline
-        if is_large(self._layout.num_weights):
+        if is_large(self._layout.num_weights) and not isinstance(reference, SpreadReference):
             self._uncopied[member] = contribution.amounts
         return contribution

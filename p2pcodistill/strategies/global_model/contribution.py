@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import bisect
+import copy
 import functools
 import itertools
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
@@ -15,17 +16,19 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.checkpoint.codec.reference import Reference
+from p2pcodistill.checkpoint.fragments import cut
 from p2pcodistill.checkpoint.snapshot import MAX_NOTE_BYTES, NOTE, START, Schema, Snapshot
 from p2pcodistill.config.global_model import MAX_WEIGHT
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.strategies.global_model.history import MAX_COUNT, Heard, History
-from p2pcodistill.strategies.global_model.vectors import Amounts, is_large, rms, zeros
+from p2pcodistill.strategies.global_model.owners import Owners
+from p2pcodistill.strategies.global_model.vectors import Amounts, Joined, is_large, rms, zeros
 from p2pcodistill.strategies.global_model.work import Work
 
 HIDDEN_SHARE = 0.035
 """The error (rms) that compression may leave in a contribution, relative to its size. Later frames make up for it."""
 MAX_CLASSES = MAX_NOTE_BYTES // 2
-_IMPORTANCE = "p2pcodistill.importance"
+IMPORTANCE = "p2pcodistill.importance"
 _MIN_NOTE_BYTES = 1024
 """Notes are padded to this times a power of two: a delta frame needs tensors of the same shapes as the frame before."""
 _MAX_DIGEST_CHARACTERS = 64
@@ -120,15 +123,23 @@ _FIELD_TYPES = [*(type(each.default) for each in fields(Note)[:_NUM_PLAIN_FIELDS
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """What a member adds to the global model. N counts all trained weights, in the order of the `Layout`.
+    """What a member adds to the global model. N counts the trained weights that a rank owns: see `owners`.
 
     `importance_N` holds powers of two as their exponents. `buffers` are the member's own, such as running statistics.
     """
 
     note: Note
     amounts: Amounts
-    importance_N: Tensor
+    importance_N: Tensor | Joined
     buffers: Mapping[str, Tensor]
+
+
+@dataclass(slots=True)
+class SpreadReference(Reference):
+    """What the frames of a model with many fragments decode to. Its `tensors` only have the shapes of the weights."""
+
+    amounts: Amounts
+    importance_N: Tensor | Joined
 
 
 class Layout:
@@ -137,26 +148,41 @@ class Layout:
     def __init__(self, state: Snapshot) -> None:
         """Raises ConfigError for parameters that are not real numbers."""
         names = sorted(state.tensors)
-        self.shapes = {name: tuple(state.tensors[name].shape) for name in names if name not in state.buffers}
+        self._dtypes = {name: state.tensors[name].dtype for name in names if name not in state.buffers}
+        for name, dtype in self._dtypes.items():
+            if not dtype.is_floating_point:
+                raise ConfigError(f"the parameter {name!r} is {dtype}, but a global model needs real numbers")
         self._buffers = {
             name: (state.tensors[name].shape, state.tensors[name].dtype)
             for name in names
             if name in state.buffers
         }
         self._base_note = state.note
-        self._sizes = [math.prod(shape) for shape in self.shapes.values()]
+        self._place({name: tuple(state.tensors[name].shape) for name in self._dtypes})
+        sizes = dict(zip(self.shapes, self._sizes, strict=True))
+        self.fragments = cut(sizes)
+        """The names in each fragment of the whole model."""
+        self.fragment_sizes = [sum(sizes[name] for name in names) for names in self.fragments]
+
+    def _place(self, shapes: dict[str, tuple[int, ...]]) -> None:
+        self.shapes = shapes
+        self._sizes = [math.prod(shape) for shape in shapes.values()]
         self.num_weights = sum(self._sizes)
         ends = itertools.pairwise([0, *itertools.accumulate(self._sizes)])
-        self.places = {name: slice(*place) for name, place in zip(self.shapes, ends, strict=True)}
-        self._coarse: list[tuple[slice, torch.dtype]] = []
-        for name, place in self.places.items():
-            dtype = state.tensors[name].dtype
-            if not dtype.is_floating_point:
-                raise ConfigError(f"the parameter {name!r} is {dtype}, but a global model needs real numbers")
-            if dtype.itemsize < 4:
-                self._coarse.append((place, dtype))
+        self.places = {name: slice(*place) for name, place in zip(shapes, ends, strict=True)}
+        self._coarse = [
+            (place, self._dtypes[name])
+            for name, place in self.places.items()
+            if self._dtypes[name].itemsize < 4
+        ]
         self.is_exact = not self._coarse
         """Whether the weights can hold any float32."""
+
+    def held_by(self, owners: Owners) -> Layout:
+        """The layout of this rank's vectors, which only have its own fragments."""
+        held = copy.copy(self)
+        held._place({name: self.shapes[name] for index in owners.places for name in self.fragments[index]})
+        return held
 
     def split(self, vector_N: Tensor) -> dict[str, Tensor]:
         """Views of `vector_N` in the shapes of the parameters."""
@@ -176,24 +202,50 @@ class Layout:
             part.copy_(part.to(dtype))
         return values_P
 
-    def nothing(self, note: Note, buffers: Mapping[str, Tensor]) -> Contribution:
-        """A contribution that adds nothing, and takes next to no memory."""
-        size = self.num_weights
-        return Contribution(note, Amounts(zeros(size, torch.float16)), zeros(size, torch.int8), buffers)
+    def nothing(
+        self, note: Note, buffers: Mapping[str, Tensor], owners: Owners | None = None
+    ) -> Contribution:
+        """A contribution that adds nothing, and takes next to no memory. Without `owners`, one rank holds all of it."""
+        owners = owners or Owners(self.fragment_sizes)
+        amounts = owners.make(Amounts, owners.make(_zeros, owners, torch.float16))
+        return Contribution(note, amounts, owners.make(_zeros, owners, torch.int8), buffers)
 
     @functools.cached_property
     def schema(self) -> Schema:
         """What the frames of all members have in common."""
-        tensors = {
-            name: torch.empty(shape, dtype=torch.float16, device="meta")
-            for name, shape in self.shapes.items()
-        }
-        tensors |= {
+        tensors = self._outline(self.shapes, has_importance=True) | {
             name: torch.empty(shape, dtype=dtype, device="meta")
             for name, (shape, dtype) in self._buffers.items()
         }
-        tensors[_IMPORTANCE] = torch.empty(self.num_weights, dtype=torch.int8, device="meta")
         return Snapshot(0, tensors, {}, note=self._base_note).schema
+
+    def schema_of(self, names: Collection[str], *, has_importance: bool) -> Schema:
+        """What the frames of the fragment with these `names` have in common."""
+        return Snapshot(0, self._outline(names, has_importance=has_importance), {}).schema
+
+    def _outline(self, names: Collection[str], *, has_importance: bool) -> dict[str, Tensor]:
+        tensors = {name: torch.empty(self.shapes[name], dtype=torch.float16, device="meta") for name in names}
+        if has_importance:
+            size = sum(map(torch.numel, tensors.values()))
+            tensors[IMPORTANCE] = torch.empty(size, dtype=torch.int8, device="meta")
+        return tensors
+
+    def record_of(self, contribution: Contribution, start: Tensor) -> dict[str, Tensor]:
+        """The tensors that travel beside amounts and importance. `start` tells which weights the site began with."""
+        start = start if self._base_note is None else self._base_note.write_into(start)
+        buffers = {name: contribution.buffers[name] for name in self._buffers}
+        return buffers | {NOTE: contribution.note.encode(), START: start}
+
+    def spread_reference(
+        self, record: Reference, amounts: Amounts, importance_N: Tensor | Joined
+    ) -> SpreadReference:
+        """The reference of a version with this `record`."""
+        outline = self._outline(self.shapes, has_importance=True)
+        tensors = record.tensors | outline
+        dtypes = record.dtypes | {name: tensor.dtype for name, tensor in outline.items()}
+        return SpreadReference(
+            record.step, tensors, dtypes, record.aliases, record.checksum, amounts, importance_N
+        )
 
     def to_snapshot(
         self,
@@ -204,40 +256,52 @@ class Layout:
         is_exact: bool,
         tolerances: Mapping[str, float] | None = None,
     ) -> Snapshot:
-        """The snapshot to publish. `start` tells which weights the site began with.
+        """The snapshot to publish, if the model is one fragment. `start` is as in `record_of`.
 
         With `is_exact`, the amounts lose nothing, so a member can repeat what others hold. Otherwise, each tensor may be off
         by its entry in `tolerances` (rms), or without any by `HIDDEN_SHARE` of its size.
         """
         amounts = self.split(contribution.amounts.flat_N)
-        exact = {name: contribution.buffers[name] for name in self._buffers}
-        start = start if self._base_note is None else self._base_note.write_into(start)
-        exact |= {_IMPORTANCE: contribution.importance_N, NOTE: contribution.note.encode(), START: start}
+        record = self.record_of(contribution, start)
+        importance = {IMPORTANCE: contribution.importance_N[0 : self.num_weights]}
+        exact = {name: record[name] for name in self._buffers} | importance | record
         tensors = amounts | exact
         if is_exact:
             return Snapshot(step, tensors, {}, frozenset(tensors))
-        tolerances = tolerances or {
-            name: HIDDEN_SHARE * rms(amount.view(-1)) for name, amount in amounts.items()
-        }
-        return Snapshot(step, tensors, {}, frozenset(exact), tolerances)
+        return Snapshot(step, tensors, {}, frozenset(exact), tolerances or tolerances_of(amounts))
 
     def from_reference(self, reference: Reference) -> Contribution:
         """What a member's frames have decoded to. Raises RefusedError if its note is wrong.
 
-        The reference must have this `schema`. The amounts of a large model are its own tensors, so they have to
+        The reference must have this `schema`. The amounts of one large fragment are its own tensors, so they have to
         `copy_parts` before it moves. No frame moves the importance: it is replaced.
         """
         tensors = reference.tensors
-        amounts = Amounts(*(tensors[name].view(-1) for name in self.shapes))
-        if not is_large(self.num_weights):
-            amounts.copy_parts()
+        if isinstance(reference, SpreadReference):
+            amounts, importance_N = reference.amounts, reference.importance_N
+        else:
+            amounts, importance_N = (
+                Amounts(*(tensors[name].view(-1) for name in self.shapes)),
+                tensors[IMPORTANCE],
+            )
+            if not is_large(self.num_weights):
+                amounts.copy_parts()
         buffers = {  # the names of empty ones hold digests, which may differ with the precision of a base
             name: tensors[name].to(dtype, copy=True)
             if shape.numel()
             else torch.empty(shape, dtype=dtype, device="cpu")
             for name, (shape, dtype) in self._buffers.items()
         }
-        return Contribution(Note.decode(tensors.get(NOTE)), amounts, tensors[_IMPORTANCE], buffers)
+        return Contribution(Note.decode(tensors.get(NOTE)), amounts, importance_N, buffers)
+
+
+def tolerances_of(amounts: Mapping[str, Tensor]) -> dict[str, float]:
+    """The error (rms) that a frame may leave in each of these tensors, without an outer optimizer."""
+    return {name: HIDDEN_SHARE * rms(amount.view(-1)) for name, amount in amounts.items()}
+
+
+def _zeros(owners: Owners, dtype: torch.dtype) -> Tensor:
+    return zeros(owners.size, dtype)
 
 
 def are_finite(buffers: Mapping[str, Tensor]) -> bool:

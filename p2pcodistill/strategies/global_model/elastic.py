@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor
 
+from p2pcodistill.checkpoint.fragments import turns_between
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.config.global_model import GlobalModelConfig
@@ -21,7 +22,7 @@ from p2pcodistill.strategies.global_model.events import BudgetSpent
 from p2pcodistill.strategies.global_model.history import MAX_COUNT, Roster
 from p2pcodistill.strategies.global_model.member import Member, Origin
 from p2pcodistill.strategies.global_model.resuming import Saved
-from p2pcodistill.strategies.global_model.rounds import MAX_MISSED_ROUNDS, Rounds
+from p2pcodistill.strategies.global_model.rounds import Rounds
 from p2pcodistill.strategies.global_model.work import Interval, Work
 from p2pcodistill.telemetry.training_events import WorkerWarned
 
@@ -49,7 +50,8 @@ class ElasticMember(Member):
         super().__init__(roster, config, origin, saved, exchange, clock)
         self._interval_steps = origin.empty.note.interval_steps
         self._budget_tokens = origin.empty.note.work.budget_tokens
-        self._rounds = Rounds(self._interval_steps)
+        self._rounds = Rounds(self._interval_steps, self.owners.num_turns)
+        self._last_turns: frozenset[int] = frozenset()
         self._interval = Interval()
         self._progress = 0.0
         self._launched_s = self._exchanged_s = clock()
@@ -78,7 +80,7 @@ class ElasticMember(Member):
     def _round_of(self, name: str, frame_step: int) -> int:
         note = self.vetting.told.get(name)
         interval_steps = self._interval_steps if note is None else note.interval_steps
-        return min(frame_step, MAX_COUNT) // interval_steps
+        return min(self._number_of(frame_step), MAX_COUNT) // interval_steps
 
     def _take(self, offer: Offer, arrived: Contribution | RefusedError) -> set[str]:
         changed, name = super()._take(offer, arrived), offer.teacher
@@ -88,13 +90,12 @@ class ElasticMember(Member):
         return changed
 
     def _is_early(self, offer: Offer, note: Note) -> bool:
-        return self._round_of(offer.teacher, offer.step) == self._rounds.own + 1
+        return 0 < self._round_of(offer.teacher, offer.step) - self._rounds.own <= self.owners.num_turns
 
     # --- who takes part ----------------------------------------------------------------------------------------------
 
-    @property
-    def late(self) -> list[str]:
-        return self._rounds.late
+    def late(self, turn: int) -> list[str]:
+        return self._rounds.late if turn in self._last_turns else []
 
     @property
     def absent(self) -> list[str]:
@@ -109,7 +110,7 @@ class ElasticMember(Member):
 
     def worth_awaiting(self, members: Iterable[str]) -> list[str]:
         """Nor are those worth it that have yet to finish, and have fallen silent."""
-        since_s = self.clock() - max(SILENCE_S, _SILENT_ROUNDS * self._round_s)
+        since_s = self.clock() - max(SILENCE_S, _SILENT_ROUNDS * self.owners.num_turns * self._round_s)
         finished = {name for name, note in self.others.items() if note.is_final}
         return [
             name
@@ -132,7 +133,7 @@ class ElasticMember(Member):
         for name, announced in rounds.announced.items():
             taken = rounds.taken.get(name, 0)
             if announced > taken:  # a busy link always has a newer frame, so only the first is insisted on
-                needed = max(self._needed_rounds.setdefault(name, announced), announced - MAX_MISSED_ROUNDS)
+                needed = max(self._needed_rounds.setdefault(name, announced), announced - rounds.max_missed)
                 if taken < needed:
                     unheard.add(name)
         return unheard
@@ -151,12 +152,12 @@ class ElasticMember(Member):
 
     def _join(self) -> None:
         rounds = self._rounds
-        rounds.join(max(0, self._last_frame_step) // self._interval_steps)
+        rounds.join(max(0, self._last_number) // self._interval_steps)
         num_missed = rounds.newest - rounds.own
-        if num_missed > MAX_MISSED_ROUNDS:
+        if num_missed > rounds.max_missed:
             self.unpublished = None  # it was learnt on a model that is long gone
         if self.outer is not None:
-            self.outer.skip(num_missed)
+            self.owners.each(self.outer.skip, num_missed / self.owners.num_turns)
         rounds.join(rounds.newest)
         self._needed_rounds.clear()
         self._exchanged_s = self.clock()
@@ -171,19 +172,24 @@ class ElasticMember(Member):
 
     # --- contributing ------------------------------------------------------------------------------------------------
 
-    def is_exchange_due(self, interval: Interval) -> bool:
-        return self._has_started and self._rounds.is_due(interval.num_steps) and self.progress(interval) < 1
+    def due_turns(self, interval: Interval) -> frozenset[int]:
+        rounds = self._rounds
+        if not (self._has_started and rounds.is_due(interval.num_steps) and self.progress(interval) < 1):
+            return frozenset()
+        return turns_between(rounds.own, max(rounds.own + 1, rounds.newest), self.owners.num_turns)
 
     def contribute(
         self,
         progress_N: Tensor,
         interval: Interval,
+        turns: frozenset[int],
         buffers: Mapping[str, Tensor],
         exponents_N: Tensor | None,
         *,
         is_final: bool,
     ) -> None:
-        super().contribute(progress_N, interval, buffers, exponents_N, is_final=is_final)
+        self._last_turns = turns
+        super().contribute(progress_N, interval, turns, buffers, exponents_N, is_final=is_final)
         self._report_progress()
 
     def _count(self, interval: Interval, *, is_final: bool) -> Work:
@@ -192,10 +198,11 @@ class ElasticMember(Member):
         return replace(work, spent_tokens=self._budget_tokens) if is_spent else work
 
     def _end_interval(self, interval: Interval) -> None:
-        if self._rounds.interval_steps > 2 * self._interval_steps and not self._has_told_of_stretch:
+        if self._rounds.interval_steps > 2 * self._rounds.usual_steps and not self._has_told_of_stretch:
             self._has_told_of_stretch = True
+            num_steps = self._rounds.interval_steps * self.owners.num_turns
             warning = (
-                f"frames arrive so late that this site exchanges every {self._rounds.interval_steps} steps instead of every "
+                f"frames arrive so late that this site exchanges every {num_steps} steps instead of every "
                 f"{self._interval_steps}, which costs some loss: a faster link or larger batches would help"
             )
             self._exchange.report(WorkerWarned(warning))
@@ -204,7 +211,7 @@ class ElasticMember(Member):
         self._interval, self._round_s, self._exchanged_s = Interval(), now_s - self._exchanged_s, now_s
 
     @property
-    def _least_frame_step(self) -> int:
+    def _least_number(self) -> int:
         return self._rounds.own * self._interval_steps
 
     def progress(self, interval: Interval) -> float:

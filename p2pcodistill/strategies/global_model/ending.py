@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from torch import Tensor
@@ -135,7 +136,7 @@ class Ending:
         """Why the sum is no model, and what to do; None if it is one."""
         member, vetting = self._member, self._member.vetting
         for name, witnesses in sorted(vetting.lost().items()):
-            if name in vetting.refused and "replaced" not in vetting.refused[name]:
+            if name in vetting.refused and name not in vetting.replaced:
                 return f"the contribution of {name} is refused: {vetting.refused[name]}"
             advice = (
                 f"it is lost: revoke {name}, so that the others train again, or begin a run with another name"
@@ -189,7 +190,7 @@ class Ending:
             step=own.step,
             digest=result.digest,
             steps={name: note.step for name, note in notes.items()},
-            weights={name: note.weight for name, note in notes.items()},
+            weights=_weights_of(notes),
             unfinished=[name for name in self._unfinished() if name not in vetting.refused],
             left_out=left_out,
             refused=dict(vetting.refused),
@@ -202,6 +203,13 @@ class Ending:
             retired=[name for name in roster.retired if name in notes],
             capped=dict(member.known.factors),
         )
+
+
+def _weights_of(notes: Mapping[str, Note]) -> dict[str, float]:
+    """How much each member has counted: its tokens if shares go by these, and otherwise the size that it tells."""
+    trained = [note for note in notes.values() if note.step]
+    by_tokens = bool(trained) and all(note.work.num_tokens for note in trained)
+    return {name: float(note.work.num_tokens) if by_tokens else note.weight for name, note in notes.items()}
 
 
 def _agrees(note: Note, result: Result) -> bool:

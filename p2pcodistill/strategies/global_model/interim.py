@@ -14,8 +14,8 @@ from p2pcodistill.strategies.global_model.collaboration import Interim
 from p2pcodistill.strategies.global_model.contribution import Note
 from p2pcodistill.strategies.global_model.member import FAR_AHEAD_INTERVALS, Member
 from p2pcodistill.strategies.global_model.pace import leads
-from p2pcodistill.strategies.global_model.training.standing_in import added_up
 from p2pcodistill.strategies.global_model.training.weights import Weights
+from p2pcodistill.strategies.global_model.vectors import as_tensor
 from p2pcodistill.teachers.part import ModelPart
 
 
@@ -47,6 +47,8 @@ def _owes_exchange(note: Note, lead: float) -> bool:
 def _in_place(member: Member, part: ModelPart) -> Iterator[None]:
     layout, known = member.origin.layout, member.known
     weights = Weights(part, layout)
+    vector_N = known.owners.new_vector()
+    known.owners.each(known.sum().fill, vector_N)
     with weights.kept():
-        weights.write((layout.split(added_up(known, layout.num_weights)) | known.buffers()).items())
+        weights.write((layout.split(as_tensor(known.owners.gathered(vector_N))) | known.buffers()).items())
         yield

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
 
 from torch import Tensor
 
@@ -25,7 +25,7 @@ _DECODING_POLL_S = 0.02
 
 @dataclass(slots=True)
 class Orders:
-    """What rank 0 tells all ranks at a sync. Each of the last four is followed by a vector."""
+    """What rank 0 tells all ranks at a sync. Those from `replaces` to `subtracts` are followed by a vector."""
 
     stop_requested: bool = False
     is_held: bool = False
@@ -35,14 +35,38 @@ class Orders:
     """The share of the run's budget that is spent."""
     is_busy: bool = False
     """Whether the member is at work in the background."""
-    is_exchange_due: bool = False
     resets_optimizer: bool = False
     drops_interval: bool = False
     """Whether the updates since the last exchange count for nothing."""
     replaces: bool = False
-    subtracts: bool = False
     loads_teacher: bool = False
     shifts_labels: bool = False
+    subtracts: frozenset[int] = frozenset()
+    """The turns whose correction is taken from the weights."""
+    due: frozenset[int] = frozenset()
+    """The turns that are to be exchanged."""
+
+    def as_numbers(self) -> list[float]:
+        """What goes to the other ranks."""
+        *plain, subtracts, due = (getattr(self, each.name) for each in fields(self))
+        return [*plain, as_mask(subtracts), as_mask(due)]
+
+    @classmethod
+    def from_numbers(cls, numbers: Sequence[float]) -> Orders:
+        """The inverse of `as_numbers`."""
+        *plain, subtracts, due = numbers
+        values = [type(each.default)(number) for each, number in zip(fields(cls), plain, strict=False)]  # type: ignore[misc]
+        return replace(cls(*values), subtracts=from_mask(subtracts), due=from_mask(due))
+
+
+def as_mask(turns: Iterable[int]) -> int:
+    """A set of turns as one number."""
+    return sum(1 << turn for turn in turns)
+
+
+def from_mask(mask: float) -> frozenset[int]:
+    """The inverse of `as_mask`."""
+    return frozenset(turn for turn in range(int(mask).bit_length()) if int(mask) >> turn & 1)
 
 
 class Lead:
@@ -70,7 +94,9 @@ class Lead:
         self.has_batches = True
         """Whether the training loop shows its batches, on which a teacher could run."""
         self._changed: set[str] = set()
-        self._stands_in = False  # whether the weights still hold all the progress of the last interval
+        self._standing_in: frozenset[int] = (
+            frozenset()
+        )  # the turns whose weights hold all their last progress
         self._far_ahead: list[str] = []
         self._teaching: dict[str, float] = {}
         """The members that teach instead of training along, each with its share in that."""
@@ -112,46 +138,46 @@ class Lead:
     def contribute(
         self,
         interval: Interval,
+        turns: frozenset[int],
         buffers: Mapping[str, Tensor],
         exponents_N: Tensor | None,
         *,
         is_final: bool,
-        keeps_progress: bool,
+        measured_again: frozenset[int],
     ) -> None:
-        """Contribute the weights that have been read into the correction. Unless it `keeps_progress`, the correction does
-        not follow the global model: the weights have to be measured again, or be replaced."""
+        """Contribute the weights of these `turns`, which have been read into the correction. The correction does not
+        follow the global model in the turns that will be `measured_again`."""
         member, correction = self.member, self.correction
-        is_discarded = correction.replaces
-        progress_N = correction.measure()
-        if is_discarded:  # these steps went on from weights that had diverged
-            progress_N.zero_()
+        progress_N = correction.measure(turns)
+        if correction.replaces:  # these steps went on from weights that had diverged
             exponents_N = None
-        if is_discarded or not keeps_progress:
-            correction.replace()
+        correction.stop_following(measured_again)
         if self.mismatches is not None:
-            self.mismatches.note_interval(progress_N, interval)
-        member.contribute(progress_N, interval, buffers, exponents_N, is_final=is_final)
-        self._stands_in = True
+            self.mismatches.note_interval(progress_N, interval, turns)
+        member.contribute(progress_N, interval, turns, buffers, exponents_N, is_final=is_final)
+        self._standing_in |= turns
         if member.has_diverged:
             correction.replace()
         self._changed.add(member.roster.site)
+        if self._background is not None and turns != member.owners.all_turns:
+            self._changed |= member.listen()  # the next turn may be due before a job can do that
 
     # --- orders ------------------------------------------------------------------------------------------------------
 
-    def decide(self, interval: Interval, *, may_correct: bool, is_exchange_due: bool) -> Orders:
-        """After `collect`. A site that is held is corrected once it goes on, unless an exchange is due."""
+    def decide(self, interval: Interval, *, may_correct: bool, due: frozenset[int]) -> Orders:
+        """After `collect`. A site that is held is corrected once it goes on, except in the turns that are `due`."""
         member, correction = self.member, self.correction
         is_held = member.must_wait(interval)
         drops_interval, member.has_fallen_behind = member.has_fallen_behind, False
         if drops_interval:
-            interval, is_exchange_due = Interval(), False
+            interval, due = Interval(), frozenset()
             correction.replace()
         if member.catch_up():
             self._changed.add(member.roster.site)
             is_held = member.must_wait(Interval())
         orders = Orders(member.stop_requested, is_held, member.own.note.step, drops_interval=drops_interval)
         orders.progress = member.progress(interval)
-        orders.is_exchange_due = is_exchange_due or (may_correct and member.is_exchange_due(interval))
+        orders.due = due | member.due_turns(interval) if may_correct else due
         orders.resets_optimizer, member.has_diverged = member.has_diverged, False
         if not member.has_greeted:
             return orders
@@ -167,13 +193,15 @@ class Lead:
         orders.teaching_share = sum(self._teaching.values())
         orders.replaces = correction.replaces
         # An exchange in the background needs the vector, and a teacher's weights pass through it.
-        must_correct = orders.loads_teacher or (
-            orders.is_exchange_due and (self._background is not None or member.has_news)
-        )
-        is_corrected = must_correct or (may_correct and not is_held and not self._holds_back(interval))
-        orders.subtracts = correction.has_excess and is_corrected
-        if is_corrected or orders.replaces:
-            self._stands_in = member.has_news = False
+        corrected = orders.due if self._background is not None else orders.due & member.news
+        if orders.loads_teacher or orders.replaces:
+            corrected = member.owners.all_turns
+        elif may_correct and not is_held:
+            pending = correction.excess | self._standing_in | member.news
+            corrected |= {turn for turn in pending if not self._holds_back(turn, interval)}
+        orders.subtracts = correction.excess & corrected
+        self._standing_in -= corrected
+        member.news -= corrected
         notes = member.vetting.notes
         pooled = [(name, note.history.stage, note.weight) for name, note in notes.items()]
         if pooled != self._pooled:
@@ -185,12 +213,13 @@ class Lead:
                 self.shift_K = label_shift(self._class_counts, told)
         return orders
 
-    def _holds_back(self, interval: Interval) -> bool:
-        """Whether the correction waits: for the late frames for which the site's own progress stands in, or, if nothing but
-        early frames have come, for the site's own exchange."""
-        if self._stands_in:
-            return bool(self.member.late)
-        return interval.num_steps > 0 and not self.member.has_news
+    def _holds_back(self, turn: int, interval: Interval) -> bool:
+        """Whether the correction of a `turn` waits: for the late frames for which the site's own progress stands in, or, if
+        nothing but early frames have come, for the site's own exchange."""
+        if turn in self._standing_in:
+            return bool(self.member.late(turn))
+        has_progress = interval.num_steps > 0 or self.member.owners.num_turns > 1
+        return has_progress and turn not in self.member.news
 
     def _pool_buffers(self) -> None:
         """Let a model that scales its inputs by statistics of its data take those of all members, as that of `table` does.

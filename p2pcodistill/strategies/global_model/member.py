@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import copy
+import functools
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, NoReturn, TypeAlias
 
 import torch
 from torch import Tensor
@@ -28,17 +30,22 @@ from p2pcodistill.strategies.global_model.guards.vetting import Vetting
 from p2pcodistill.strategies.global_model.history import MAX_BRANCHES, Branch
 from p2pcodistill.strategies.global_model.history import Roster as Roster
 from p2pcodistill.strategies.global_model.outer import OuterOptimizer
+from p2pcodistill.strategies.global_model.owners import Owners
 from p2pcodistill.strategies.global_model.pace import Waiting, leads
 from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
-from p2pcodistill.strategies.global_model.shares import Shares, capped, importance_of
+from p2pcodistill.strategies.global_model.series import (
+    Publication,
+    SeriesEncoder,
+    SeriesFollower,
+    steps_per_version,
+)
+from p2pcodistill.strategies.global_model.shares import Shares, capped, highest_exponent, with_importance
 from p2pcodistill.strategies.global_model.vectors import (
     Amounts,
     StochasticRounding,
     StoredVector,
     empty_halves,
     is_large,
-    pieces,
-    rms,
 )
 from p2pcodistill.strategies.global_model.work import Interval, Work, interval_sizes
 from p2pcodistill.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
@@ -53,14 +60,20 @@ MIN_DONE_SHARE = 0.9
 """A member that ends with less of the steps that it has planned has left early."""
 _MAX_AMOUNT = torch.finfo(torch.float16).max
 
+_Step: TypeAlias = Callable[[slice], Iterator[tuple[slice, Tensor]]]
+"""What an exchange adds to a contribution within the place of a fragment, in pieces, each with its place."""
+
 
 @dataclass(frozen=True, slots=True)
 class Origin:
     """What a site begins with: the trained weights of all members, the samples of them that travel for comparison, and its
     `empty` contribution. Of the steps that this plans, `num_spent` cannot be made any more. If it `is_pooled`, the
-    weights were computed from the data of all members."""
+    weights were computed from the data of all members. `held` has the tensors of the `layout` that each of the
+    `owners` has."""
 
     layout: Layout
+    held: Layout
+    owners: Owners
     weights_N: Tensor | StoredVector
     samples: Start
     empty: Contribution
@@ -88,17 +101,28 @@ class Member:
         """What the training checkpoint holds besides `own`, until `catch_up` has contributed it."""
         self._published: Contribution | None = None  # by an earlier launch
         self._stored: Offer | None = None
-        self._start_rms = rms(origin.weights_N)
-        self.known = ContributionSum(origin.weights_N, config.max_share)
+        self.owners = owners = origin.owners
+        self._start_rms = owners.rms(origin.weights_N, owners.all_turns)
+        self.known = ContributionSum(origin.weights_N, config.max_share, owners)
         self.vetting = Vetting(roster, config, self.known, self._start_rms, owes_all=origin.is_pooled)
-        self.separations = Separations(roster.site, {} if saved is None else saved.before, config.max_share)
+        self.separations = Separations(
+            roster.site, {} if saved is None else saved.before, config.max_share, owners
+        )
         self.waiting = Waiting(config.wait_s, exchange.report)
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
         self.arrivals.before_copy = lambda name: self.separations.make_room(name, exchange.folder)
-        self.outer = OuterOptimizer(config, origin.layout) if config.has_outer_optimizer else None
+        self.outer = owners.make(OuterOptimizer, config, origin.held) if config.has_outer_optimizer else None
+        self._steps_per_version, self._series = steps_per_version(origin.layout), None
+        if len(origin.layout.fragments) > 1:
+            spread = origin.layout, origin.held, owners
+            self._series = SeriesEncoder(*spread, tells_importance=self._uses_importance)
+            exchange.follow_with(functools.partial(SeriesFollower, *spread))
+        self._open_turns: frozenset[int] = frozenset()  # those with steps that have not been contributed
+        self._turn_steps = [0] * owners.num_turns  # the site's step at the last exchange of each
+        self._highest_exponents: dict[int, float] = {}  # of the turns whose importance this launch has told
         self.stop_requested = self.has_trained = False
-        self.has_news = False
-        """Whether the global model has changed by more than early frames since somebody last cleared this."""
+        self.news: frozenset[int] = frozenset()
+        """The turns in which the global model has changed by more than early frames since somebody last cleared them."""
         self.has_fallen_behind = False
         """Whether the run has gone on without this site since somebody last cleared this. Its progress is then void."""
         self.has_diverged = False
@@ -112,7 +136,7 @@ class Member:
         self._num_unanswered: Counter[str] = Counter()  # this site's exchanges since each member's last
         self._returned_s: dict[str, float] = {}
         self._unlike: set[str] = set()
-        self._last_frame_step = -1
+        self._last_number = -1  # of this site's versions
         self._told_start = origin.samples.describe()
 
     @property
@@ -181,10 +205,16 @@ class Member:
 
     def _take_own(self, offer: Offer, arrived: Contribution | RefusedError) -> None:
         self._has_read_own = True
-        self._last_frame_step = max(self._last_frame_step, offer.step)  # no two frames have the same number
+        self._last_number = max(
+            self._last_number, self._number_of(offer.step)
+        )  # no two versions have the same
         self._own_refusal = None if isinstance(arrived, Contribution) else arrived
         if isinstance(arrived, Contribution):
             self._published = arrived
+
+    def _number_of(self, frame_step: int) -> int:
+        """The number of the version to which a frame belongs."""
+        return frame_step // self._steps_per_version
 
     def _greet(self) -> bool:
         """Publish the contribution with which this launch begins. Returns False if that has to wait for other members."""
@@ -209,7 +239,10 @@ class Member:
         without = self.vetting.without(own.note, *([] if saved is None else [saved.own.note]))
         if without == own.note.history.without:
             if self.outer is not None and saved is not None and saved.outer is not None:
-                self.outer.resume(saved.outer, saved.own, own)
+                num_lost = math.ceil(
+                    (own.note.num_exchanges - saved.own.note.num_exchanges) / self.owners.num_turns
+                )
+                self.owners.each(self.outer.resume, *saved.outer, saved.own.amounts, own.amounts, num_lost)
             self.repeat()
         elif own.note.history.heard is None and origin.num_spent:
             raise ConfigError(
@@ -274,9 +307,11 @@ class Member:
             self._exchange.report(TeacherRefused(step, name, *offer.version, arrived.reason, str(arrived)))
             return set()
         num_known = self.others.get(name, Note()).num_exchanges
-        changed = {name} if self.known.put(name, arrived) else set()
-        is_early = arrived.note.num_exchanges == num_known + 1 and self._is_early(offer, arrived.note)
-        self.has_news |= bool(changed) and not is_early
+        turns = self.known.put(name, arrived)
+        changed = {name} if turns else set()
+        is_next = 0 < arrived.note.num_exchanges - num_known <= self.owners.num_turns
+        if not (is_next and self._is_early(offer, arrived.note)):
+            self.news |= turns
         if arrived.note.history.stage == self.config.stage:
             self._compare_settings(name, arrived.note.work)
         self._num_unanswered[name] = 0
@@ -284,9 +319,9 @@ class Member:
         self._exchange.report(TeacherSwapped(step, name, *offer.version))
         if (own := self.separations.meet(self.own, name, arrived.note, self.known.weights)) is not None:
             self.own = own
-            if self.known.put(self.roster.site, own):
+            if turns := self.known.put(self.roster.site, own):
                 self._returned_s.setdefault(name, now_s)
-                self.has_news = True
+                self.news |= turns
                 changed.add(self.roster.site)
                 self.repeat("")
         return changed
@@ -322,21 +357,21 @@ class Member:
         return [
             name
             for name, lead in self._leads(num_new_steps).items()
-            if lead >= 1 + self.config.max_lead_intervals
+            if lead >= 1 / self.owners.num_turns + self.config.max_lead_intervals
             and published_leads[name] > 0
             and name in trusted
             and not others[name].is_final
         ]
 
-    @property
-    def late(self) -> list[str]:
-        """The members that train along, and whose frames up to this site's last exchange are still to come. A member may be
-        a step off, if it has not waited for the others before its first update."""
+    def late(self, turn: int) -> list[str]:
+        """The members that train along, and whose frames up to this site's last exchange of a `turn` are still to come. A
+        member may be a step off, if it has not waited for the others before its first update."""
+        gap = 1 / self.owners.num_turns
         others, absent, max_lead = self.others, self.absent, 2 + int(self.config.max_lead_intervals)
         return [
             name
-            for name, lead in self._leads().items()
-            if max(0.5, 1 - 1.5 / others[name].interval_steps) < lead < max_lead
+            for name, lead in self._leads(self._turn_steps[turn] - self.own.note.step).items()
+            if max(gap / 2, gap - 1.5 / others[name].interval_steps) < lead < max_lead
             and name not in absent
             and not others[name].is_final
         ]
@@ -414,9 +449,9 @@ class Member:
 
     # --- contributing ------------------------------------------------------------------------------------------------
 
-    def is_exchange_due(self, interval: Interval) -> bool:
-        """Whether the `interval` ends now, although the site's own steps do not say so."""
-        return False
+    def due_turns(self, interval: Interval) -> frozenset[int]:
+        """The turns that are exchanged after this `interval`, although the site's own steps do not say so."""
+        return frozenset()
 
     def progress(self, interval: Interval) -> float:
         """The share of the run's budget of tokens that is spent after this `interval`; 0 without a budget."""
@@ -427,14 +462,20 @@ class Member:
         if self.unpublished is None or not self._has_started:
             return False
         saved, self.unpublished = self.unpublished, None
-        self.contribute(saved.progress_N, saved.interval, saved.buffers, None, is_final=False)
+        self._open_turns = turns = self.owners.all_turns
+        self.contribute(saved.progress_N, saved.interval, turns, saved.buffers, None, is_final=False)
         return True
 
     @property
     def wants_importance(self) -> bool:
         """Whether the next exchange tells the others this site's importance anew. It changes slowly, and costs bytes."""
-        is_used = self.config.uses_importance and self.outer is None
-        return is_used and self.own.note.num_exchanges % IMPORTANCE_INTERVALS == 0
+        is_due = self.own.note.num_exchanges // self.owners.num_turns % IMPORTANCE_INTERVALS == 0
+        is_incomplete = 0 < len(self._highest_exponents) < self.owners.num_turns
+        return self._uses_importance and (is_due or is_incomplete)
+
+    @property
+    def _uses_importance(self) -> bool:
+        return self.config.uses_importance and self.outer is None
 
     def note_training(self) -> None:
         """The site has made steps from the global model as it is now, and so owes something to all who are in it."""
@@ -446,17 +487,22 @@ class Member:
         self,
         progress_N: Tensor,
         interval: Interval,
+        turns: frozenset[int],
         buffers: Mapping[str, Tensor],
         exponents_N: Tensor | None,
         *,
         is_final: bool,
     ) -> None:
-        """Add this site's share of what it has learnt in an `interval` to its contribution, and publish that.
+        """Add this site's share of what the fragments of some `turns` have learnt to its contribution, and publish that. The
+        `interval` has the steps since the last exchange of any turn.
 
         `exponents_N` are the `root_exponents` of its second moments, if it tells its importance anew.
         """
         num_steps, work = interval.num_steps, self._count(interval, is_final=is_final)
         if num_steps:
+            self._open_turns = self.owners.all_turns
+        added, self._open_turns = turns & self._open_turns, self._open_turns - turns
+        if added:
             level = [
                 name for name, lead in self._leads().items() if lead <= 0 or not self._num_unanswered[name]
             ]
@@ -466,14 +512,17 @@ class Member:
             self.own = replace(
                 self.own, note=replace(note, weight=now.weight, class_rarities=now.class_rarities)
             )
-            self._add(progress_N, buffers, exponents_N, level, is_only=is_final and not note.num_exchanges)
+            self._add(
+                progress_N, added, buffers, exponents_N, level, is_only=is_final and not note.num_exchanges
+            )
             self._num_unanswered.update(self.roster.others)
             self._returned_s.clear()
             self._end_interval(interval)
+        for turn in turns:
+            self._turn_steps[turn] = self.own.note.step
         self.own = replace(self.own, note=replace(self.own.note, is_final=is_final, work=work))
-        self.known.put(self.roster.site, self.own)
-        self.has_news = True
-        self._publish(is_exact=not num_steps)
+        self.news |= turns | self.known.put(self.roster.site, self.own)
+        self._publish(is_exact=not added)
 
     def _count(self, interval: Interval, *, is_final: bool) -> Work:
         """What the site tells of its work after this `interval`."""
@@ -493,6 +542,7 @@ class Member:
     def _add(
         self,
         progress_N: Tensor,
+        turns: frozenset[int],
         buffers: Mapping[str, Tensor],
         exponents_N: Tensor | None,
         level: Sequence[str],
@@ -500,7 +550,8 @@ class Member:
         is_only: bool,
     ) -> None:
         """Add an interval, unless training has diverged in it: then the last sound version stays."""
-        own, absent, size = self.own, self.absent, rms(progress_N)
+        own, absent, owners = self.own, self.absent, self.owners
+        size = owners.rms(progress_N, turns)
         note, limit = own.note, progress_limit(own.note, self.others.values(), start_rms=self._start_rms)
         if note.step < note.interval_steps:  # the first steps before a stop say nothing about an interval
             limit = math.inf
@@ -515,8 +566,10 @@ class Member:
         ):
             factor, vetted = unvetted_limit / size, 0.0
         gain = (factor or 1.0) * self.config.outer_gain
-        room, why = (_MAX_AMOUNT - find_largest(own.amounts.flat_N)) / gain, None
-        fits = size * math.sqrt(len(progress_N)) < room or find_largest(progress_N) < room
+        room, why = (_MAX_AMOUNT - max(owners.each(_largest, owners, own.amounts, turns))) / gain, None
+        fits = size * math.sqrt(owners.num_weights) < room or (
+            max(owners.each(_largest, owners, progress_N, turns)) < room
+        )
         if not (are_finite(buffers) and math.isfinite(size) and fits):
             why = "its weights are no longer finite, or huge"
         elif size > limit:
@@ -528,14 +581,17 @@ class Member:
                 own, note=replace(note, discarded_progress=size if math.isfinite(size) else 0.0)
             )
             return
-        importance_N = None if exponents_N is None or not vetted else importance_of(exponents_N)
+        importance_N = own.importance_N
+        if exponents_N is not None and vetted and self._may_tell(exponents_N, turns):
+            importance_N = owners.make(with_importance, owners, importance_N, exponents_N, turns)
         note = self.separations.count(own, absent, level)
-        amounts_N = empty_halves(len(progress_N))
-        rounded = StochasticRounding(len(progress_N), note.num_exchanges)
-        for piece, step_P in self._step(progress_N, factor, present, absent):
-            amounts_N[piece] = rounded(own.amounts[piece].float().add_(step_P))
+        step = self._step(progress_N, factor, present, absent)
+        amounts = owners.make(
+            _grown, owners, own.amounts, step, turns, note.num_exchanges // owners.num_turns
+        )
         if not self._has_branched:
-            self._has_branched, name = True, digest_of([amounts_N])[:8]
+            digests = owners.each(_digest_of_turns, owners, amounts, turns)
+            self._has_branched, name = True, f"{sum(int(digest[:8], 16) for digest in digests) % 16**8:08x}"
             branches = (*note.history.branches, Branch(name, note.num_exchanges))[-MAX_BRANCHES:]
             note = note.with_history(line=note.history.line or name, branches=branches)
         note = replace(
@@ -543,25 +599,31 @@ class Member:
             num_exchanges=note.num_exchanges + 1,
             largest_progress=max(note.largest_progress, vetted),
             discarded_progress=size - vetted,
-            has_importance=note.has_importance or importance_N is not None,
+            has_importance=note.has_importance
+            or (len(self._highest_exponents) == owners.num_turns and any(self._highest_exponents.values())),
         )
-        self.own = Contribution(
-            note, Amounts(amounts_N), own.importance_N if importance_N is None else importance_N, buffers
-        )
+        self.own = Contribution(note, amounts, importance_N, buffers)
+
+    def _may_tell(self, exponents_N: Tensor, turns: frozenset[int]) -> bool:
+        """Whether these `root_exponents` are an importance. Some turns may have none, such as the matrices under Muon."""
+        highest = max(self.owners.each(highest_exponent, self.owners, exponents_N, turns))
+        if highest == math.inf or (not highest and turns == self.owners.all_turns):
+            return False
+        self._highest_exponents |= dict.fromkeys(turns, highest)
+        return True
 
     def _step(
         self, progress_N: Tensor, factor: float, present: Sequence[Contribution], absent: Sequence[str]
-    ) -> Iterator[tuple[slice, Tensor]]:
-        """What `factor` times `progress_N` adds to the contribution, in pieces, each with its place."""
+    ) -> _Step:
+        """What `factor` times `progress_N` adds to the contribution."""
         if self.outer is not None:
             sizes = interval_sizes([each.note.work for each in (self.own, *present)])
             counted = capped({str(index): size for index, size in enumerate(sizes)}, self.config.max_share)
-            return self.outer.step(progress_N, counted["0"] / sum(counted.values()), factor=factor)
+            share = counted["0"] / sum(counted.values())
+            return functools.partial(self.outer.step, progress_N, share=share, factor=factor)
         gone = [self.known.counted[name] for name in self._gone(absent)]
-        shares = Shares(self.own, present, gone, self.config.max_share)
-        return (
-            (piece, shares[piece].mul_(factor).mul_(progress_N[piece])) for piece in pieces(len(progress_N))
-        )
+        shares = Shares(self.own, present, gone, self.config.max_share, self.owners)
+        return functools.partial(shares.step, progress_N, factor=factor)
 
     def repeat(self, digest: str | None = None, recipe: str = "") -> None:
         """Publish the contribution again without compression; if given, with the `digest` and the `recipe` of the model that
@@ -575,37 +637,47 @@ class Member:
     def take_sent(self) -> bool:
         """Once the node has stored this site's last frame: replace its contribution by what that decodes to, which is what
         the others add. Returns whether it has."""
-        if self._stored is None or self._stored.step != self._last_frame_step:
+        if self._stored is None or self._number_of(self._stored.step) != self._last_number:
             return False
         return self.take_encoded()
 
     def take_encoded(self) -> bool:
         """The same once that frame has been encoded, whether the node has it or not."""
-        reference = self._exchange.last_sent()
-        if reference is None or reference.step != self._last_frame_step:
+        amounts = None if self._series is None else self._series.sent(self._last_number)
+        if (reference := self._exchange.last_sent()) is not None and reference.step == self._last_number:
+            amounts = self.origin.layout.from_reference(reference).amounts
+        if amounts is None:
             return False
-        self.own = replace(self.own, amounts=self.origin.layout.from_reference(reference).amounts)
+        self.own = replace(self.own, amounts=amounts)
         self.known.put(self.roster.site, self.own)
-        self.own.amounts.copy_parts()  # into the memory of those that they replace
+        if self._series is None:
+            amounts.copy_parts()  # into the memory of those that they replace
         return True
 
     def _publish(self, *, is_exact: bool) -> None:
         note = replace(self.own.note, serial=self.own.note.serial + 1)
-        self.own = replace(self.own, note=note.with_history(frames_version=RAW_CODES_VERSION))
-        self._last_frame_step = max(self._last_frame_step + 1, self._least_frame_step)
-        snapshot = self.origin.layout.to_snapshot(
-            self.own,
-            step=self._last_frame_step,
-            start=self._told_start,
-            is_exact=is_exact,
-            tolerances=None if self.outer is None else self.outer.tolerances(is_last=note.is_final),
-        )
-        self._exchange.publish(replace(snapshot, format_version=self._frames_version))
+        self.own = own = replace(self.own, note=note.with_history(frames_version=RAW_CODES_VERSION))
+        self._last_number = number = max(self._last_number + 1, self._least_number)
+        start, version = self._told_start, self._frames_version
+        tolerances: dict[str, float] = {}
+        for of_rank in (
+            () if self.outer is None else self.owners.each(self.outer.tolerances, is_last=note.is_final)
+        ):
+            tolerances |= of_rank
+        if self._series is None:
+            snapshot = self.origin.layout.to_snapshot(
+                own, step=number, start=start, is_exact=is_exact, tolerances=tolerances
+            )
+            self._exchange.publish(replace(snapshot, format_version=version))
+        else:
+            self._exchange.publish_series(
+                Publication(self._series, own, number, start, is_exact, tolerances, version)
+            )
         self.has_greeted = True
 
     @property
-    def _least_frame_step(self) -> int:
-        """The number of the next frame, unless an earlier frame had it."""
+    def _least_number(self) -> int:
+        """The number of the next version, unless an earlier version had it."""
         return self.own.note.step
 
     @property
@@ -616,3 +688,30 @@ class Member:
         }
         is_faster = is_large(self.origin.layout.num_weights) and able.issuperset(self.trusted)
         return RAW_CODES_VERSION if is_faster else FORMAT_VERSION
+
+
+# --- at each owner ---------------------------------------------------------------------------------------------------
+
+
+def _largest(owners: Owners, vector_N: Tensor | Amounts, turns: Collection[int]) -> float:
+    return max((find_largest(vector_N[piece]) for piece in owners.pieces(turns)), default=0.0)
+
+
+def _grown(
+    owners: Owners, amounts: Amounts, step: _Step, turns: Collection[int], num_intervals: int
+) -> Amounts:
+    """`amounts` with the `step` of these `turns` added, after so many intervals. Each fragment is rounded by itself, so its
+    bits do not depend on who owns it."""
+    amounts = copy.copy(amounts)  # a new version, even if this rank owns nothing of these turns
+    for place in (place for index, place in owners.places.items() if owners.turn_of[index] in turns):
+        grown_F = empty_halves(place.stop - place.start)
+        rounded = StochasticRounding(len(grown_F), num_intervals)
+        for piece, step_P in step(place):
+            sum_P = rounded(amounts[piece].float().add_(step_P))
+            grown_F[piece.start - place.start : piece.stop - place.start] = sum_P
+        amounts = amounts.replaced(place, grown_F)
+    return amounts
+
+
+def _digest_of_turns(owners: Owners, amounts: Amounts, turns: Collection[int]) -> str:
+    return digest_of(amounts[piece] for piece in owners.pieces(turns))

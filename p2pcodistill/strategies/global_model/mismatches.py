@@ -15,8 +15,9 @@ reads a batch: a hash of one would let a member confirm a guess of its rows. `Fi
 from __future__ import annotations
 
 import base64
+import itertools
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 
 import torch
@@ -24,13 +25,16 @@ from torch import Tensor, nn
 
 from p2pcodistill.checkpoint.snapshot import own_names
 from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note
-from p2pcodistill.strategies.global_model.member import IMPORTANCE_INTERVALS, Member
+from p2pcodistill.strategies.global_model.member import IMPORTANCE_INTERVALS, Member, Origin
+from p2pcodistill.strategies.global_model.owners import Owners
 from p2pcodistill.strategies.global_model.shares import NO_IMPORTANCE
+from p2pcodistill.strategies.global_model.vectors import Joined
 from p2pcodistill.strategies.global_model.work import FirstUpdates, Interval
 from p2pcodistill.teachers.part import ModelPart
 
 DIRECTION_STEPS = 4
-"""With a budget, intervals end at other steps at each site, so the direction is taken after this many updates."""
+"""With a budget, intervals end at other steps at each site, and with turns, no exchange has all weights. The direction is
+then taken after this many updates."""
 _NUM_DIRECTION_SUMS = 31
 """A prime, so that no sum follows the columns of a matrix."""
 _MAX_SAME_DISTANCE = 0.06
@@ -61,21 +65,30 @@ class Mismatches:
         """The site's first `num_steps` updates have made this progress."""
         if self._first.num_steps or num_steps < DIRECTION_STEPS - 1:
             return
-        self._tell(num_steps=num_steps, direction=_direction_of(progress_N))
+        self._tell(num_steps=num_steps, direction=_direction_of(progress_N, self._member.owners))
 
-    def note_interval(self, progress_N: Tensor, interval: Interval) -> None:
-        """The site is about to contribute this progress."""
-        member = self._member
-        if member.own.note.num_exchanges or not interval.num_steps or not member.roster.others:
+    def note_interval(self, progress_N: Tensor, interval: Interval, turns: Collection[int]) -> None:
+        """The site is about to contribute the progress of these `turns`."""
+        member, owners = self._member, self._member.owners
+        num_exchanges = member.own.note.num_exchanges
+        if num_exchanges >= owners.num_turns or not interval.num_steps or not member.roster.others:
             return
         self._tell()
-        self.note_direction(progress_N, interval.num_steps)
+        if owners.num_turns == 1:
+            self.note_direction(progress_N, interval.num_steps)
         if member.config.tells_batch_size and member.wants_importance and interval.num_tokens:
             exponent = round(math.log2(interval.num_tokens / interval.num_steps))
             self._tell(batch_tokens=1 << max(0, exponent))
-        is_late = any(note.num_exchanges > 1 for note in member.others.values())
-        if self._output_layer is not None and not is_late:
-            self._tell(token_levels=self._token_levels(self._output_layer, progress_N, interval))
+        is_late = any(note.num_exchanges > owners.num_turns for note in member.others.values())
+        fragments = zip(member.origin.layout.fragments, owners.turn_of, strict=True)
+        name = self._output_layer
+        if (
+            name is not None
+            and not is_late
+            and any(name in names and turn in turns for names, turn in fragments)
+        ):
+            num_tokens = interval.num_tokens * (1 + num_exchanges)
+            self._tell(token_levels=self._token_levels(name, progress_N, num_tokens))
 
     @property
     def _first(self) -> FirstUpdates:
@@ -86,19 +99,18 @@ class Mismatches:
         work = replace(own.note.work, first=replace(self._first, **told))  # type: ignore[arg-type]
         self._member.own = replace(own, note=replace(own.note, work=work))
 
-    def _token_levels(self, name: str, progress_N: Tensor, interval: Interval) -> str:
-        """A new model first learns how frequent each token is. Empty if this interval cannot show that."""
+    def _token_levels(self, name: str, progress_N: Tensor, num_tokens: int) -> str:
+        """A new model first learns how frequent each token is. Empty if progress on so many tokens cannot show that."""
         origin = self._member.origin
         (num_ids, width), start = origin.layout.shapes[name], origin.layout.places[name].start
         # Tokenizers have their first ids in common: bytes, and in large ones reserved tokens.
         first_id = 1280 if num_ids >= 4096 else 260 if num_ids >= 640 else 0
         last_id = min(num_ids, first_id + _NUM_COMPARED_TOKENS) // 4 * 4
         place = slice(start + first_id * width, start + last_id * width)
-        progress_VD = progress_N[place].view(-1, width).double()
+        progress_VD = origin.owners.read(progress_N, place).view(-1, width).double()
         # By Zipf's law, most of these tokens would not have come up.
-        is_short = 0 < interval.num_tokens < 3 * (first_id + last_id)
-        start_N = origin.weights_N if isinstance(origin.weights_N, Tensor) else origin.weights_N.mapped()
-        if is_short or not _is_random(start_N[place].view(-1, width).double()):
+        is_short = 0 < num_tokens < 3 * (first_id + last_id)
+        if is_short or not _is_random(origin.owners.read(origin.weights_N, place).view(-1, width).double()):
             return ""
         common_D = progress_VD.mean(0)
         if not float(common_D.square().sum()) > _MIN_COMMON_SHARE * float(progress_VD.square().sum(1).mean()):
@@ -116,7 +128,8 @@ class Mismatches:
     def new_warnings(self) -> Iterator[str]:
         """What the contributions that are here show, and has not been said."""
         member, own = self._member, self._member.own
-        if not own.note.num_exchanges:
+        num_turns = member.owners.num_turns
+        if own.note.num_exchanges < num_turns:
             return
         uncounted = [member.roster.site] if _is_uncounted(own.note) and member.roster.others else []
         if own.note.work.last_tokens:
@@ -128,16 +141,16 @@ class Mismatches:
                     "equal batches: its script should call codistiller.step(num_tokens=...) or codistiller.loss"
                 )
         for name, other in member.known.counted.items():
-            if name == member.roster.site or not other.note.num_exchanges:
+            if name == member.roster.site or other.note.num_exchanges < num_turns:
                 continue
             if (theirs := other.note.work.first) is not None and self._is_new(name, "updates"):
                 yield from self._compare_updates(name, theirs)
             are_first = all(
-                each.note.has_importance and each.note.num_exchanges <= IMPORTANCE_INTERVALS
+                each.note.has_importance and each.note.num_exchanges <= IMPORTANCE_INTERVALS * num_turns
                 for each in (own, other)
             )
             if are_first and self._is_new(name, "importance"):
-                yield from _compare_importance({member.roster.site: own, name: other}, member.origin.layout)
+                yield from _compare_importance({member.roster.site: own, name: other}, member.origin)
 
     def _is_new(self, name: str, topic: str) -> bool:
         is_new = (name, topic) not in self._compared
@@ -186,12 +199,22 @@ def _is_uncounted(note: Note) -> bool:
     return note.work.first is not None and note.work.last_steps > 0 and not note.work.last_tokens
 
 
-def _direction_of(progress_N: Tensor) -> str:
-    """Sums over every 31st weight, as bytes. Empty if there are too few weights, or if they have not moved."""
-    num_rows = len(progress_N) // _NUM_DIRECTION_SUMS
-    if num_rows < 2:
+def _direction_sums(progress_N: Tensor, owners: Owners) -> list[float]:
+    """At one rank: sums over every 31st weight of its fragments."""
+    sums_K = torch.zeros(_NUM_DIRECTION_SUMS, dtype=torch.float32, device="cpu")
+    for progress_F in (progress_N[place] for place in owners.places.values()):
+        num_rows = len(progress_F) // len(sums_K)
+        sums_K += progress_F[: num_rows * len(sums_K)].view(num_rows, len(sums_K)).sum(0)
+    return [*sums_K.tolist()]
+
+
+def _direction_of(progress_N: Tensor, owners: Owners) -> str:
+    """The sums of all ranks, as bytes. Empty if there are too few weights, or if they have not moved."""
+    if owners.num_weights < 2 * _NUM_DIRECTION_SUMS:
         return ""
-    sums_K = progress_N[: num_rows * _NUM_DIRECTION_SUMS].view(num_rows, -1).sum(0)
+    sums_K = torch.tensor(
+        owners.each(_direction_sums, progress_N, owners), dtype=torch.float32, device="cpu"
+    ).sum(0)
     sums_K -= sums_K.mean()
     if not 0 < (largest := float(sums_K.abs().max())) < math.inf:
         return ""
@@ -227,14 +250,16 @@ def _are_unrelated(levels: str, other_levels: str) -> bool:
     )
 
 
-def _compare_importance(pair: Mapping[str, Contribution], layout: Layout) -> Iterator[str]:
-    stride = (layout.num_weights // _NUM_SAMPLED_WEIGHTS) | 1
-    samples_2S = torch.stack([each.importance_N[::stride] for each in pair.values()]).float()
+def _compare_importance(pair: Mapping[str, Contribution], origin: Origin) -> Iterator[str]:
+    owners, stride = origin.owners, (origin.layout.num_weights // _NUM_SAMPLED_WEIGHTS) | 1
+    samples = (owners.each(_sample, each.importance_N, owners, stride) for each in pair.values())
+    samples_2S = torch.tensor([[*itertools.chain(*of_ranks)] for of_ranks in samples], device="cpu").float()
     excess_S = samples_2S[:, (samples_2S > NO_IMPORTANCE).all(0)].diff(dim=0)
     excess = float(excess_S.mean()) if excess_S.numel() else 0.0
     weaker, stronger = pair if excess >= 0 else reversed([*pair])
     for lacking, having in ((weaker, stronger), (stronger, weaker)):
-        if 2 * _num_unmeasured(pair[lacking], pair[having], layout) > layout.num_weights:
+        importances = pair[lacking].importance_N, pair[having].importance_N
+        if 2 * sum(owners.each(_num_unmeasured, *importances, origin.held)) > owners.num_weights:
             yield (
                 f"{having} outweighs {lacking} in most weights, for which only its optimizer measures an importance: use "
                 "the same optimizers at all sites and pass all of them to join, or set global_model.uses_importance = false"
@@ -261,11 +286,15 @@ def _compare_importance(pair: Mapping[str, Contribution], layout: Layout) -> Ite
         )
 
 
-def _num_unmeasured(lacking: Contribution, having: Contribution, layout: Layout) -> int:
-    """The weights of the tensors that have an importance at one member, and none at all at the other."""
+def _sample(importance_N: Tensor | Joined, owners: Owners, stride: int) -> list[int]:
+    return [value for place in owners.places.values() for value in importance_N[place][::stride].tolist()]
+
+
+def _num_unmeasured(lacking_N: Tensor | Joined, having_N: Tensor | Joined, layout: Layout) -> int:
+    """At one rank: the weights of the tensors that have an importance at one member, and none at all at the other."""
     return sum(
         place.stop - place.start
         for place in layout.places.values()
         if place.stop > place.start
-        and int(lacking.importance_N[place].max()) <= NO_IMPORTANCE < int(having.importance_N[place].max())
+        and int(lacking_N[place].max()) <= NO_IMPORTANCE < int(having_N[place].max())
     )

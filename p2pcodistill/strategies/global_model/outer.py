@@ -11,15 +11,14 @@ progress, so no two machines have to compute the same bits, and the global model
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
 
 import torch
 from torch import Tensor
 
 from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.strategies.global_model.contribution import Contribution, Layout
-from p2pcodistill.strategies.global_model.vectors import pieces, rms, zeros
+from p2pcodistill.strategies.global_model.contribution import Layout
+from p2pcodistill.strategies.global_model.vectors import Amounts, pieces, rms, zeros
 
 CODING_ERROR_SHARE = 0.5
 """The error (rms) that a frame may leave, relative to the step that it carries. The next frame makes up for it."""
@@ -45,19 +44,25 @@ def orthogonalised(matrix: Tensor) -> Tensor:
 
 
 class OuterOptimizer:
-    """The momentum of one site, in float32 on the host. N counts the trained weights of `layout`."""
+    """The momentum of one rank, in float32 on the host. N counts the weights of `layout`, which that rank owns."""
 
     def __init__(self, config: GlobalModelConfig, layout: Layout) -> None:
         self._layout, self._is_orthogonal = layout, config.outer_optimizer == "orthogonal"
         self._rate, self._momentum = config.outer_settings
         self._velocity_N = zeros(layout.num_weights, torch.float32)
-        self._share = 1.0
+        self.share = 1.0
+        """The site's share in its last step."""
         self._step_sizes: dict[str, float] = {}
 
-    def step(self, progress_N: Tensor, share: float, *, factor: float) -> Iterator[tuple[slice, Tensor]]:
-        """What the site adds to its contribution for `factor` times `progress_N`, in pieces, each with its place."""
-        self._share = share
+    def step(
+        self, progress_N: Tensor, fragment: slice | None = None, *, share: float, factor: float
+    ) -> Iterator[tuple[slice, Tensor]]:
+        """What the site adds to its contribution for `factor` times `progress_N`, in pieces, each with its place. Only the
+        tensors within the place of a `fragment` take the step."""
+        self.share = share
         for name, place in self._layout.places.items():
+            if fragment is not None and not fragment.start <= place.start <= place.stop <= fragment.stop:
+                continue
             direction_T, shape = progress_N[place] * factor, self._layout.shapes[name]
             if self._is_orthogonal and len(shape) > 1 and len(direction_T):
                 direction_T = orthogonalised(direction_T.view(shape[0], -1)).view(-1)
@@ -72,25 +77,25 @@ class OuterOptimizer:
         share = _LAST_CODING_ERROR_SHARE if is_last else CODING_ERROR_SHARE
         return {name: share * size for name, size in self._step_sizes.items()}
 
-    def skip(self, num_exchanges: int) -> None:
-        """The run has made so many exchanges without this site, which makes its momentum as much older."""
-        self._velocity_N.mul_(self._momentum**num_exchanges)
+    def skip(self, num_intervals: float) -> None:
+        """The run has made so many intervals without this site, which makes its momentum as much older."""
+        self._velocity_N.mul_(self._momentum**num_intervals)
 
-    def state_dict(self) -> dict[str, Any]:
-        """For a training checkpoint."""
-        return {"velocity": self._velocity_N, "share": self._share}
+    def velocity(self) -> Tensor:
+        """For a training checkpoint, which also needs the `share`."""
+        return self._velocity_N.view(-1)
 
-    def resume(self, state: Mapping[str, Any], saved: Contribution, own: Contribution) -> None:
-        """Go on from the `state` of a training checkpoint, in which the site's contribution was `saved`.
+    def resume(self, velocity_N: Tensor, share: float, saved: Amounts, own: Amounts, num_lost: int) -> None:
+        """Go on from a training checkpoint, in which the site's contribution was `saved`.
 
-        If its `own` contribution has grown since, the mean of those steps takes the place of the momentum that the kill has
-        cost: at a steady pace, a step is the velocity times share and rate.
+        If its `own` contribution has grown for `num_lost` intervals since, the mean of those steps takes the place of the
+        momentum that the kill has cost: at a steady pace, a step is the velocity times share and rate.
         """
-        self._velocity_N, self._share = state["velocity"].to("cpu", copy=True), state["share"]
-        num_lost = own.note.num_exchanges - saved.note.num_exchanges
-        if num_lost <= 0:
-            return
-        for piece in pieces(len(self._velocity_N)):
-            grown_P = own.amounts[piece].float().sub_(saved.amounts[piece])
-            velocity_P = grown_P.div_(num_lost * self._share * self._rate)
-            self._velocity_N[piece].lerp_(velocity_P, 1 - self._momentum**num_lost)
+        self._velocity_N.copy_(velocity_N)
+        self.share = share
+        for place in self._layout.places.values() if num_lost > 0 else ():
+            if own.within(place).equals(saved.within(place)):  # its turn had not come again
+                continue
+            for piece in pieces(place):
+                velocity_P = own[piece].float().sub_(saved[piece]).div_(num_lost * share * self._rate)
+                self._velocity_N[piece].lerp_(velocity_P, 1 - self._momentum**num_lost)

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import functools
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, cast
 
 from torch import Tensor
 
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note
 from p2pcodistill.strategies.global_model.history import MAX_LINEAGE, History, PastStage
-from p2pcodistill.strategies.global_model.vectors import Amounts
+from p2pcodistill.strategies.global_model.owners import Owners
+from p2pcodistill.strategies.global_model.vectors import Amounts, as_tensor
 from p2pcodistill.strategies.global_model.work import Interval, Work
 
 _COUNTERS = ("step", "num_exchanges", "largest_progress")
@@ -20,7 +22,8 @@ _COUNTERS = ("step", "num_exchanges", "largest_progress")
 
 @dataclass(frozen=True, slots=True)
 class Unpublished:
-    """What a site had learnt in the `interval` between its last exchange and a training checkpoint."""
+    """What a site had learnt in the `interval` between its last exchange and a training checkpoint, and before
+    that in the fragments whose turn had not come."""
 
     progress_N: Tensor
     interval: Interval
@@ -29,38 +32,57 @@ class Unpublished:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """What a training checkpoint holds of a site's contribution. `before` is that of `Separations`, and `outer` the
-    state of the outer optimizer."""
+    """What a training checkpoint holds of a site's contribution. `before` is that of `Separations`, and `outer` has the
+    velocity and the share of the outer optimizer.
+
+    A checkpoint has whole vectors, so that rank 0 alone can write it, and any number of ranks can go on from it.
+    """
 
     own: Contribution
     unpublished: Unpublished | None = None
-    before: Mapping[str, Tensor] = field(default_factory=dict)
-    outer: Mapping[str, Any] | None = None
+    before: Mapping[str, Amounts | Tensor] = field(default_factory=dict)
+    outer: tuple[Tensor, float] | None = None
 
-    def state_dict(self) -> dict[str, Any]:
-        """Plain data and tensors, without what is `unpublished`."""
-        note = self.own.note
+    def state_dict(self, owners: Owners) -> dict[str, Any]:
+        """Plain data and tensors, without what is `unpublished`. Raises OSError."""
+
+        @functools.cache
+        def whole(vector_N: Amounts | Tensor) -> Tensor:
+            is_scalar = isinstance(vector_N, Tensor) and not vector_N.ndim
+            return cast("Tensor", vector_N) if is_scalar else as_tensor(owners.gathered(vector_N))
+
+        note, outer = self.own.note, self.outer
         return {
-            "amounts": self.own.amounts.flat_N,
+            "amounts": whole(self.own.amounts),
             **{key: getattr(note, key) for key in (*_COUNTERS, "weight")},
             "history": note.history.encode().decode(),
-            "before": dict(self.before),
+            "before": {name: whole(each) for name, each in self.before.items()},
             "work": note.work.encode().decode(),
-            "outer": self.outer,
+            "outer": None if outer is None else {"velocity": whole(outer[0]), "share": outer[1]},
         }
 
     @classmethod
-    def of(cls, state: Mapping[str, Any], empty: Contribution, unpublished: Unpublished | None) -> Saved:
+    def of(
+        cls, state: Mapping[str, Any], empty: Contribution, unpublished: Unpublished | None, owners: Owners
+    ) -> Saved:
         """The inverse of `state_dict`. What that does not keep is taken from the site's `empty` contribution."""
+
+        @functools.cache
+        def dealt(vector_W: Tensor) -> Amounts:
+            return owners.make(Amounts, owners.dealt(vector_W))
+
         note = replace(
             empty.note,
             **{key: state[key] for key in (*_COUNTERS, "weight") if key in state},
             history=History.decode(state["history"].encode()) if "history" in state else History(),
             work=Work.decode(state["work"].encode()) if "work" in state else Work(),
         )
-        own = replace(empty, note=note, amounts=Amounts(state["amounts"].cpu()))
-        before = {name: each.cpu() for name, each in state.get("before", {}).items()}
-        return cls(own, unpublished, before, state.get("outer"))
+        own = replace(empty, note=note, amounts=dealt(state["amounts"]))
+        before = {
+            name: dealt(each) if each.ndim else each.cpu() for name, each in state.get("before", {}).items()
+        }
+        outer = state.get("outer")
+        return cls(own, unpublished, before, outer and (owners.dealt(outer["velocity"]), outer["share"]))
 
 
 def why_stale(saved: Note, published: Note | None, stage: int) -> str | None:

@@ -6,10 +6,13 @@ and each site learns from the whole round when the last of them is in. Frames ar
 an announcement tells the round.
 
 An outer step on frames that are a whole interval late overshoots. So if the links are slow, the interval grows.
+
+If the fragments of a model take turns, each turn is a round, and the limits below count for all turns together.
 """
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Collection, Mapping
 
@@ -27,8 +30,11 @@ _NUM_REMEMBERED = 3
 class Rounds:
     """The rounds at one site, whose file has this `interval_steps`. `num_steps` always counts from its last exchange."""
 
-    def __init__(self, interval_steps: int) -> None:
-        self._interval_steps = interval_steps
+    def __init__(self, interval_steps: int, num_turns: int = 1) -> None:
+        self._num_turns = num_turns
+        self.usual_steps = max(1, round(interval_steps / num_turns))
+        """The length of a round on a fast link."""
+        self.max_missed = MAX_MISSED_ROUNDS * num_turns
         self.own = 0
         """The round of the site's last exchange."""
         self.taken: dict[str, int] = {}
@@ -49,14 +55,14 @@ class Rounds:
     @property
     def is_far_behind(self) -> bool:
         """Whether the run has gone on without this site."""
-        return self.newest > self.own + MAX_MISSED_ROUNDS
+        return self.newest > self.own + self.max_missed
 
     @property
     def interval_steps(self) -> int:
-        """The length of the present interval. A single late round does not change it."""
+        """The length of the present round. A single late round does not change it."""
         lateness_steps = statistics.median_high([*self._lateness_steps.values()] or [0])
-        longest = MAX_STRETCH * self._interval_steps
-        return max(self._interval_steps, min(longest, INTERVAL_TO_LATENESS * lateness_steps))
+        needed_steps = math.ceil(INTERVAL_TO_LATENESS / self._num_turns) * lateness_steps
+        return max(self.usual_steps, min(MAX_STRETCH * self.usual_steps, needed_steps))
 
     @property
     def late(self) -> list[str]:
@@ -64,8 +70,11 @@ class Rounds:
         return sorted(name for name in self._expected if self.taken.get(name, 0) < self.own)
 
     def is_present(self, name: str) -> bool:
-        """Whether the member `name` has taken part in one of the last two rounds."""
-        return name in self.taken and max(self.taken[name], self.announced.get(name, 0)) >= self.own - 1
+        """Whether the member `name` has taken part in the last interval, or in this one."""
+        return (
+            name in self.taken
+            and max(self.taken[name], self.announced.get(name, 0)) >= self.own - self._num_turns
+        )
 
     def hear(self, announced: Mapping[str, int], num_steps: int) -> None:
         """These are the rounds of the members' newest announcements."""

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 
 import torch
 from torch import Tensor
 
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note
-from p2pcodistill.strategies.global_model.vectors import pieces
+from p2pcodistill.strategies.global_model.owners import Owners
+from p2pcodistill.strategies.global_model.vectors import Joined, pieces
 
 _MIN_EXCESS = 2
 """Importance stands out from this power of two on; rounding alone makes a difference of one."""
+_LOWEST_EXCESS = torch.iinfo(torch.int8).min
 _BIAS = 64
 """What `root_exponents` makes of 1."""
 _EXPONENTS = (-32, 8)
@@ -27,16 +30,29 @@ def root_exponents(moments: Tensor, divisor: float | Tensor) -> Tensor:
     return (moments.float() * (4 / divisor)).view(torch.int32).bitwise_right_shift_(24).to(torch.int8)
 
 
-def importance_of(exponents_N: Tensor) -> Tensor | None:
-    """The root of each weight's mean squared gradient, as the exponent of a power of two; None if there is nothing to tell.
-    It takes the place of these `root_exponents`.
+def importance_of(exponents_N: Tensor) -> Tensor:
+    """The root of each weight's mean squared gradient, as the exponent of a power of two, from its `root_exponents`.
 
     It is not normalised: a site that has nothing left to learn, as with a single class, should count little everywhere.
     """
-    values_N = exponents_N.numpy()
-    if values_N.min(initial=0) < 0 or not 0 < values_N.max(initial=0) < torch.iinfo(torch.int8).max:
-        return None
-    return exponents_N.sub_(_BIAS).clamp_(*_EXPONENTS)
+    return exponents_N.sub(_BIAS).clamp_(*_EXPONENTS)
+
+
+def highest_exponent(owners: Owners, exponents_N: Tensor, turns: Collection[int]) -> float:
+    """Among the `root_exponents` of these `turns` at one rank: 0 if nothing is measured, and infinite if a moment is."""
+    parts = [exponents_N[owners.turns[turn]].numpy() for turn in turns]
+    lowest, highest = min(part.min(initial=0) for part in parts), max(part.max(initial=0) for part in parts)
+    return math.inf if lowest < 0 or highest == torch.iinfo(torch.int8).max else float(highest)
+
+
+def with_importance(
+    owners: Owners, told_N: Tensor | Joined, exponents_N: Tensor, turns: Collection[int]
+) -> Joined:
+    """At one rank: the importance that has been `told_N`, with that of these `turns` taken from their `root_exponents`."""
+    importance = Joined(told_N) if isinstance(told_N, Tensor) else told_N
+    for place in (owners.turns[turn] for turn in turns):
+        importance = importance.replaced(place, importance_of(exponents_N[place]))
+    return importance
 
 
 def cap_of(masses_M: Tensor, max_share: float) -> Tensor:
@@ -63,7 +79,7 @@ class Shares:
 
     `own` has the importance that was last told to the others. Whoever has told none is taken to have the same. Beside those
     that are `present`, members that are `gone` still count for the weights that stand out in their importance, such as those
-    of their own classes. All other weights are learnt at full pace.
+    of their own classes. All other weights are learnt at full pace. Without `owners`, the model is one fragment.
     """
 
     def __init__(
@@ -72,10 +88,21 @@ class Shares:
         present: Collection[Contribution],
         gone: Collection[Contribution] = (),
         max_share: float | None = None,
+        owners: Owners | None = None,
     ) -> None:
+        # The buffers stay at rank 0.
+        own, *others = (replace(each, buffers={}) for each in (own, *present, *gone))
+        present, gone = others[: len(present)], others[len(present) :]
         self._own, self._present, self._max_share = own, present, max_share
         self._step_ratio = _step_ratio([own.note, *(other.note for other in present)], max_share)
-        self._gone = [(other, self._median_excess(other)) for other in gone if self._compares_with(other)]
+        owners = owners or Owners([len(own.importance_N)])
+        self._gone = [
+            (other, _median_excess(own, other, owners)) for other in gone if self._compares_with(other)
+        ]
+
+    def step(self, progress_N: Tensor, place: slice, *, factor: float) -> Iterator[tuple[slice, Tensor]]:
+        """The share of `factor` times `progress_N` within the `place` of a fragment, in pieces, each with its place."""
+        return ((piece, self[piece].mul_(factor).mul_(progress_N[piece])) for piece in pieces(place))
 
     def __getitem__(self, piece: slice) -> Tensor:
         """A new tensor with those of a piece."""
@@ -99,7 +126,7 @@ class Shares:
     def _beside_gone(self, share_P: Tensor, piece: slice) -> Tensor:
         ratio_P = torch.zeros_like(share_P)
         for other, median in self._gone:
-            excess_P = self._excess(other, piece).float().sub_(median)
+            excess_P = _excess(self._own, other, piece).float().sub_(median)
             ratio_P += self._size_ratio(other) * excess_P.exp2() * (excess_P >= _MIN_EXCESS)
         least = 0.0 if self._max_share is None else 1 - self._max_share
         return share_P * (1 / (1 + share_P * ratio_P)).clamp(min=least)
@@ -111,18 +138,24 @@ class Shares:
         return other.note.weight / self._own.note.weight
 
     def _importance_ratio(self, other: Contribution, piece: slice) -> Tensor | float:
-        return self._excess(other, piece).float().exp2_() if self._compares_with(other) else 1.0
+        return _excess(self._own, other, piece).float().exp2_() if self._compares_with(other) else 1.0
 
-    def _excess(self, other: Contribution, piece: slice) -> Tensor:
-        """By how many powers of two the importance of `other` is higher."""
-        return other.importance_N[piece].clamp(*_EXPONENTS).sub_(self._own.importance_N[piece])
 
-    def _median_excess(self, other: Contribution) -> int:
-        size, lowest = len(other.importance_N), torch.iinfo(torch.int8).min
-        counts = torch.zeros(-2 * lowest, dtype=torch.int64, device="cpu")
-        for piece in pieces(size):
-            counts += self._excess(other, piece).int().sub_(lowest).bincount(minlength=len(counts))
-        return lowest + int((2 * counts.cumsum(0) < size).sum())
+def _excess(own: Contribution, other: Contribution, piece: slice) -> Tensor:
+    """By how many powers of two the importance of `other` is higher."""
+    return other.importance_N[piece].clamp(*_EXPONENTS).sub_(own.importance_N[piece])
+
+
+def _median_excess(own: Contribution, other: Contribution, owners: Owners) -> int:
+    counts = torch.tensor(owners.each(_count_excess, own, other), device="cpu").sum(0)
+    return _LOWEST_EXCESS + int((2 * counts.cumsum(0) < owners.num_weights).sum())
+
+
+def _count_excess(own: Contribution, other: Contribution) -> list[int]:
+    counts = torch.zeros(-2 * _LOWEST_EXCESS, dtype=torch.int64, device="cpu")
+    for piece in pieces(len(other.importance_N)):
+        counts += _excess(own, other, piece).int().sub_(_LOWEST_EXCESS).bincount(minlength=len(counts))
+    return [*counts.tolist()]
 
 
 def _step_ratio(notes: Sequence[Note], max_share: float | None) -> float:

@@ -5,13 +5,18 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import shutil
+import tempfile
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import astuple, replace
-from typing import TYPE_CHECKING, Any, cast
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
+from p2pcodistill.checkpoint.fragments import turns_between
 from p2pcodistill.checkpoint.initial_weights import Start
 from p2pcodistill.config.global_model import GlobalModelConfig
 from p2pcodistill.errors import ConfigError
@@ -22,16 +27,17 @@ from p2pcodistill.strategies.global_model import vectors
 from p2pcodistill.strategies.global_model.background import Background, background_for
 from p2pcodistill.strategies.global_model.collaboration import GlobalCollaboration, Interim
 from p2pcodistill.strategies.global_model.contribution import Layout, Note
-from p2pcodistill.strategies.global_model.correction import Correction
+from p2pcodistill.strategies.global_model.correction import Correction, CorrectionVector
 from p2pcodistill.strategies.global_model.elastic import ElasticMember
 from p2pcodistill.strategies.global_model.ending import Ending, Result
 from p2pcodistill.strategies.global_model.events import GlobalModelJoined
 from p2pcodistill.strategies.global_model.guards.harm import find_harmful, suspects_of
 from p2pcodistill.strategies.global_model.history import History, Roster
 from p2pcodistill.strategies.global_model.interim import interim_of
-from p2pcodistill.strategies.global_model.lead import Lead, Orders
+from p2pcodistill.strategies.global_model.lead import Lead, Orders, as_mask, from_mask
 from p2pcodistill.strategies.global_model.member import Member, Origin
 from p2pcodistill.strategies.global_model.mismatches import DIRECTION_STEPS, Mismatches, output_layer_of
+from p2pcodistill.strategies.global_model.owners import Owners
 from p2pcodistill.strategies.global_model.resuming import Saved, Unpublished
 from p2pcodistill.strategies.global_model.shares import class_rarities
 from p2pcodistill.strategies.global_model.training.frozen_teacher import FrozenTeacher
@@ -40,12 +46,18 @@ from p2pcodistill.strategies.global_model.training.local_training import budget_
 from p2pcodistill.strategies.global_model.training.optimizers import Optimizers
 from p2pcodistill.strategies.global_model.training.standing_in import global_model_in
 from p2pcodistill.strategies.global_model.training.weights import Weights, forget_moments
+from p2pcodistill.strategies.global_model.twins import Twins
 from p2pcodistill.strategies.global_model.work import Interval, Work
 from p2pcodistill.teachers.part import ModelPart
 from p2pcodistill.telemetry.training_events import WorkerWarned
 
 if TYPE_CHECKING:
     from p2pcodistill.codistill.exchange import MemberExchange
+
+_CHECKPOINT_BYTES = 14
+"""For each weight, at most: the start, the contribution, the momentum, and the progress since the last exchange."""
+
+T = TypeVar("T")
 
 
 class GlobalModel(GlobalCollaboration):
@@ -68,7 +80,11 @@ class GlobalModel(GlobalCollaboration):
         self._is_start_pooled = False
         self._gone: list[str] = []
         """Members that had finished far ahead when the training checkpoint was written."""
-        self._has_polled = self._has_begun = self._has_published_last = self._is_due = False
+        self._has_polled = self._has_begun = self._has_published_last = False
+        self._due: frozenset[int] = frozenset()
+        """The turns that wait for their exchange."""
+        self._has_rest = False
+        """Whether the last exchange has left out fragments that have progress."""
         self._has_saved_start = self._has_batches = False
         self._data_digest = self._trained_digest = ""
         self._interval = Interval()
@@ -96,10 +112,36 @@ class GlobalModel(GlobalCollaboration):
         self._is_lead = context.ranks.place[0] == 0
         self._inference = Inference(context, distils=self.distils)
         self._layout = Layout(self._part.read())
-        self._weights = Weights(self._part, self._layout)
+        self._owners = self._make_owners()
+        self._weights = Weights(self._part, self._layout, self._owners, context.ranks)
+        self._owners.pair(self._weights)
+        self._weights.paired(self._weights.held)
+        self._reads_on_all_ranks = self._part.is_sharded or self._owners.is_spread
         may_be_needed = self.distils and bool(self._roster.others)
         self._teacher = FrozenTeacher(context, self._layout, may_be_needed=may_be_needed)
         self._read_start()
+
+    def _make_owners(self) -> Owners:
+        (rank, num_ranks), sizes, folder = (
+            self._context.ranks.place,
+            self._layout.fragment_sizes,
+            self._link.folder,
+        )
+        if folder is not None and not folder.is_dir():  # of a job, only rank 0 has one
+            folder = Path(tempfile.gettempdir())
+        if len(sizes) == 1 or num_ranks == 1 or num_ranks != dist.get_world_size():
+            owners = Owners(sizes, rank=rank, folder=folder)
+        else:
+            owners = Owners(sizes, Twins.of_all_ranks(), rank=rank, folder=folder)
+            self._link.after_close(owners.close)
+        needed_bytes = _CHECKPOINT_BYTES * owners.num_weights
+        if len(sizes) > 1 and folder is not None and shutil.disk_usage(folder).free < needed_bytes:
+            warning = (
+                f"each training checkpoint passes up to {needed_bytes / 1e9:.3g} GB through {folder}, which has less room: "
+                "make room there, or give a job another TMPDIR"
+            )
+            self._context.report(WorkerWarned(warning))
+        return owners
 
     def take_start(self) -> None:
         assert not self._has_polled, "nothing has been built on the start yet"
@@ -108,23 +150,21 @@ class GlobalModel(GlobalCollaboration):
 
     def _read_start(self) -> None:
         samples = Start(self._part.read())
-        start_N = vectors.empty(self._layout.num_weights) if self._is_lead else None
+        start_N = vectors.empty(self._owners.size)
         buffers = self._weights.read(start_N)
         self._weights.wait()
+        kept_N = self._weights.paired(_kept(self._owners, start_N))
         if not self._has_saved_start:
             self._samples, self._buffers = samples, buffers
-            if start_N is not None:
-                self._keep_start(start_N)
+            if self._is_lead:
+                self._keep_start(kept_N)
 
-    def _keep_start(self, start_N: Tensor) -> None:
-        """That of a large model goes to the disk: it is only read once in each exchange."""
-        self._start_N: Tensor | vectors.StoredVector = start_N
-        if vectors.is_large(len(start_N)) and (folder := self._link.folder) is not None:
-            try:
-                self._start_N = vectors.StoredVector(start_N, folder)
-            except OSError as error:
-                why = f"they cannot be written to {folder}: {error.strerror}"
-                self._context.report(WorkerWarned(f"the initial weights stay in memory, because {why}"))
+    def _keep_start(self, start_N: Tensor | vectors.StoredVector) -> None:
+        self._start_N = start_N
+        self._whole_start: Tensor | vectors.StoredVector | None = None
+        if isinstance(start_N, Tensor) and _belongs_on_disk(self._owners):
+            why = f"they cannot be written to {self._owners.folder}"
+            self._context.report(WorkerWarned(f"the initial weights stay in memory, because {why}"))
 
     # --- during training ---------------------------------------------------------------------------------------------
 
@@ -179,40 +219,53 @@ class GlobalModel(GlobalCollaboration):
         if self._lead is not None:
             self._lead.has_batches = self._has_batches
         self._teacher.after_update(has_batches=self._has_batches)
-        context, self._has_published_last = self._context, False
+        self._has_published_last = False
         self._interval = self._interval.after_update(self._num_update_tokens)
         if (
             not self._has_begun
         ):  # this update was made without the others' contributions, and is replaced by them
             self.poll()
         else:
-            self._note_direction()
-            ends_interval = step % context.config.exchange_interval_steps == 0 and step != self._num_steps
-            self._go_on(ends_interval and not self._budget_tokens, step)
+            self._note_direction(step)
+            self._go_on(self._turns_ending_at(step), step)
         self._exchange_if_stopped()
 
-    def _note_direction(self) -> None:
-        """Once in a run with a budget, on every rank; see `mismatches`."""
+    def _turns_ending_at(self, step: int) -> frozenset[int]:
+        """The turns are spread evenly over an interval. With a budget, the member says when one ends."""
+        if self._budget_tokens or step == self._num_steps:
+            return frozenset()
+        num_turns, interval_steps = self._owners.num_turns, self._context.config.exchange_interval_steps
+        return turns_between(
+            (step - 1) * num_turns // interval_steps, step * num_turns // interval_steps, num_turns
+        )
+
+    def _note_direction(self, step: int) -> None:
+        """Once in a run with a budget or with turns, on every rank; see `mismatches`."""
         is_due = self._budget_tokens and not self._orders.step and self._interval.num_steps == DIRECTION_STEPS
-        if not is_due or (self._lead is None and not self._part.is_sharded):
+        if self._owners.num_turns > 1:
+            is_due = step == DIRECTION_STEPS
+        if not is_due or (self._lead is None and not self._reads_on_all_ranks):
             return
-        lead, vector_N = self._lead, None
+        lead, weights = self._lead, self._weights
+        vector_N = weights.paired(vectors.empty(self._owners.size))
         if lead is not None:
             lead.collect()
-            vector_N = lead.correction.without_progress()
-        self._weights.read_less(vector_N)
-        if lead is not None and lead.mismatches is not None and vector_N is not None:
+            lead.correction.without_progress(vector_N)
+        weights.meet()
+        weights.read_less(vector_N)
+        weights.meet()
+        if lead is not None and lead.mismatches is not None:
             lead.mismatches.note_direction(vector_N, DIRECTION_STEPS)
 
-    def _go_on(self, ends_interval: bool, step: int) -> None:
+    def _go_on(self, ending: frozenset[int], step: int) -> None:
         """An exchange that finds the background busy is put off until that is free, but by no more than an interval."""
-        context, is_overdue = self._context, ends_interval and self._is_due
-        self._is_due |= ends_interval
-        is_awaited = self._is_due or self._orders.is_busy or bool(self._budget_tokens)
+        context, is_overdue = self._context, bool(ending & self._due)
+        self._due |= ending
+        is_awaited = self._due or self._orders.is_busy or self._budget_tokens
         if is_awaited or context.ranks.place[1] == 1 or step % context.config.agreement_interval_steps == 0:
             self._sync(waits=is_overdue)
-        if self._is_due and not (self._orders.is_busy or self.stop_requested):
-            self._exchange(is_beside=self._background is not None)
+        if self._due and not (self._orders.is_busy or self.stop_requested):
+            self._exchange(self._due, is_beside=self._background is not None)
             if self._background is None:
                 self._sync()
 
@@ -221,8 +274,13 @@ class GlobalModel(GlobalCollaboration):
             self._has_polled = True
             self._background = background_for(self._layout.num_weights, self._config, self._link)
             buffers, unpublished = self._read_resumed()
+            weights = self._weights
+            self._vector_N = self._owners.pair(weights.new_vector(self._owners.size))
+            vector = weights.paired(
+                CorrectionVector(weights.held, self._owners, self._vector_N, weights.wait)
+            )
             if self._is_lead:
-                self._lead = self._make_lead(buffers, unpublished)
+                self._lead = self._make_lead(buffers, unpublished, vector)
         self._sync()
         self._exchange_if_stopped()
 
@@ -234,8 +292,13 @@ class GlobalModel(GlobalCollaboration):
 
     def _exchange_if_stopped(self) -> None:
         """So that a restart loses nothing. The request may also come while the site waits for others."""
-        if self.stop_requested and self._interval.num_steps and self._has_begun:
+        if self.stop_requested and self._has_progress:
             self._exchange()
+
+    @property
+    def _has_progress(self) -> bool:
+        """Whether the weights have learnt something that the site has not contributed."""
+        return self._has_begun and (self._interval.num_steps > 0 or self._has_rest)
 
     def interim(self, step: int, *, is_urgent: bool) -> Interim | None:
         if self._lead is None or (self._lead.is_busy() and not is_urgent):
@@ -256,7 +319,9 @@ class GlobalModel(GlobalCollaboration):
             self._exchange(is_final=True)
             self._has_published_last = True
 
-    def _make_lead(self, buffers: Mapping[str, Tensor], unpublished: Unpublished | None) -> Lead:
+    def _make_lead(
+        self, buffers: Mapping[str, Tensor], unpublished: Unpublished | None, vector: CorrectionVector
+    ) -> Lead:
         context, layout, counts = self._context, self._layout, self._class_counts
         note = Note(
             num_steps=self._num_steps,
@@ -266,17 +331,18 @@ class GlobalModel(GlobalCollaboration):
             history=History(self._config.stage, heard={}),
             work=Work(self._config.outer_optimizer, self._budget_tokens),
         )
-        empty = layout.nothing(note, self._buffers)
+        empty = layout.nothing(note, self._buffers, self._owners)
         saved = None
         if self._saved is not None:
-            saved = Saved.of(self._saved, replace(empty, buffers=buffers), unpublished)
+            saved = Saved.of(self._saved, replace(empty, buffers=buffers), unpublished, self._owners)
         context.report(GlobalModelJoined([*self._roster.others], self._weight, counts is not None))
-        origin = Origin(layout, self._start_N, self._samples, empty, self._num_spent(), self._is_start_pooled)
+        spread = layout, self._weights.held, self._owners
+        origin = Origin(
+            *spread, self._start_N, self._samples, empty, self._num_spent(), self._is_start_pooled
+        )
         kind = ElasticMember if self._budget_tokens else Member
         member = kind(self._roster, self._config, origin, saved, self._link, context.clock)
-        vector_N = self._weights.new_vector(layout.num_weights)
-        correction = Correction(member.known, layout, vector_N, self._weights.wait)
-        lead = Lead(member, correction, self._background, context, counts, self._gone)
+        lead = Lead(member, Correction(member.known, vector), self._background, context, counts, self._gone)
         if self._tells_first_updates:
             lead.mismatches = Mismatches(member, output_layer_of(self._part, layout))
         return lead
@@ -285,39 +351,62 @@ class GlobalModel(GlobalCollaboration):
         """How many of its planned steps the site cannot make any more, even if it has to begin again."""
         return 0
 
-    def _exchange(self, *, is_final: bool = False, is_beside: bool = False) -> None:
-        """Contribute what has been learnt since the last time. Only a sharded model needs all ranks for this."""
-        interval, self._interval, self._is_due = self._interval, Interval(), False
+    def _exchange(
+        self, turns: frozenset[int] | None = None, *, is_final: bool = False, is_beside: bool = False
+    ) -> None:
+        """Contribute what the fragments of these `turns` have learnt since their last time.
+
+        Without `turns`, training stops or ends, and all are contributed. A script may ask for that on rank 0 alone, unless
+        its model is sharded, so rank 0 then has the owners read their weights.
+        """
+        lead, weights, owners, vector_N = self._lead, self._weights, self._owners, self._vector_N
+        is_called = turns is None and owners.is_spread and not self._part.is_sharded
+        is_together, turns = self._reads_on_all_ranks and not is_called, turns or owners.all_turns
+        interval, self._interval, self._due = self._interval, Interval(), frozenset()
+        self._has_rest = turns != owners.all_turns
         self._orders.is_busy |= is_beside
-        lead, weights, optimizer = self._lead, self._weights, self._optimizers
-        if lead is None and not self._part.is_sharded:
+        if lead is None and not is_together:
             return
+
+        def read(method: Callable[[Tensor, frozenset[int]], T], chosen: frozenset[int]) -> T:
+            if is_called:
+                owners.each(_without_result, method, vector_N, chosen)
+                return method(vector_N, frozenset())
+            result = method(vector_N, chosen)
+            weights.meet()
+            return result
+
         self._part.check_frozen()
-        vector_N = exponents_N = None
-        wants = [False, False]
+        wants = [0, 0]
         if lead is not None:
             lead.collect()
-            vector_N = lead.correction.vector_N
-            wants = [lead.member.wants_importance and not is_final, lead.correction.has_excess]
-        wants_importance, has_excess = self._repeat(wants) if self._part.is_sharded else wants
-        if wants_importance and optimizer is not None:
-            exponents_N = None if vector_N is None else weights.new_vector(len(vector_N), torch.int8)
-            weights.read_exponents(optimizer, exponents_N)
-        if has_excess:  # early frames; at the end, also what the other ranks cannot be asked to take any more
-            weights.read_less(vector_N)
-        buffers = weights.read(None if has_excess else vector_N)
+            tells_importance = lead.member.wants_importance and not (is_final or is_called)
+            wants = [tells_importance, as_mask(lead.correction.excess & turns)]
+        wants_importance, mask = self._repeat(wants) if is_together else wants
+        exponents_N, excess = None, from_mask(mask)
+        if wants_importance and self._optimizers is not None:
+            exponents_N = owners.pair(weights.new_vector(owners.size, torch.int8))
+            weights.read_exponents(self._optimizers, exponents_N, turns)
+        if excess:  # early frames; at the end, also what the other ranks cannot be asked to take any more
+            read(weights.read_less, excess)
+        buffers = read(weights.read, turns - excess)
         if lead is not None:
             job = functools.partial(
                 lead.contribute,
-                *(interval, buffers, exponents_N),
+                interval,
+                turns,
+                buffers,
+                exponents_N,
                 is_final=is_final,
-                keeps_progress=not has_excess,
+                measured_again=excess,
             )
             self._start(job) if is_beside else job()
-        if has_excess:
-            weights.read(vector_N)
+        if excess:
+            if is_together:
+                weights.meet()
+            read(weights.read, excess)
             if lead is not None and not lead.member.has_diverged:
-                lead.correction.measure()
+                lead.correction.measure(excess)
 
     def _start(self, job: Callable[[], None]) -> None:
         assert self._background is not None
@@ -329,24 +418,22 @@ class GlobalModel(GlobalCollaboration):
         if lead is not None:
             self._orders, job = self._decide(lead, waits=waits)
         if ranks.place[1] > 1:
-            stop, held, step, share, progress, *kinds = self._repeat(astuple(self._orders))
-            self._orders = Orders(bool(stop), bool(held), int(step), share, progress, *map(bool, kinds))
-        orders = self._orders
-        self._is_due |= orders.is_exchange_due
+            self._orders = Orders.from_numbers(self._repeat(self._orders.as_numbers()))
+        orders, weights = self._orders, self._weights
+        self._due |= orders.due
         if orders.drops_interval:
-            self._interval, self._is_due = Interval(), False
+            self._interval, self._due, self._has_rest = Interval(), frozenset(), False
         if orders.resets_optimizer and self._optimizers is not None:
             forget_moments(self._optimizers)
         if orders.replaces:
-            self._weights.write(self._global_model())
+            weights.write(self._global_model())
             if not self._has_begun:
-                self._has_begun, self._interval, self._saved = True, Interval(), None
+                self._has_begun, self._interval, self._has_rest, self._saved = True, Interval(), False, None
         if orders.subtracts:
-            self._weights.subtract(
-                self._weights.from_lead(None if lead is None else lead.correction.vector_N, ranks)
-            )
+            weights.subtract(weights.from_owners(self._vector_N, orders.subtracts, as_shards=True))
+            weights.meet()
         if lead is not None and (orders.replaces or orders.subtracts):
-            lead.correction.clear()
+            lead.correction.clear(self._owners.all_turns if orders.replaces else orders.subtracts)
         if orders.loads_teacher:
             self._teacher.load(self._global_model)
         if orders.shifts_labels and self._class_counts is not None:
@@ -364,7 +451,7 @@ class GlobalModel(GlobalCollaboration):
         if not waits and lead.is_busy():
             assert self._background is not None
             self._link.inbox()  # the node takes this for a sign of life
-            if self._is_due:
+            if self._due:
                 self._background.is_wanted.set()
             standing = before.stop_requested, before.is_held, before.step, before.teaching_share
             return Orders(*standing, before.progress, is_busy=True), None
@@ -375,18 +462,21 @@ class GlobalModel(GlobalCollaboration):
         orders = lead.decide(
             self._interval if self._has_begun else Interval(),
             may_correct=not self._has_published_last,
-            is_exchange_due=self._is_due,
+            due=self._due,
         )
         if not self._has_begun and member.has_greeted and orders.step > (self._saved or {}).get("step", 0):
             # Its last frame is later than any checkpoint.
             self._weights.write_running_statistics(member.own.buffers)
-        orders.is_busy = job is not None and not (orders.is_exchange_due or orders.stop_requested)
+        orders.is_busy = job is not None and not (orders.due or orders.stop_requested)
         return orders, job if orders.is_busy else None
 
     def _global_model(self, without: str | None = None) -> Iterator[tuple[str, Tensor]]:
         """On every rank: its weights as rank 0 knows them, `without` the contribution of one member."""
-        vector_N = None if self._lead is None else self._lead.correction.fill(without)
-        return self._weights.from_lead(vector_N, self._context.ranks)
+        if self._lead is not None:
+            self._lead.correction.fill(without)
+        self._weights.meet()
+        yield from self._weights.from_owners(self._vector_N)
+        self._weights.meet()
 
     def _repeat(self, numbers: Sequence[float]) -> list[float]:
         """The numbers of rank 0."""
@@ -438,7 +528,7 @@ class GlobalModel(GlobalCollaboration):
                 self._context.ranks.repeat(tensor.reshape(-1).view(torch.uint8))
         self._weights.write(itertools.chain(self._global_model(without), buffers.items()))
         if self._lead is not None:
-            self._lead.correction.clear()
+            self._lead.correction.clear(self._owners.all_turns)
 
     def _find_harmful(self, evaluate: Evaluate, result: Result | None) -> dict[str, list[float]]:
         suspects = [] if self._lead is None else suspects_of(self._roster.site, self._lead.member.known)
@@ -466,11 +556,13 @@ class GlobalModel(GlobalCollaboration):
     def state_dict(self) -> dict[str, Any] | None:
         if not self._is_lead:
             return None
-        lead, start_N = self._lead, self._start_N
+        lead, owners = self._lead, self._owners
         if lead is not None:
             lead.collect()
+        if self._whole_start is None:
+            self._whole_start = owners.gathered(self._start_N)
         state: dict[str, Any] = {
-            "start": start_N if isinstance(start_N, Tensor) else start_N.mapped(),
+            "start": vectors.as_tensor(self._whole_start),
             "samples": self._samples.state_dict(),
             "own": self._saved,
             "gone": self._gone,
@@ -478,52 +570,63 @@ class GlobalModel(GlobalCollaboration):
             "data_digest": self._trained_digest,
         }
         if lead is not None and (member := lead.member).has_greeted:
-            if self._has_begun and self._interval.num_steps:
+            if self._has_progress:
                 member.note_training()
             if member.has_trained or self._interval.num_steps:
                 state["data_digest"] = self._data_digest
             state["gone"] = lead.gone
-            outer = None if member.outer is None else member.outer.state_dict()
+            outer = None if member.outer is None else (owners.make(member.outer.velocity), member.outer.share)
             saved = Saved(member.own, before=member.separations.before, outer=outer)
-            state["own"] = saved.state_dict() | {"unpublished": self._describe_unpublished(lead)}
+            state["own"] = saved.state_dict(owners) | {"unpublished": self._describe_unpublished(lead)}
         return state
 
     def _describe_unpublished(self, lead: Lead) -> dict[str, Any] | None:
         """The progress since the last exchange, which a crash would lose although the training checkpoint holds it."""
+        owners, interval = self._owners, self._interval._asdict()
         if (unpublished := lead.member.unpublished) is not None:
-            return unpublished.interval._asdict() | {"progress": unpublished.progress_N}
-        if not (self._has_begun and self._interval.num_steps):
+            return unpublished.interval._asdict() | {
+                "progress": vectors.as_tensor(owners.gathered(unpublished.progress_N))
+            }
+        if not self._has_progress:
             return None
         if lead.correction.replaces:  # training has diverged
-            progress_N = vectors.zeros(self._layout.num_weights, torch.float32)
-            return self._interval._asdict() | {"progress": progress_N}
-        vector_N = lead.correction.without_progress()
+            return interval | {"progress": vectors.zeros(owners.num_weights, torch.float32)}
+        vector_N = owners.new_vector()
+        lead.correction.without_progress(vector_N)
         if self._part.is_sharded:  # this rank cannot read the weights alone
-            return self._interval._asdict() | {"aligned": vector_N}
+            return interval | {"aligned": vectors.as_tensor(owners.gathered(vector_N))}
+        if owners.is_spread:
+            return interval | {
+                "progress": vectors.as_tensor(owners.joined(self._weights.whole_less(vector_N)))
+            }
         self._weights.read_less(vector_N)
-        return self._interval._asdict() | {"progress": vector_N}
+        return interval | {"progress": vector_N}
 
     def _read_resumed(self) -> tuple[Mapping[str, Tensor], Unpublished | None]:
         """The buffers of the training checkpoint, and the inverse of that description. On every rank, while the model has
         the checkpoint's weights."""
-        saved = (self._saved or {}).get("unpublished")
-        if self._saved is None and not self._part.is_sharded:
-            return self._buffers, None
-        buffers = self._weights.read(None)
-        progress_N = saved["aligned"].to("cpu", copy=True) if saved and "aligned" in saved else None
-        if progress_N is not None or self._part.is_sharded:
-            self._weights.read_less(progress_N)
-        self._weights.wait()
+        saved, weights, progress_N = (self._saved or {}).get("unpublished"), self._weights, None
+        has_checkpoint = self._saved is not None or self._part.is_sharded
+        buffers = weights.read(None) if has_checkpoint else self._buffers
+        is_aligned = saved is not None and "aligned" in saved
+        if self._repeat([is_aligned])[0] if self._reads_on_all_ranks else is_aligned:
+            progress_N = weights.paired(vectors.empty(self._owners.size))
+            if saved is not None:
+                self._owners.deal_into(progress_N, saved["aligned"])
+            weights.meet()
+            weights.read_less(progress_N)
+        weights.wait()
         if saved is None:
             return buffers, None
-        interval = Interval(saved["num_steps"], saved.get("num_tokens", 0))
+        if progress_N is None:
+            progress_N = self._owners.dealt(saved["progress"])
         return buffers, Unpublished(
-            saved["progress"].cpu() if progress_N is None else progress_N, interval, buffers
+            progress_N, Interval(saved["num_steps"], saved.get("num_tokens", 0)), buffers
         )
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if self._is_lead and self._lead is None:
-            self._keep_start(state["start"].cpu())
+            self._keep_start(self._owners.make(_kept, self._owners, self._owners.dealt(state["start"])))
             self._saved = state["own"]
             self._gone, self._has_saved_start = state.get("gone", []), True
             self._is_start_pooled = state.get("is_start_pooled", False)
@@ -532,4 +635,21 @@ class GlobalModel(GlobalCollaboration):
 
     def restart(self, step: int, *, teacher: str | None) -> None:
         """The global model replaces the weights of a training checkpoint."""
-        self._has_begun, self._is_due, self._orders.is_held = False, False, True
+        self._has_begun, self._due, self._orders.is_held = False, frozenset(), True
+
+
+def _without_result(function: Callable[..., object], *arguments: object) -> None:
+    function(*arguments)
+
+
+def _belongs_on_disk(owners: Owners) -> bool:
+    """Whether a rank's part of the start does: that of a large model is only read once in each exchange."""
+    return vectors.is_large(owners.num_weights) and owners.size > 0 and owners.folder is not None
+
+
+def _kept(owners: Owners, start_N: Tensor) -> Tensor | vectors.StoredVector:
+    """At one rank: its part of the start, on the disk if it belongs there and finds room."""
+    with contextlib.suppress(OSError):
+        if _belongs_on_disk(owners) and owners.folder is not None:
+            return vectors.StoredVector(start_N, owners.folder)
+    return start_N.view(-1)

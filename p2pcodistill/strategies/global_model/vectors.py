@@ -15,9 +15,9 @@ import math
 import mmap
 import tempfile
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, Self
 
 import numpy as np
 import torch
@@ -37,9 +37,10 @@ _PLACE_STRIDE, _TIME_STRIDE = 5063, 3393
 _idle: collections.deque[NDArray[Any]] = collections.deque(maxlen=1)
 
 
-def pieces(size: int) -> Iterator[slice]:
-    """The pieces of a vector of this `size`."""
-    return (slice(start, min(size, start + PIECE)) for start in range(0, size, PIECE))
+def pieces(extent: int | slice) -> Iterator[slice]:
+    """The pieces of a vector of this size, or of this place in a vector."""
+    first, end = (0, extent) if isinstance(extent, int) else (extent.start, extent.stop)
+    return (slice(start, min(end, start + PIECE)) for start in range(first, end, PIECE))
 
 
 def is_large(size: int) -> bool:
@@ -72,10 +73,15 @@ def empty_halves(size: int) -> Tensor:
     return torch.from_numpy(lent)
 
 
-def rms(values_N: Tensor | Amounts | StoredVector) -> float:
+def sum_of_squares(parts: Iterable[Tensor]) -> float:
+    """Of all numbers in these pieces."""
+    return sum(float(part_P.dot(part_P)) for part_P in map(Tensor.float, parts))
+
+
+def rms(values_N: Tensor | Joined | StoredVector) -> float:
     """The root mean square; 0 of nothing."""
-    parts = (values_N[piece].float() for piece in pieces(len(values_N)))
-    return math.sqrt(sum(float(part_P.dot(part_P)) for part_P in parts) / max(1, len(values_N)))
+    squares = sum_of_squares(values_N[piece] for piece in pieces(len(values_N)))
+    return math.sqrt(squares / max(1, len(values_N)))
 
 
 class StochasticRounding:
@@ -93,8 +99,9 @@ class StochasticRounding:
         return values_P
 
 
-class Amounts:
-    """A vector of float16 that never changes. It consists of flat `parts`, which may be the tensors of a decoder."""
+class Joined:
+    """A vector that never changes. It consists of flat `parts`, which may be the tensors of a decoder, and which its
+    versions share."""
 
     def __init__(self, *parts: Tensor) -> None:
         self._set(parts)
@@ -106,11 +113,38 @@ class Amounts:
         return self._starts[-1]
 
     def __getitem__(self, piece: slice) -> Tensor:
-        """One of the `pieces`."""
-        starts = self._starts
-        within = range(bisect.bisect_right(starts, piece.start) - 1, bisect.bisect_left(starts, piece.stop))
-        cuts = [self._parts[i][max(0, piece.start - starts[i]) : piece.stop - starts[i]] for i in within]
+        """One of the `pieces`, or a tensor's place."""
+        cuts = self._cuts(piece.start, piece.stop) or [self._parts[0][:0]]
         return cuts[0] if len(cuts) == 1 else torch.cat(cuts)
+
+    def _cuts(self, start: int, stop: int) -> list[Tensor]:
+        starts = self._starts
+        within = range(bisect.bisect_right(starts, start) - 1, bisect.bisect_left(starts, stop))
+        cuts = (self._parts[i][max(0, start - starts[i]) : stop - starts[i]] for i in within)
+        return [cut for cut in cuts if len(cut)]
+
+    def within(self, place: slice) -> Joined:
+        """The numbers at this `place`, in the same memory."""
+        return Joined(*self._cuts(place.start, place.stop))
+
+    def replaced(self, place: slice, values: Tensor) -> Self:
+        """A vector with these `values` at this `place`, which shares the other numbers."""
+        return type(self)(*self._cuts(0, place.start), values, *self._cuts(place.stop, len(self)))
+
+    def is_same_memory(self, other: Joined) -> bool:
+        """Whether both have the same parts."""
+        own, theirs = ([(part.data_ptr(), len(part)) for part in each._parts] for each in (self, other))
+        return own == theirs
+
+    def equals(self, other: Joined) -> bool:
+        """Whether all numbers are the same."""
+        return self.is_same_memory(other) or all(
+            torch.equal(self[piece], other[piece]) for piece in pieces(len(self))
+        )
+
+
+class Amounts(Joined):
+    """What a member adds to each weight, in float16."""
 
     def copy_parts(self) -> None:
         """Move to memory of its own, before the parts change."""
@@ -126,26 +160,24 @@ class Amounts:
 
     @functools.cached_property
     def rms(self) -> float:
-        """The root mean square."""
+        """The root mean square. Whoever decodes a spread vector sets this to that of all ranks."""
         return rms(self)
-
-    def equals(self, other: Amounts) -> bool:
-        """Whether all numbers are the same."""
-        return self is other or all(torch.equal(self[piece], other[piece]) for piece in pieces(len(self)))
 
 
 class StoredVector:
     """A vector in a file of `folder`. The file has no name, so it goes with this process, however that ends.
     For one thread at a time."""
 
-    def __init__(self, values_N: Tensor, folder: Path) -> None:
-        """Raises OSError."""
-        self._size, self._dtype = len(values_N), values_N.dtype
+    def __init__(self, values_N: Tensor | Iterable[Tensor], folder: Path) -> None:
+        """The values may come in parts, of which there is at least one. Raises OSError."""
+        self._size = 0
         self._file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115
         weakref.finalize(self, _close, self._file)
-        self._file.write(values_N.contiguous().numpy().data)
+        for part in [values_N] if isinstance(values_N, Tensor) else values_N:
+            self._file.write(part.contiguous().numpy().data)
+            self._size, self._dtype = self._size + len(part), part.dtype
         self._file.flush()
-        self._piece_P = np.empty(PIECE, values_N.numpy().dtype)
+        self._piece_P = torch.empty(PIECE, dtype=self._dtype, device="cpu").numpy()
 
     def __len__(self) -> int:
         return self._size
@@ -165,6 +197,11 @@ class StoredVector:
 def _close(file: IO[bytes]) -> None:
     with contextlib.suppress(OSError):  # on a full disk, it tries once more to write
         file.close()
+
+
+def as_tensor(values_N: Tensor | StoredVector) -> Tensor:
+    """All numbers, which are only read when they are used if they are on the disk."""
+    return values_N if isinstance(values_N, Tensor) else values_N.mapped()
 
 
 def set_aside(values_N: Tensor, folder: Path) -> Tensor:

@@ -36,6 +36,7 @@ OF_VERSION_4 = [
     "TeachersFinished teachers",
     "SumAnswered name number members private has_own_part has_changed present absent error data num_more_bytes",
     "OwnFramesRecovered",
+    "CopyWanted origin incarnation step copied_step",
 ]
 
 

@@ -1,5 +1,6 @@
 """Contributions as they travel, and the shares that follow from them."""
 
+import math
 from dataclasses import replace
 
 import msgpack
@@ -12,9 +13,11 @@ from p2pcodistill.errors import MalformedError
 from p2pcodistill.strategies.global_model.contribution import Contribution, Note
 from p2pcodistill.strategies.global_model.contribution_sum import ContributionSum
 from p2pcodistill.strategies.global_model.history import History
+from p2pcodistill.strategies.global_model.owners import Owners
 from p2pcodistill.strategies.global_model.shares import (
     Shares,
     class_rarities,
+    highest_exponent,
     importance_of,
     label_shift,
     root_exponents,
@@ -103,7 +106,8 @@ def test_importance_is_a_power_of_two_within_limits() -> None:
 
 @pytest.mark.parametrize("moments", [[], [0.0, 0.0], [1.0, torch.inf], [1.0, torch.nan], [1.0, -torch.nan]])
 def test_moments_that_say_nothing_give_no_importance(moments: list[float]) -> None:
-    assert importance_of(root_exponents(torch.tensor(moments), 1.0)) is None
+    exponents_N = root_exponents(torch.tensor(moments), 1.0)
+    assert highest_exponent(Owners([len(moments)]), exponents_N, [0]) == (math.inf if any(moments) else 0)
 
 
 def test_the_correction_aims_at_the_frequencies_of_all_and_not_at_equal_ones() -> None:

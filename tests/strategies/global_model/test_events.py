@@ -13,6 +13,7 @@ from p2pcodistill.strategies.global_model.absence import Separations
 from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note
 from p2pcodistill.strategies.global_model.events import ContributionLeftOut, TrainingBegunAgain
 from p2pcodistill.strategies.global_model.history import Apart, Heard, History, Roster, agreed_without
+from p2pcodistill.strategies.global_model.owners import Owners
 from p2pcodistill.strategies.global_model.vectors import Amounts
 from p2pcodistill.telemetry.node_events import ContributionSought
 
@@ -226,7 +227,10 @@ def test_under_a_cap_a_huge_member_that_sends_noise_costs_little(monkeypatch: py
         )
         amounts_N = 1000 * torch.randn(len(own.amounts), generator=torch.Generator().manual_seed(note.serial))
         return Contribution(
-            note, Amounts(amounts_N.half()), torch.full_like(own.importance_N, 127), own.buffers
+            note,
+            Amounts(amounts_N.half()),
+            torch.full((len(own.amounts),), 127, dtype=torch.int8),
+            own.buffers,
         )
 
     honest = dict.fromkeys("abcd", hospitals.Site(range(8)))
@@ -250,7 +254,7 @@ def test_a_member_that_retires_stays_under_the_cap() -> None:
 def test_under_a_cap_no_claim_to_have_trained_apart_takes_more_than_that_share() -> None:
     note = Note(num_exchanges=5, history=History(apart={"d": Apart(5, 5)}))
     own = Contribution(note, Amounts(torch.ones(3).half()), torch.zeros(3), {})
-    separations = Separations("a", {"d": torch.zeros(())}, 0.25)
+    separations = Separations("a", {"d": torch.zeros(())}, 0.25, Owners([1]))
     for claimed in (10**9, 10**12):
         own = separations.meet(
             own, "d", Note(history=History(apart={"a": Apart(claimed)})), dict.fromkeys("abd", 1.0)

@@ -22,7 +22,7 @@ LAYOUT = Layout(ModelPart(make_model()).read())
 
 
 def step_of(outer: OuterOptimizer, progress_N: Tensor, share: float) -> Tensor:
-    return torch.cat([piece for _, piece in outer.step(progress_N, share, factor=1.0)])
+    return torch.cat([piece for _, piece in outer.step(progress_N, share=share, factor=1.0)])
 
 
 @pytest.mark.parametrize("shape", [(24, 64), (64, 24)])
@@ -63,9 +63,9 @@ def test_the_momentum_survives_a_kill_also_if_frames_are_later_than_the_checkpoi
         amounts = Amounts((own.amounts.flat_N + step_of(alive, progress_N, 0.5)).half())
         own = replace(own, amounts=amounts, note=Note(num_exchanges=index + 1))
         if index == 1:
-            saved, state = own, {**alive.state_dict(), "velocity": alive.state_dict()["velocity"].clone()}
+            saved, state = own, (alive.velocity().clone(), alive.share)
     resumed = OuterOptimizer(config, LAYOUT)
-    resumed.resume(state, saved, own)
+    resumed.resume(*state, saved.amounts, own.amounts, num_lost)
 
     expected_N = step_of(alive, progress_N, 0.5)
     error = (step_of(resumed, progress_N, 0.5) - expected_N).norm() / expected_N.norm()
@@ -93,6 +93,8 @@ def test_shares_go_by_the_tokens_of_an_interval() -> None:
     run = train(batch_rows={"a": 48, "b": 8, "c": 8}, num_steps=3 * INTERVAL_STEPS)
 
     assert [saved_outer(run, name)["share"] for name in NAMES] == pytest.approx([0.75, 0.125, 0.125])
+    tokens = run.launches["a"][-1].codistiller.global_model.weights
+    assert tokens == {"a": 48 * 3 * INTERVAL_STEPS, "b": 8 * 3 * INTERVAL_STEPS, "c": 8 * 3 * INTERVAL_STEPS}
 
 
 def test_sizes_go_by_steps_unless_all_count_their_tokens() -> None:

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.strategies.global_model.contribution_sum import ContributionSum
+from p2pcodistill.strategies.global_model.owners import Owners
 from p2pcodistill.strategies.global_model.vectors import Amounts, pieces
 
 MAX_SUSPECTS = 3
@@ -31,7 +32,7 @@ def suspects_of(site: str, known: ContributionSum) -> list[str]:
     if own is None or len(counted) < 3:  # of two that disagree, either may be right
         return []
     alignment = {
-        name: _cosine(own.amounts, other.amounts)
+        name: _cosine(own.amounts, other.amounts, known.owners)
         for name, other in counted.items()
         if name != site and other.note.num_exchanges
     }
@@ -39,9 +40,13 @@ def suspects_of(site: str, known: ContributionSum) -> list[str]:
     return sorted(suspects, key=alignment.__getitem__)[:MAX_SUSPECTS]
 
 
-def _cosine(one: Amounts, other: Amounts) -> float:
-    product = sum(float(one[piece].float().dot(other[piece].float())) for piece in pieces(len(one)))
-    return product and product / (len(one) * one.rms * other.rms)
+def _cosine(own: Amounts, other: Amounts, owners: Owners) -> float:
+    product = sum(owners.each(_product, own, other))
+    return product and product / (owners.num_weights * owners.rms(own, owners.all_turns) * other.rms)
+
+
+def _product(one: Amounts, other: Amounts) -> float:
+    return sum(float(one[piece].float().dot(other[piece].float())) for piece in pieces(len(one)))
 
 
 def without_absent_classes(class_counts: Sequence[float]) -> Tensor:

@@ -17,7 +17,7 @@ MAX_RATIO_TO_FEW = 100.0
 """The same if the others together are smaller than it: then they may well be the slow ones."""
 MAX_UNVETTED_RATIO = 3.0
 """While there is nothing to compare it with, an interval moves the weights by at most this many times their own size."""
-_SPARE_EXCHANGES = 2
+_SPARE_INTERVALS = 2
 
 
 def progress_limit(own: Note, others: Collection[Note], *, start_rms: float) -> float:
@@ -33,11 +33,12 @@ def progress_limit(own: Note, others: Collection[Note], *, start_rms: float) -> 
     return max(limit, start_rms) if limit else math.inf
 
 
-def size_limit(judged: Note, others: Collection[Note], *, start_rms: float) -> float:
+def size_limit(judged: Note, others: Collection[Note], *, start_rms: float, num_turns: int = 1) -> float:
     """The size (rms) that a contribution of `judged` cannot reach by sound intervals in the time that the `others` have
-    trained; infinite before they have."""
+    trained; infinite before they have. An interval has `num_turns` exchanges."""
     reach = max(
-        (note.largest_progress * (note.num_exchanges + _SPARE_EXCHANGES) for note in others), default=0.0
+        (note.largest_progress * (note.num_exchanges / num_turns + _SPARE_INTERVALS) for note in others),
+        default=0.0,
     )
     return max(_ratio(judged, others) * reach, MAX_PROGRESS_RATIO * start_rms) if reach else math.inf
 

@@ -14,18 +14,23 @@ from p2pcodistill.strategies.global_model.contribution import Contribution, Note
 from p2pcodistill.strategies.global_model.contribution_sum import ContributionSum
 from p2pcodistill.strategies.global_model.guards.soundness import size_limit
 from p2pcodistill.strategies.global_model.history import Roster, agreed_without, name_of, num_lacking
-from p2pcodistill.strategies.global_model.vectors import pieces, rms
+from p2pcodistill.strategies.global_model.vectors import Amounts, pieces, sum_of_squares
 
 REPAIR_WAIT_S = 30.0
 """How long a member is still awaited once its model has been refused: the frames may be outdated, and newer ones fit."""
 MAX_LACKING_EXCHANGES = 2
-"""So much of a contribution may be on its way, or be made again after a crash, although others have trained on it."""
+"""So much of a contribution may be on its way, or be made again after a crash, although others have trained on it. It
+counts for each turn of the fragments."""
 
 
 class UnfitError(SchemaMismatchError):
     """A version of a contribution does not fit those on which the members have trained."""
 
     reason = "unfit"
+
+
+class ReplacedError(UnfitError):
+    """A member has replaced the contribution on which this site has trained."""
 
 
 class Vetting:
@@ -44,10 +49,13 @@ class Vetting:
         """A model that `owes_all` members something does so from its start, whether they have trained or not."""
         self._owes_all = owes_all
         self._roster, self._config, self._known, self._start_rms = roster, config, known, start_rms
+        self._max_lacking = MAX_LACKING_EXCHANGES * known.owners.num_turns
         self.told: dict[str, Note] = {}
         """The newest note of each member, whether it counts or not."""
         self.refused: dict[str, str] = {}
         """The members whose newest frames do not fit, each with the reason."""
+        self.replaced: set[str] = set()
+        """Those of them that have replaced the contribution on which this site has trained."""
         self._refused_s: dict[str, float] = {}
         self._num_discarded: Counter[str] = Counter()
 
@@ -83,6 +91,7 @@ class Vetting:
         ):
             return False
         self.refused.pop(name, None)
+        self.replaced.discard(name)
         if note.history.heard is None and name not in self._roster.retired:
             self.refused[name] = (
                 "its release cannot train again without a revoked member: update it, and run it again"
@@ -93,8 +102,9 @@ class Vetting:
         self, name: str, arrived: Contribution | RefusedError, own: Note, now_s: float
     ) -> Contribution | RefusedError:
         """`arrived` as it counts beside this site's `own` note, or why it does not."""
-        if isinstance(arrived, Contribution) and (why := self._why_unfit(name, arrived, own)):
-            arrived = UnfitError(why)
+        if isinstance(arrived, Contribution):
+            arrived = self._unfit(name, arrived, own) or arrived
+        (self.replaced.add if isinstance(arrived, ReplacedError) else self.replaced.discard)(name)
         if isinstance(arrived, RefusedError):
             self.refused[name] = str(arrived)
             # Damaged frames are fetched again, however long that takes. A table can be corrected before training.
@@ -117,33 +127,37 @@ class Vetting:
         """Whether `name` has discarded its last intervals, and not just one."""
         return self._num_discarded[name] > 1
 
-    def _why_unfit(self, name: str, arrived: Contribution, own: Note) -> str | None:
+    def _unfit(self, name: str, arrived: Contribution, own: Note) -> UnfitError | None:
         history, held = arrived.note.history, self._known.counted.get(name)
         if names := Counter(history.without) - Counter(own.history.without):
-            return f"it has begun again without {', '.join(names)}: give all sites the same `revoked`"
+            return UnfitError(
+                f"it has begun again without {', '.join(names)}: give all sites the same `revoked`"
+            )
         if history.stage > own.history.stage:
-            return f"it has gone on to stage {history.stage} of the run: see `p2pcodistill continue --help`"
+            return UnfitError(
+                f"it has gone on to stage {history.stage} of the run: see `p2pcodistill continue --help`"
+            )
         heard = (own.history.heard or {}).get(self._roster.alias(name))
-        if (
-            heard is not None
-            and num_lacking(heard, history, arrived.note.num_exchanges) > MAX_LACKING_EXCHANGES
-        ):
-            return "it has replaced the contribution on which this site has trained"
+        if heard is not None and num_lacking(heard, history, arrived.note.num_exchanges) > self._max_lacking:
+            return ReplacedError("it has replaced the contribution on which this site has trained")
         if held is None or arrived.amounts.rms <= (limit := self._limit(name, arrived.note)):
             return None
-        moves = (arrived.amounts[piece].float() - held.amounts[piece] for piece in pieces(len(held.amounts)))
-        jump = math.sqrt(sum(len(move_P) * rms(move_P) ** 2 for move_P in moves) / len(held.amounts))
-        return (
-            "it has jumped farther than training goes: check that site, or revoke it"
-            if jump > limit
-            else None
+        owners = self._known.owners
+        jump = math.sqrt(
+            sum(owners.each(_squared_distance, arrived.amounts, held.amounts)) / owners.num_weights
         )
+        if jump <= limit:
+            return None
+        return UnfitError("it has jumped farther than training goes: check that site, or revoke it")
 
     def _limit(self, name: str, note: Note) -> float:
         if self._config.max_share is not None:  # which holds any contribution to a fair size
             return math.inf
         others = [each for other, each in self.notes.items() if other != name]
-        return self._config.outer_gain * size_limit(note, others, start_rms=self._start_rms)
+        num_turns = self._known.owners.num_turns
+        return self._config.outer_gain * size_limit(
+            note, others, start_rms=self._start_rms, num_turns=num_turns
+        )
 
     def oversized(self) -> list[str]:
         """The members whose contributions are too large to be training. A first version has nothing to jump from."""
@@ -160,10 +174,14 @@ class Vetting:
         for witness, note in notes.items():
             for alias, heard in (note.history.heard or {}).items():
                 held = notes.get(name_of(alias), Note())
-                if num_lacking(heard, held.history, held.num_exchanges) > MAX_LACKING_EXCHANGES:
+                if num_lacking(heard, held.history, held.num_exchanges) > self._max_lacking:
                     found.setdefault(name_of(alias), []).append(witness)
         return found
 
     def worth_awaiting(self, members: Iterable[str], now_s: float) -> list[str]:
         """These `members`, without those whose models have been refused for a while."""
         return [name for name in members if self._refused_s.get(name, math.inf) > now_s - REPAIR_WAIT_S]
+
+
+def _squared_distance(one: Amounts, other: Amounts) -> float:
+    return sum_of_squares(one[piece].float() - other[piece] for piece in pieces(len(one)))

@@ -23,22 +23,15 @@ def global_model_in(
 
     Each rank's own weights wait on the host, where there is more room than on a GPU.
     """
-    vector_N = None
+    vector_N = weights.paired(vectors.empty(weights.held.num_weights))
     buffers = {name: tensor.clone() for name, tensor in buffers.items()}
     if known is not None:
-        vector_N = added_up(known, weights.num_weights)
+        known.owners.each(known.sum().fill, vector_N)
         buffers |= known.buffers()
+    weights.meet()
     for tensor in buffers.values():
         if tensor.numel():
             ranks.repeat(tensor.reshape(-1).view(torch.uint8))
     with weights.kept():
-        weights.write(itertools.chain(weights.from_lead(vector_N, ranks), buffers.items()))
+        weights.write(itertools.chain(weights.from_owners(vector_N), buffers.items()))
         yield
-
-
-def added_up(known: ContributionSum, num_weights: int) -> Tensor:
-    """A new vector with the weights of the global model."""
-    vector_N, terms = vectors.empty(num_weights), known.terms
-    for piece in vectors.pieces(num_weights):
-        vector_N[piece] = known.add_up(piece, terms)
-    return vector_N

@@ -1,4 +1,4 @@
-"""Moves a model's trained weights between its devices and one flat vector on the host.
+"""Moves a model's trained weights between its devices and the flat vectors of their owners on the host.
 
 This is all that the training thread does with the weights of a large model. It never waits for a GPU here: copies go through
 pinned memory, and whoever uses that memory next has to `wait`.
@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -19,8 +19,10 @@ from p2pcodistill.checkpoint.snapshot import own_names
 from p2pcodistill.strategies.base import Ranks
 from p2pcodistill.strategies.global_model import vectors
 from p2pcodistill.strategies.global_model.contribution import Layout
+from p2pcodistill.strategies.global_model.owners import Owners
 from p2pcodistill.strategies.global_model.shares import root_exponents
 from p2pcodistill.strategies.global_model.training.optimizers import Optimizers
+from p2pcodistill.strategies.global_model.training.transfers import Transfers, split_like
 from p2pcodistill.teachers.part import ModelPart
 
 _SECOND_MOMENT = "exp_avg_sq"
@@ -30,14 +32,24 @@ _RUNNING = ("running_mean", "running_var", "num_batches_tracked")
 _BATCH = 1 << 22
 """About so many numbers go to the other ranks at a time, or through one kernel of a GPU."""
 
+T = TypeVar("T")
+
 
 class Weights:
-    """The trained weights of `part`. If that is sharded, all ranks have to call the methods that read, in the same order;
-    those that keep nothing pass None. A device then holds one whole tensor at a time."""
+    """The trained weights of `part`. A vector has those that this rank owns, and `turns` choose among them; None: all.
 
-    def __init__(self, part: ModelPart, layout: Layout) -> None:
-        self._part, self._layout = part, layout
-        self.num_weights = layout.num_weights
+    If the model is sharded, all `ranks` have to call the methods that read, in the same order, and a device then holds one
+    whole tensor at a time. Without `owners`, this rank owns everything.
+    """
+
+    def __init__(
+        self, part: ModelPart, layout: Layout, owners: Owners | None = None, ranks: Ranks | None = None
+    ) -> None:
+        self._part, self._layout, self._ranks = part, layout, ranks
+        self._owners = owners = owners or Owners(layout.fragment_sizes)
+        self.held = layout.held_by(owners)
+        """The layout of this rank's vectors."""
+        self._transfers = Transfers(part, ranks) if ranks is not None and owners.is_spread else None
         self._own: dict[str, Tensor] = {}
         self._split: tuple[Tensor, dict[str, Tensor]] | None = None
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
@@ -54,12 +66,29 @@ class Weights:
         for event in self._copied.values():
             event.synchronize()
 
+    def paired(self, value: T) -> T:
+        """On all ranks: rank 0 may use their values as twins from now on."""
+        self._owners.pair(value)
+        self.meet()
+        return value
+
+    def meet(self) -> None:
+        """On all ranks, whenever a vector passes from their training threads to the calls of rank 0, or back."""
+        if self._ranks is not None and self._owners.is_spread:
+            self._ranks.range_of(0)
+
+    def _fragments(self, turns: Collection[int] | None) -> list[int]:
+        return [index for index, turn in enumerate(self._owners.turn_of) if turns is None or turn in turns]
+
+    def _names(self, turns: Collection[int] | None) -> list[str]:
+        return [name for index in self._fragments(turns) for name in self._layout.fragments[index]]
+
     # --- out ---------------------------------------------------------------------------------------------------------
 
     @torch.no_grad()
-    def read(self, vector_N: Tensor | None) -> dict[str, Tensor]:
-        """Copy the weights into `vector_N`. Returns copies of the buffers that travel."""
-        into = {} if vector_N is None else self._layout.split(vector_N)
+    def read(self, vector_N: Tensor | None, turns: Collection[int] | None = None) -> dict[str, Tensor]:
+        """Copy the weights into `vector_N`, if there is one. Returns copies of the buffers that travel."""
+        into = {} if vector_N is None else self.held.split(vector_N)
         state = self._part.read()
         with self._copying():
             buffers = {
@@ -68,38 +97,57 @@ class Weights:
                 )
                 for name in sorted(state.buffers)
             }
-            for name in self._layout.shapes:
-                values = whole(state.tensors[name])
-                if name in into:
-                    into[name].copy_(values, non_blocking=values.is_cuda and into[name].is_pinned())
+            for name, values in self._at_owners(state.tensors, () if vector_N is None else turns):
+                into[name].copy_(values, non_blocking=values.is_cuda and into[name].is_pinned())
         return buffers
 
     @torch.no_grad()
-    def read_less(self, vector_N: Tensor | None) -> None:
+    def read_less(self, vector_N: Tensor, turns: Collection[int] | None = None) -> None:
         """Replace `vector_N` by the weights less it. This waits for their devices."""
         self.wait()
-        tensors, into = self._part.read().tensors, {} if vector_N is None else self._layout.split(vector_N)
-        for name in self._layout.shapes:
-            values = whole(tensors[name])
-            if name in into:
-                torch.sub(values.to("cpu", torch.float32), into[name], out=into[name])
+        into = self.held.split(vector_N)
+        for name, values in self._at_owners(self._part.read().tensors, turns):
+            torch.sub(values.to("cpu", torch.float32), into[name], out=into[name])
+
+    def whole_less(self, vector_N: Tensor) -> Iterator[Tensor]:
+        """On rank 0 alone, if the model is not sharded: all its weights less the spread `vector_N`, tensor by tensor."""
+        tensors = self._part.read().tensors
+        for name, place in self._layout.places.items():
+            if place.stop > place.start:
+                yield tensors[name].detach().to("cpu", torch.float32).reshape(-1) - self._owners.read(
+                    vector_N, place
+                )
+
+    def _at_owners(
+        self, tensors: Mapping[str, Tensor], turns: Collection[int] | None
+    ) -> Iterator[tuple[str, Tensor]]:
+        """Those of the `tensors` of some `turns` that this rank owns, each as a whole."""
+        for index in self._fragments(turns):
+            for name in (name for name in self._layout.fragments[index] if name in tensors):
+                tensor, owner = tensors[name], self._owners.rank_of[index]
+                if self._part.is_sharded or index in self._owners.places:
+                    tensor = _dequantized(tensor)
+                values = (
+                    whole(tensor) if self._transfers is None else self._transfers.gather(name, tensor, owner)
+                )
+                if values is not None and index in self._owners.places:
+                    yield name, values
 
     @torch.no_grad()
     def read_exponents(
-        self, optimizer: torch.optim.Optimizer | Optimizers, exponents_N: Tensor | None
+        self,
+        optimizer: torch.optim.Optimizer | Optimizers,
+        exponents_N: Tensor,
+        turns: Collection[int] | None = None,
     ) -> None:
         """Fill `exponents_N` with the `root_exponents` of the optimizer's mean squared gradients, or 0 where it keeps none.
         They are taken on the device, so one byte of each crosses the bus."""
-        moments, into = self._second_moments(optimizer), {}
-        if exponents_N is not None:
-            into = self._layout.split(exponents_N)
-            for name in into.keys() - moments.keys():
-                into[name].zero_()
+        moments, into = self._second_moments(optimizer), self.held.split(exponents_N)
+        for name in (into.keys() - moments.keys()).intersection(self._names(turns)):
+            into[name].zero_()
         with self._copying():
-            for name, (found, correction) in moments.items():
-                values = whole(_dequantized(found)).reshape(-1)
-                if name not in into:
-                    continue
+            for name, moment in self._at_owners({name: each[0] for name, each in moments.items()}, turns):
+                values, correction = moment.reshape(-1), moments[name][1]
                 size = vectors.PIECE if values.is_cpu else _BATCH
                 pieces = torch.split(values, size), torch.split(into[name].view(-1), size)
                 for values_P, into_P in zip(*pieces, strict=True):
@@ -127,25 +175,40 @@ class Weights:
 
     # --- in ----------------------------------------------------------------------------------------------------------
 
-    def from_lead(self, vector_N: Tensor | None, ranks: Ranks) -> Iterator[tuple[str, Tensor]]:
-        """On every rank: the tensors in the `vector_N` of rank 0. No other rank holds more than a few at a time."""
-        if ranks.place[1] == 1 and vector_N is not None:
-            if (
-                self._split is None or self._split[0] is not vector_N
-            ):  # splitting takes longer than adding to adapters
-                self._split = vector_N, self._layout.split(vector_N)
-            yield from self._split[1].items()
+    def from_owners(
+        self, vector_N: Tensor, turns: Collection[int] | None = None, *, as_shards: bool = False
+    ) -> Iterator[tuple[str, Tensor]]:
+        """On every rank: the tensors in the vectors of all owners. No other rank holds more than a few at a time. With
+        `as_shards`, a rank may only get its part of each."""
+        if self._ranks is None or self._ranks.place[1] == 1:
+            if self._split is None or self._split[0] is not vector_N:
+                self._split = vector_N, self.held.split(vector_N)  # takes longer than adding to adapters
+            yield from ((name, self._split[1][name]) for name in self._names(turns))
             return
+        for index, shapes, place in self._batches(turns):
+            owner, size = self._owners.rank_of[index], place.stop - place.start
+            batch = vector_N[self._owners.places[index]][place] if index in self._owners.places else None
+            if self._transfers is not None and as_shards and self._part.is_sharded:
+                yield from self._transfers.scatter(batch, shapes, owner)
+                continue
+            if self._transfers is not None:
+                batch = self._transfers.broadcast(batch, size, owner)
+            else:
+                self._ranks.repeat(batch := self.new_vector(size) if batch is None else batch)
+            yield from split_like(batch, shapes)
+
+    def _batches(
+        self, turns: Collection[int] | None
+    ) -> Iterator[tuple[int, dict[str, tuple[int, ...]], slice]]:
+        """What goes to the other ranks at a time: its fragment, the shapes of its tensors, and its place in the fragment."""
         places = self._layout.places
-        for _, group in itertools.groupby(places, lambda name: places[name].start // _BATCH):
-            names = [*group]
-            start, stop = places[names[0]].start, places[names[-1]].stop
-            batch = self.new_vector(stop - start) if vector_N is None else vector_N[start:stop]
-            if stop > start:
-                ranks.repeat(batch)
-            for name in names:
-                values = batch[places[name].start - start : places[name].stop - start]
-                yield name, values.view(self._layout.shapes[name])
+        for index in self._fragments(turns):
+            fragment = self._layout.fragments[index]
+            for _, group in itertools.groupby(fragment, lambda name: places[name].start // _BATCH):
+                names, first = [*group], places[fragment[0]].start
+                place = slice(places[names[0]].start - first, places[names[-1]].stop - first)
+                if place.stop > place.start:
+                    yield index, {name: self._layout.shapes[name] for name in names}, place
 
     @torch.no_grad()
     def write(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
@@ -167,10 +230,10 @@ class Weights:
 
     @torch.no_grad()
     def subtract(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
-        """Take the whole `tensors` from the weights."""
+        """Take the `tensors` from the weights. Each is whole, or this rank's part."""
         for target, values in self._paired(tensors):
-            if not target.is_cpu:
-                staged = values.pin_memory() if target.is_cuda else values
+            if target.device != values.device:
+                staged = values.pin_memory() if target.is_cuda and values.is_cpu else values
                 values = staged.to(target.device, non_blocking=target.is_cuda)
             target.sub_(values)
 
@@ -187,12 +250,13 @@ class Weights:
         own = self._part.read().tensors if is_sharded else self._tensors()
         with self._copying():
             for name, values in tensors:
-                if name in own:  # marks are no tensors of the model
-                    yield (
-                        (own_part(own[name]), cut_like(values, own[name]))
-                        if is_sharded
-                        else (own[name], values)
-                    )
+                if name not in own:  # marks are no tensors of the model
+                    continue
+                if not is_sharded:
+                    yield own[name], values
+                else:
+                    is_whole = values.shape == own[name].shape
+                    yield own_part(own[name]), cut_like(values, own[name]) if is_whole else values
 
     # --- devices -----------------------------------------------------------------------------------------------------
 
@@ -245,7 +309,7 @@ def forget_moments(optimizer: torch.optim.Optimizer | Optimizers) -> None:
 def _dequantized(moment: Any) -> Any:
     """An optimizer's state as plain numbers, sharded as it is. The optimizers of torchao keep theirs in 4 or 8 bits."""
     own = own_part(moment)
-    if type(own) is Tensor:
+    if type(own) in (Tensor, torch.nn.Parameter):
         return moment
     if not is_sharded(moment):
         return own.dequantize()

@@ -1,0 +1,79 @@
+"""How a large model is cut into fragments, which of them take their turn together, and which rank owns which.
+
+The cut and the turns follow from the sizes of the tensors alone, so all members agree on them. They are part of the format
+of frames, and must never change. Who owns a fragment is each site's own matter. Everything here is pure, and needs no torch.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping, Sequence
+
+MAX_FRAGMENT_WEIGHTS = 80_000_000
+"""A frame has at most three bytes for each weight, and so stays below 256 MB. A model of this size is one fragment."""
+MAX_FRAGMENTS = 1023
+"""A chain has to hold two frames of each, and two records."""
+_NUM_FRAGMENTS = 32
+"""A larger model has about so many fragments or more, so that ranks can get even shares."""
+MAX_TURNS = 8
+"""In an interval. A frame is then late by an eighth of the time that all fragments take on the link."""
+
+
+def cut(sizes: Mapping[str, int]) -> list[list[str]]:
+    """The names of the tensors in each fragment, given the weights of each tensor. Names are in sorted order."""
+    names, num_weights = sorted(sizes), sum(sizes.values())
+    if num_weights <= MAX_FRAGMENT_WEIGHTS:
+        return [names]
+    fragments: list[list[str]] = [[]]
+    size = 0
+    for name in names:
+        is_full = _NUM_FRAGMENTS * size >= num_weights or size + sizes[name] > MAX_FRAGMENT_WEIGHTS
+        if size and sizes[name] and is_full:
+            fragments.append([])
+            size = 0
+        fragments[-1].append(name)
+        size += sizes[name]
+    return fragments
+
+
+def fragment_sizes(sizes: Mapping[str, int]) -> list[int]:
+    """The weights of each fragment of the `cut`."""
+    return [sum(sizes[name] for name in names) for names in cut(sizes)]
+
+
+def turns_of(sizes: Sequence[int]) -> list[int]:
+    """The turn of each of the fragments with these `sizes`. Neighbours share a turn, and no turn is empty."""
+    total = max(1, sum(sizes))
+    ends = itertools.accumulate(sizes)
+    places = [MAX_TURNS * (2 * end - size) // (2 * total) for end, size in zip(ends, sizes, strict=True)]
+    used = sorted({*places})
+    return [used.index(place) for place in places]
+
+
+def owners_of(sizes: Sequence[int], num_ranks: int) -> list[int]:
+    """The rank that owns each of the fragments with these `sizes`. Each fragment goes to the rank that has least so far.
+    Unusually large fragments go first, and the rest in their order, so that the ranks share the work of each turn."""
+    loads, owners = [0] * num_ranks, [0] * len(sizes)
+    large = 2 * sum(sizes) // len(sizes)
+    for index in sorted(range(len(sizes)), key=lambda index: -max(sizes[index], large)):
+        owners[index] = loads.index(min(loads))
+        loads[owners[index]] += sizes[index]
+    return owners
+
+
+def owned_weights(sizes: Mapping[str, int], num_ranks: int) -> list[int]:
+    """How many weights each rank owns, given those of each tensor."""
+    loads, of_fragments = [0] * num_ranks, fragment_sizes(sizes)
+    for size, owner in zip(of_fragments, owners_of(of_fragments, num_ranks), strict=True):
+        loads[owner] += size
+    return loads
+
+
+def fullest_share(sizes: Mapping[str, int], num_ranks: int) -> float:
+    """The share of all weights that the fullest rank owns."""
+    return max(owned_weights(sizes, num_ranks)) / max(1, sum(sizes.values()))
+
+
+def turns_between(first: int, last: int, num_turns: int) -> frozenset[int]:
+    """The turns of the exchanges after the `first` up to the `last`, which are counted from 1."""
+    return frozenset(number % num_turns for number in range(max(first, last - num_turns), last))
