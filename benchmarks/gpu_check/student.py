@@ -238,6 +238,7 @@ class Loopback:
         self._sender = FrameSender(folder, FramesConfig(), self._take)
         self._receiver = FrameReceiver(folder, MAX_FRAME_BYTES, None, pin_memory=scale.is_gpu)
         self.publish, self.prepare = self._sender.publish, self._receiver.prepare
+        self.forget = self._receiver.forget
 
     def _take(self, message: FrameReady | EventHappened) -> None:
         """What a node does with a frame, on the sending thread."""

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import BinaryIO
 
 from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
-from p2pcodistill.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.checkpoint.codec.decoder import decode_frame, decode_shards
 from p2pcodistill.checkpoint.codec.encoder import EncodedFrame, encode_reference_keyframe
 from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.offer import ChainFile
+from p2pcodistill.checkpoint.shards import Cut
 from p2pcodistill.checkpoint.snapshot import Schema
 from p2pcodistill.errors import MalformedError
 
@@ -23,12 +24,14 @@ class ChainFollower:
     """The reference of one teacher, moved along the chains that are offered. Does no I/O.
 
     `max_bytes` caps the decoded tensors of a frame. With a `schema`, keyframes of any other model are refused before they
-    are decoded.
+    are decoded. With `cuts` as well, only these shards are kept: see `decode_shards`.
     """
 
-    def __init__(self, *, max_bytes: int, schema: Schema | None = None) -> None:
+    def __init__(
+        self, *, max_bytes: int, schema: Schema | None = None, cuts: Mapping[str, Cut] | None = None
+    ) -> None:
         self._max_bytes = max_bytes
-        self._schema = schema
+        self._schema, self._cuts = schema, cuts
         self._reference: Reference | None = None
         self._written: Version | None = None
         self.version: Version | None = None
@@ -58,7 +61,10 @@ class ChainFollower:
         """
         base = self._reference
         self._drop()
-        reference = decode_frame(frame, base, max_bytes=self._max_bytes, schema=self._schema)
+        if self._cuts and self._schema is not None:
+            reference = decode_shards(frame, base, self._cuts, max_bytes=self._max_bytes, schema=self._schema)
+        else:
+            reference = decode_frame(frame, base, max_bytes=self._max_bytes, schema=self._schema)
         if reference.step != version.step:
             raise MalformedError(
                 f"a frame that was signed as step {version.step} is of step {reference.step}"

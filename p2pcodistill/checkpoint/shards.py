@@ -5,9 +5,12 @@ Checkpoints always have whole tensors, so a site that shards its model and one t
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, TypeAlias
 
 from torch import Tensor
+
+Cut: TypeAlias = tuple[slice, ...]
+"""Where a shard lies in its tensor: a start and a stop for each axis."""
 
 
 def is_sharded(tensor: Any) -> bool:
@@ -39,22 +42,26 @@ def has_plain_shards(tensor: Any) -> bool:
     return all(type(placement) in (Shard, Replicate) for placement in tensor.placements)
 
 
+def cut_of(sharded: Any) -> Cut | None:
+    """Where this rank's part of `sharded` lies. None unless it `has_plain_shards`."""
+    if not has_plain_shards(sharded):
+        return None
+    mesh, spans = sharded.device_mesh, [range(size) for size in sharded.shape]
+    for axis, placement in enumerate(sharded.placements):
+        if placement.is_shard():
+            # As `torch.chunk` cuts: the last ranks may get less, or nothing.
+            size, rank = -(-len(spans[placement.dim]) // mesh.size(axis)), mesh.get_local_rank(axis)
+            spans[placement.dim] = spans[placement.dim][rank * size : (rank + 1) * size]
+    return tuple(slice(span.start, span.stop) for span in spans)
+
+
 def cut_like(tensor: Tensor, sharded: Any) -> Tensor:
     """The part of the whole `tensor` that this rank holds of `sharded`. Needs no other rank."""
     if not is_sharded(sharded):
         return tensor
-    from torch.distributed.tensor import Shard, distribute_tensor
+    if (cut := cut_of(sharded)) is not None:
+        return tensor[cut]
+    from torch.distributed.tensor import distribute_tensor
 
-    mesh, placements = sharded.device_mesh, sharded.placements
-    if not has_plain_shards(sharded):
-        # It moves the whole tensor to the device first, which plain shards can do without.
-        return distribute_tensor(tensor, mesh, placements, src_data_rank=None).to_local()
-    for axis, placement in enumerate(placements):
-        if isinstance(placement, Shard):
-            size = tensor.shape[placement.dim]
-            part_size = -(
-                -size // mesh.size(axis)
-            )  # as `torch.chunk` cuts: the last ranks may get less, or nothing
-            first = min(size, mesh.get_local_rank(axis) * part_size)
-            tensor = tensor.narrow(placement.dim, first, min(part_size, size - first))
-    return tensor
+    # It moves the whole tensor to the device first, which plain shards can do without.
+    return distribute_tensor(tensor, sharded.device_mesh, sharded.placements, src_data_rank=None).to_local()

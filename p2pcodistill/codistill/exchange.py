@@ -64,6 +64,9 @@ class Exchange(Protocol):
         frame is not acceptable, and OSError if one cannot be read.
         """
 
+    def forget(self, teacher: str) -> None:
+        """Free what the frames of `teacher` have decoded to."""
+
     def report(self, event: Event) -> None:
         """Rank 0: pass an event on. Other ranks drop it. Never blocks."""
 
@@ -81,9 +84,6 @@ class MemberExchange(Exchange, Protocol):
     def last_sent(self) -> Reference | None:
         """Rank 0: what this site's newest frame decodes to. Only call this once the last snapshot that was published has
         been offered; the next one moves the result in place."""
-
-    def forget(self, teacher: str) -> None:
-        """Free what the frames of `teacher` have decoded to."""
 
     def publish_series(self, series: Series) -> None:
         """Rank 0: like `publish`, for a checkpoint with many fragments."""

@@ -186,6 +186,10 @@ class Sync:
         if vote is Vote.READY:
             self._load(candidate, step)
         elif vote is Vote.REFUSE:
+            if (
+                self._bank.student.is_sharded
+            ):  # ranks that only decode their shards may not have noticed a fault
+                self._exchange.forget(offer.teacher)
             refusal = candidate.refusal or RefusedError("another rank refused it")
             reason = refusal.reason if isinstance(refusal, RefusedError) else "unreadable"
             self._exchange.report(

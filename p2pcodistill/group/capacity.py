@@ -73,12 +73,16 @@ def require_capacity(part: ModelPart, spec: CoreSpec, group: dist.ProcessGroup |
         num_held = sum(
             owned_weights(_sizes_of(state), ranks.place[1])[first_rank : first_rank + num_local_ranks]
         )
+    num_spared = sum(
+        state.tensors[name].numel() - own_part(state.tensors[name]).numel() for name in part.cuts()
+    )
     per_weight = exchange_bytes(
         num_others=num_others,
         num_ranks=num_local_ranks,
         has_lead=ranks.place[0] == 0,
         shares_model=spec.shares_model,
         encodes_on_host=spec.frames.device != "model",
+        shard_share=1 - num_spared / max(1, num_weights),
     )
     try:
         require_memory(per_weight * num_held + num_local_ranks * _bytes_on_host(part.module), num_weights)

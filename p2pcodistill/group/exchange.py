@@ -28,6 +28,7 @@ from p2pcodistill.checkpoint.codec.reference import Reference
 from p2pcodistill.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.checkpoint.offer import Offer
 from p2pcodistill.checkpoint.series import Follower, Series
+from p2pcodistill.checkpoint.shards import Cut
 from p2pcodistill.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.codistill import preemption
 from p2pcodistill.codistill.exchange import NO_VERSION, Inbox
@@ -146,7 +147,7 @@ class RankExchange:
         return None if self._sender is None else self._sender.reference
 
     def forget(self, teacher: str) -> None:
-        """See `MemberExchange`."""
+        """See `Exchange`."""
         self._receiver.forget(teacher)
 
     def publish_series(self, series: Series) -> None:
@@ -243,8 +244,8 @@ class GroupExchange(RankExchange):
     """A real rank's exchange. Rank 0 (`is_lead`) talks to the node; the others only read and decode frames.
 
     With the `schema` of the student, frames of other models are refused before they are decoded; teachers in `schemas` have
-    one of their own. `pin_memory` is for teachers on a GPU (see `FrameReceiver`). Raises MachineError if the node does not
-    answer.
+    one of their own. `cuts` are for sharded teachers, and `pin_memory` for those on a GPU (see `FrameReceiver`). Raises
+    MachineError if the node does not answer.
     """
 
     def __init__(
@@ -255,6 +256,7 @@ class GroupExchange(RankExchange):
         max_frame_bytes: int,
         schema: Schema | None = None,
         schemas: Mapping[str, Schema] = MappingProxyType({}),
+        cuts: Mapping[str, Cut] = MappingProxyType({}),
         pin_memory: bool = False,
     ) -> None:
         self.spec: CoreSpec = node if isinstance(node, LaunchSpec) else node.spec
@@ -283,6 +285,7 @@ class GroupExchange(RankExchange):
             send,
             None if shares_model else schema,
             schemas,
+            cuts={} if shares_model else cuts,
             pin_memory=pin_memory and not shares_model,
             shortens_chains=not shares_model,
             source=self._frame_broadcast,

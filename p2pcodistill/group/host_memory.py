@@ -19,17 +19,25 @@ _PUBLISHING_BYTES, _REFERENCE_BYTES = 6, 2
 
 
 def exchange_bytes(
-    *, num_others: int, num_ranks: int, shares_model: bool, encodes_on_host: bool, has_lead: bool = True
-) -> int:
+    *,
+    num_others: int,
+    num_ranks: int,
+    shares_model: bool,
+    encodes_on_host: bool,
+    has_lead: bool = True,
+    shard_share: float = 1.0,
+) -> float:
     """What the exchange takes for each trained parameter, on a machine with `num_ranks`; with `has_lead`, rank 0 is one. Of
-    a shared model, only the parameters count that these ranks own."""
+    a shared model, only the parameters count that these ranks own. Of teachers, a rank holds its `shard_share`, and rank
+    0 everything."""
     if shares_model:
         return _SHARED_MODEL_BYTES + _MEMBER_BYTES * num_others
     publishes = has_lead and encodes_on_host and num_others > 0
-    return (_PUBLISHING_BYTES if publishes else 0) + _REFERENCE_BYTES * num_others * num_ranks
+    num_copies = 1 + shard_share * (num_ranks - 1) if has_lead else shard_share * num_ranks
+    return (_PUBLISHING_BYTES if publishes else 0) + _REFERENCE_BYTES * num_others * num_copies
 
 
-def require_memory(num_bytes: int, num_parameters: int) -> None:
+def require_memory(num_bytes: float, num_parameters: int) -> None:
     """Refuse a run that cannot fit, even if nothing else runs here.
 
     Args:

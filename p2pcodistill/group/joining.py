@@ -171,6 +171,7 @@ def connect(
         max_frame_bytes=max(map(_max_frame_bytes, (part, *others.values()))),
         schema=part.schema(),
         schemas={name: other.schema() for name, other in others.items()},
+        cuts=part.cuts(),
         pin_memory=any(parameter.is_cuda for parameter in part.module.parameters()),
     )
 

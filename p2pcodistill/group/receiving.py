@@ -26,6 +26,7 @@ from p2pcodistill.checkpoint.follower import ChainFollower
 from p2pcodistill.checkpoint.manifest import Version
 from p2pcodistill.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.checkpoint.series import Follower
+from p2pcodistill.checkpoint.shards import Cut
 from p2pcodistill.checkpoint.snapshot import Schema
 from p2pcodistill.errors import MalformedError, OversizedError, RefusedError, SchemaMismatchError
 from p2pcodistill.group.link_messages import ChainBroken, CopyWanted, ReferenceReady
@@ -111,6 +112,10 @@ class FrameReceiver:
     have one of their own. With `pin_memory`, references are copies in pinned memory, which no frame moves. Frames come
     from `source`, by default from the node's store. Without `shortens_chains`, the node keeps them as their origins signed
     them.
+
+    `cuts` are this rank's shards of a sharded student. Of teachers like the student, it only decodes, keeps and pins these.
+    Rank 0 pins no more, but keeps whole references: it checks their checksums for all ranks, and shortens their chains. So
+    whatever any rank refuses, all have to `forget`.
     """
 
     def __init__(
@@ -121,6 +126,7 @@ class FrameReceiver:
         schema: Schema | None = None,
         schemas: Mapping[str, Schema] = MappingProxyType({}),
         *,
+        cuts: Mapping[str, Cut] = MappingProxyType({}),
         pin_memory: bool = False,
         shortens_chains: bool = True,
         source: FrameSource | None = None,
@@ -129,7 +135,7 @@ class FrameReceiver:
         self._outbox, self._max_frame_bytes, self._send = outbox, max_frame_bytes, send
         self._schema, self._schemas, self._pin_memory = schema, schemas, pin_memory
         self._source, self._machine = source or StoredFrames(max_frame_bytes), machine
-        self._shortens_chains = shortens_chains
+        self._shortens_chains, self._cuts = shortens_chains, cuts
         self.make_follower: Callable[..., Follower] | None = None
         """For checkpoints that travel as series."""
         # Only the decoding thread uses these.
@@ -166,9 +172,13 @@ class FrameReceiver:
         self._thread.close()
 
     def _advance(self, offer: Offer) -> Reference:
+        cuts = {} if offer.teacher in self._schemas else self._cuts
         if offer.teacher not in self._followers:
             schema = self._schemas.get(offer.teacher, self._schema)
-            make_follower = self.make_follower or functools.partial(ChainFollower, schema=schema)
+            own_cuts = cuts if self._send is None else None
+            make_follower = self.make_follower or functools.partial(
+                ChainFollower, schema=schema, cuts=own_cuts
+            )
             self._followers[offer.teacher] = make_follower(max_bytes=self._max_frame_bytes)
         follower = self._followers[offer.teacher]
         try:
@@ -186,8 +196,9 @@ class FrameReceiver:
         self._thread.put(lambda: self._copy_if_due(offer.teacher))
         if not self._pin_memory:
             return reference
+        own = reference.cut(cuts)
         return replace(
-            reference, tensors={name: each.pin_memory() for name, each in reference.tensors.items()}
+            own, tensors={name: each.contiguous().pin_memory() for name, each in own.tensors.items()}
         )
 
     def _is_damaged(self, offer: Offer, error: Exception) -> bool:

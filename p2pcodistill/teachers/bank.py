@@ -216,7 +216,7 @@ class TeacherBank:
         The reference may then change, unless it is in pinned memory: that is copied in the background.
         """
         teacher, start = self.teachers[name], reference.tensors.get(START)
-        self._fill(teacher, teacher.part.cut(reference.tensors))
+        self._fill(teacher, teacher.part.cut(reference.tensors, but=reference.whole_shapes))
         teacher.version, teacher.start = version, None if start is None else start.clone()
 
     def set_mean(self, amounts: Mapping[str, Tensor], *, like: str) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeAlias
 
@@ -20,7 +20,8 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.utils.parametrize import ParametrizationList
 
 from p2pcodistill.checkpoint.base_note import BaseNote
-from p2pcodistill.checkpoint.shards import cut_like, own_part, whole
+from p2pcodistill.checkpoint.codec.decoder import worth_cutting
+from p2pcodistill.checkpoint.shards import Cut, cut_like, cut_of, own_part, whole
 from p2pcodistill.checkpoint.snapshot import (
     FROZEN,
     Schema,
@@ -142,10 +143,17 @@ class ModelPart:
             and (self.names is None or name in self.names)
         }
 
-    def cut(self, tensors: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
-        """Of each of these whole tensors, the part that is this rank's."""
+    def cut(self, tensors: Mapping[str, Tensor], *, but: Container[str] = ()) -> Iterator[tuple[str, Tensor]]:
+        """Of each of these whole tensors, the part that is this rank's. Those in `but` are such parts already."""
         own = self._state() if self.is_sharded else {}
-        return ((name, cut_like(tensor, own.get(name))) for name, tensor in tensors.items())
+        for name, tensor in tensors.items():
+            yield name, tensor if name in but else cut_like(tensor, own.get(name))
+
+    def cuts(self) -> dict[str, Cut]:
+        """Where this rank's shards lie in those large tensors of a checkpoint of which it needs no more."""
+        tensors = self.read().tensors if self.is_sharded else {}
+        cuts = {name: cut_of(tensor) for name, tensor in tensors.items() if worth_cutting(tensor)}
+        return {name: cut for name, cut in cuts.items() if cut is not None}
 
     def _state(self, *, keep_vars: bool = False) -> dict[str, Any]:
         if self.is_sharded:

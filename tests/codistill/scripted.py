@@ -57,6 +57,7 @@ class ScriptedExchange:
     published: list[Snapshot] = field(default_factory=list)
     prepared: list[tuple[Offer, Future[Reference]]] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
+    forgotten: list[str] = field(default_factory=list)
     num_closed: int = 0
     ready: Reference | None = None
     finished: frozenset[str] = frozenset()
@@ -73,6 +74,9 @@ class ScriptedExchange:
             future.set_result(self.ready)
         self.prepared.append((offer, future))
         return future
+
+    def forget(self, teacher: str) -> None:
+        self.forgotten.append(teacher)
 
     def report(self, event: Event) -> None:
         self.events.append(event)

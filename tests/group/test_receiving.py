@@ -416,3 +416,20 @@ def test_a_reference_that_a_full_disk_does_not_take_is_tried_again_later(
     prepare(receiver, costly.offer())
     [ready] = said.wait_for(1)
     assert isinstance(ready, ReferenceReady) and ready.step == 70
+
+
+@pytest.mark.parametrize("is_rank_zero", [False, True])
+def test_a_rank_of_a_sharded_student_only_gets_its_shard(
+    is_rank_zero: bool, tokyo: Tokyo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rank 0 pins as little, but notices for all ranks what only the checksum of whole tensors shows."""
+    monkeypatch.setattr(Tensor, "pin_memory", Tensor.clone)
+    tokyo.learn(1)
+    send, cut = Said() if is_rank_zero else None, (slice(8, 24), slice(0, 64))
+    schema = schema_of(nn.Linear(64, 64))
+    receiver = FrameReceiver(tmp_path, MAX_FRAME_BYTES, send, schema, cuts={"weight": cut}, pin_memory=True)
+    with contextlib.closing(receiver):
+        own = prepare(receiver, tokyo.offer())
+        held = receiver._followers["tokyo"].reference
+    assert own.schema == schema and torch.equal(own.tensors["weight"], tokyo.reference.tensors["weight"][cut])
+    assert len(held.tensors["weight"]) == (64 if is_rank_zero else 16)

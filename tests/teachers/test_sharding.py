@@ -354,6 +354,16 @@ def sharded_logits_are_only_gathered_for_a_teacher() -> None:
     assert num_collectives() == 1 and codistiller.last_distillation_loss > 0
 
 
+def all_ranks_forget_a_teacher_that_one_refuses() -> None:
+    model, exchange = shard(Model()), ScriptedExchange()
+    exchange.ready = neighbour(FusedModel if dist.get_rank() == 0 else Model, "all", 1)
+    codistiller = Codistiller(model, EACH_STEP, exchange=exchange, teachers=[{"tokyo": 1.0}])
+    exchange.offer(1)
+    for _ in range(3):
+        codistiller.step()
+    assert exchange.forgotten == ["tokyo"] and not codistiller.teacher_versions
+
+
 def what_cannot_work_is_refused_at_once() -> None:
     for why, options in {
         "give p2pcodistill.join a make_teacher=": {"prepare": split},
@@ -385,6 +395,7 @@ CASES = {
         a_sharded_head_gets_its_gradient_beside_a_fused_loss,
         the_wrapper_of_torch_compile_may_be_what_is_sharded,
         sharded_logits_are_only_gathered_for_a_teacher,
+        all_ranks_forget_a_teacher_that_one_refuses,
         what_cannot_work_is_refused_at_once,
     )
 }

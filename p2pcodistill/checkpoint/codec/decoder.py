@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 import numpy as np
@@ -15,8 +15,10 @@ from p2pcodistill.checkpoint.codec.entries import (
     CODE_PIECES,
     EXACT,
     INT8,
+    KEYFRAME_ENCODINGS,
     LOSSLESS,
     SAME,
+    SMALL_SIZE,
     Bundle,
     TensorEntry,
 )
@@ -45,6 +47,7 @@ from p2pcodistill.checkpoint.codec.scan import (
     scan_tensor,
 )
 from p2pcodistill.checkpoint.codec.threads import Job, Threads
+from p2pcodistill.checkpoint.shards import Cut
 from p2pcodistill.checkpoint.snapshot import Schema
 from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError
 
@@ -74,7 +77,8 @@ def decode_frame(
             schema.check(reference.schema)
     else:
         reference = _check_base(header, base)
-        threads.run_groups([list(_delta_jobs(view, header, reference))])
+        bundles = read_pieces(view, header)
+        threads.run_groups([[job for each in bundles for job in _delta_jobs(*each, header, reference)]])
         reference.step, reference.checksum = (
             header.step,
             checksum_tensors(reference.tensors.values(), threads),
@@ -82,6 +86,91 @@ def decode_frame(
     if reference.checksum != header.checksum:
         raise ChecksumError("a frame's tensors do not match its checksum")
     return reference
+
+
+def decode_shards(
+    frame: bytes | memoryview,
+    base: Reference | None,
+    cuts: Mapping[str, Cut],
+    *,
+    max_bytes: int,
+    schema: Schema,
+) -> Reference:
+    """Like `decode_frame`, but of the tensors in `cuts`, only these shards are decoded and kept.
+
+    The checksum is that of whole tensors, and is taken on trust. So is that a delta frame leaves the shards finite. One rank
+    has to call `decode_frame` with the same frames, and the others must not use what that rank refuses. `cuts` have to fit
+    the `schema`, and to be `worth_cutting`.
+    """
+    view = memoryview(frame).cast("B")
+    header = read_header(view, max_bytes=max_bytes)
+    threads = Threads(sum(entry.num_elements for entry in header.entries))
+    if header.base is None:
+        schema.check(header.schema, is_header=True)
+        reference = Reference(
+            header.step,
+            {entry.name: torch.empty(0, device="cpu") for entry in header.entries},
+            {entry.name: entry.dtype for entry in header.entries},
+            header.aliases,
+            header.checksum,
+            whole_shapes={entry.name: entry.shape for entry in header.entries if entry.name in cuts},
+        )
+    else:
+        reference = _check_base(header, base)
+    for bundle, pieces in read_pieces(view, header):
+        entry = bundle.members[0]
+        if entry.name in cuts:
+            _decode_shard(bundle, pieces, header, reference, cuts[entry.name], threads)
+        elif header.base is None:
+            reference.tensors[entry.name] = empty_tensor(entry.shape, entry.wire_dtype)
+            threads.run_groups([list(_filling_jobs(entry, pieces, reference.tensors[entry.name]))])
+        else:
+            threads.run_groups([list(_delta_jobs(bundle, pieces, header, reference))])
+    reference.step, reference.checksum = header.step, header.checksum
+    return reference
+
+
+def worth_cutting(tensor: Tensor) -> bool:
+    """Whether `decode_shards` can take a shard of this tensor. Smaller ones may share their pieces with others."""
+    return tensor.is_floating_point() and tensor.numel() >= SMALL_SIZE
+
+
+def _decode_shard(
+    bundle: Bundle,
+    pieces: Sequence[memoryview],
+    header: FrameHeader,
+    reference: Reference,
+    cut: Cut,
+    threads: Threads,
+) -> None:
+    """Decode the pieces that reach into the shard's rows. They go into a whole tensor, whose other pages stay untouched."""
+    (entry,) = bundle.members
+    if entry.encoding == SAME:
+        return
+    scratch = empty_tensor(entry.shape, entry.wire_dtype)
+    flat, row_size = scratch.view(-1), scratch[0].numel()
+    first, last = cut[0].start * row_size, cut[0].stop * row_size
+    jobs: list[Job[object]] = []
+    if entry.encoding in KEYFRAME_ENCODINGS:
+        start = 0
+        for size, fill in _filling_jobs(entry, pieces, scratch):
+            if start < last and start + size > first:
+                jobs.append((size, fill))
+            start += size
+        threads.run_groups([jobs])
+        reference.tensors[entry.name] = empty_tensor(scratch[cut].shape, entry.wire_dtype).copy_(scratch[cut])
+        return
+    for index in range(first // SEGMENT_ELEMENTS, -(-last // SEGMENT_ELEMENTS)):
+        segment = flat[index * SEGMENT_ELEMENTS : (index + 1) * SEGMENT_ELEMENTS].zero_()
+        if entry.encoding == LOSSLESS:
+            jobs.append((len(segment), partial(_add_lossless, pieces[index], segment)))
+        else:
+            jobs.append(
+                (len(segment), partial(_move_by_codes, entry, pieces, header.version, index, [segment]))
+            )
+    scratch[cut] = reference.tensors[entry.name]  # each number moves by itself, whatever its neighbours are
+    threads.run_groups([jobs])
+    reference.tensors[entry.name].copy_(scratch[cut])
 
 
 def read_codes(frame: bytes | memoryview, *, max_bytes: int) -> Iterator[tuple[TensorEntry, Tensor, Tensor]]:
@@ -147,7 +236,7 @@ def _check_base(header: FrameHeader, base: Reference | None) -> Reference:
         held = base.tensors[entry.name]
         is_replaced = entry.encoding == EXACT
         if (
-            tuple(held.shape) != entry.shape
+            base.shape_of(entry.name) != entry.shape
             or base.dtypes[entry.name] != entry.dtype
             or not (is_replaced or held.dtype == entry.wire_dtype)
         ):
@@ -155,26 +244,27 @@ def _check_base(header: FrameHeader, base: Reference | None) -> Reference:
     return base
 
 
-def _delta_jobs(view: memoryview, header: FrameHeader, reference: Reference) -> Iterator[Job[object]]:
-    """The jobs that move `reference`. Exact tensors are replaced, not overwritten: others may keep the old ones."""
-    for bundle, pieces in read_pieces(view, header):
-        whole = bundle.whole
-        held = [reference.tensors[entry.name] for entry in bundle.members]
-        if bundle.encoding == EXACT and len(held) > 1:
-            yield whole.num_elements, partial(_replace_joined, bundle, pieces[0], reference)
-        elif bundle.encoding == EXACT:
-            reference.tensors[whole.name] = empty_tensor(whole.shape, whole.wire_dtype)
-            yield from _filling_jobs(whole, pieces, reference.tensors[whole.name])
-        elif bundle.encoding != SAME:
-            for index in _segments(whole):
-                parts = [tensor.view(-1) for tensor in held]
-                if len(parts) == 1:
-                    parts = [parts[0][index * SEGMENT_ELEMENTS : (index + 1) * SEGMENT_ELEMENTS]]
-                num_elements = sum(map(torch.numel, parts))
-                if bundle.encoding == LOSSLESS:
-                    yield num_elements, partial(_move_lossless, bundle, pieces[index], parts)
-                else:
-                    yield num_elements, partial(_move_by_codes, whole, pieces, header.version, index, parts)
+def _delta_jobs(
+    bundle: Bundle, pieces: Sequence[memoryview], header: FrameHeader, reference: Reference
+) -> Iterator[Job[object]]:
+    """The jobs that move a bundle of `reference`. Exact tensors are replaced, not overwritten: others may keep them."""
+    whole = bundle.whole
+    held = [reference.tensors[entry.name] for entry in bundle.members]
+    if bundle.encoding == EXACT and len(held) > 1:
+        yield whole.num_elements, partial(_replace_joined, bundle, pieces[0], reference)
+    elif bundle.encoding == EXACT:
+        reference.tensors[whole.name] = empty_tensor(whole.shape, whole.wire_dtype)
+        yield from _filling_jobs(whole, pieces, reference.tensors[whole.name])
+    elif bundle.encoding != SAME:
+        for index in _segments(whole):
+            parts = [tensor.view(-1) for tensor in held]
+            if len(parts) == 1:
+                parts = [parts[0][index * SEGMENT_ELEMENTS : (index + 1) * SEGMENT_ELEMENTS]]
+            num_elements = sum(map(torch.numel, parts))
+            if bundle.encoding == LOSSLESS:
+                yield num_elements, partial(_move_lossless, bundle, pieces[index], parts)
+            else:
+                yield num_elements, partial(_move_by_codes, whole, pieces, header.version, index, parts)
 
 
 def _segments(entry: TensorEntry) -> range:
@@ -193,16 +283,20 @@ def _replace_joined(bundle: Bundle, piece: memoryview, reference: Reference) -> 
 def _move_lossless(bundle: Bundle, piece: memoryview, held: Sequence[Tensor]) -> None:
     """Move a segment of one tensor, or joined ones."""
     whole = held[0] if len(held) == 1 else torch.cat(list(held))
-    is_short = whole.element_size() == 2
-    zigzag = np.empty(len(whole), np.uint16 if is_short else np.uint32)
-    decompress_symbols(piece, zigzag)
-    decode_lossless(torch.from_numpy(zigzag.view(np.int16 if is_short else np.int32)), whole)
+    _add_lossless(piece, whole)
     if len(held) > 1:
         for tensor, part in zip(held, whole.split_with_sizes([*map(len, held)]), strict=True):
             tensor.copy_(part)
     if not math.isfinite(find_largest(whole)):
         for entry, tensor in zip(bundle.members, held, strict=True):
             largest_magnitude(entry.name, tensor)
+
+
+def _add_lossless(piece: memoryview, held: Tensor) -> None:
+    is_short = held.element_size() == 2
+    zigzag = np.empty(len(held), np.uint16 if is_short else np.uint32)
+    decompress_symbols(piece, zigzag)
+    decode_lossless(torch.from_numpy(zigzag.view(np.int16 if is_short else np.int32)), held)
 
 
 def _move_by_codes(

@@ -36,7 +36,7 @@ CODE_PIECES = 3
 _PIECES_OF_SEGMENT = {LOSSLESS: 1, INT8: 2}
 
 # Found by trial: larger tensors differ so much in their statistics that sharing tables no longer pays.
-_SMALL_SIZE = 1 << 18
+SMALL_SIZE = 1 << 18
 _FULL_SIZE = 1 << 20
 
 
@@ -131,7 +131,7 @@ def join_entries(entries: Sequence[TensorEntry], *, is_joining: bool) -> tuple[B
 
 def is_small(entry: TensorEntry) -> bool:
     """Whether a tensor of a delta frame is joined with others like it."""
-    return entry.encoding != SAME and 0 < _size(entry) < _SMALL_SIZE
+    return entry.encoding != SAME and 0 < _size(entry) < SMALL_SIZE
 
 
 def padded_elements(entry: TensorEntry) -> int:

@@ -6,8 +6,8 @@ reference in place, and its checksum tells whether both sides have done the same
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
@@ -15,6 +15,7 @@ from torch import Tensor
 from p2pcodistill.checkpoint.base_note import BaseNote
 from p2pcodistill.checkpoint.codec.scan import MIX, checksum_each
 from p2pcodistill.checkpoint.codec.threads import Threads
+from p2pcodistill.checkpoint.shards import Cut
 from p2pcodistill.checkpoint.snapshot import START, Schema, dtype_name, num_fp16_bytes
 
 
@@ -24,7 +25,7 @@ class Reference:
 
     `tensors` are contiguous and have the dtypes in which they travelled (fp16, fp32, ...), while `dtypes` are those of the
     origin's model, to which they have to be cast. `aliases` maps the name of a tied tensor to the one in `tensors` that
-    holds its values.
+    holds its values. Of the tensors in `whole_shapes`, only this rank's shard is here.
     """
 
     step: int
@@ -32,15 +33,26 @@ class Reference:
     dtypes: dict[str, torch.dtype]
     aliases: dict[str, str]
     checksum: int
+    whole_shapes: dict[str, tuple[int, ...]] = field(default_factory=dict, kw_only=True)
+
+    def shape_of(self, name: str) -> tuple[int, ...]:
+        """The shape of a tensor at the origin."""
+        return self.whole_shapes.get(name) or tuple(self.tensors[name].shape)
+
+    def cut(self, cuts: Mapping[str, Cut]) -> Reference:
+        """The same with views of these shards in place of their tensors."""
+        names = cuts.keys() - self.whole_shapes.keys()
+        return replace(
+            self,
+            tensors=self.tensors | {name: self.tensors[name][cuts[name]] for name in names},
+            whole_shapes={name: self.shape_of(name) for name in cuts},
+        )
 
     @property
     def schema(self) -> Schema:
         """The schema of the origin's snapshot."""
         return Schema.of(
-            (
-                (name, dtype_name(self.dtypes[name]), tuple(tensor.shape))
-                for name, tensor in self.tensors.items()
-            ),
+            ((name, dtype_name(self.dtypes[name]), self.shape_of(name)) for name in self.tensors),
             self.aliases,
             BaseNote.read_from(self.tensors.get(START)),
         )

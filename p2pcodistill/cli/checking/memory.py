@@ -32,7 +32,7 @@ class ModelSize:
         return cls(sum(each.numel() for each in trained), trained_bytes, all_bytes - trained_bytes)
 
 
-def needed_bytes(config: NodeConfig, size: ModelSize, *, num_others: int, is_on_cpu: bool) -> int:
+def needed_bytes(config: NodeConfig, size: ModelSize, *, num_others: int, is_on_cpu: bool) -> float:
     """The least that a site's workers need, without activations and libraries.
 
     Args:
@@ -47,7 +47,7 @@ def needed_bytes(config: NodeConfig, size: ModelSize, *, num_others: int, is_on_
     num_ranks, training = config.group.num_ranks, config.training
     num_copies = 2 + _NUM_MOMENTS[training.optimizer] + bool(training.momentum)
     if not training.num_steps:  # the model comes from sums alone
-        per_parameter, num_copies = 0, 1
+        per_parameter, num_copies = 0.0, 1
     else:
         per_parameter = exchange_bytes(
             num_others=num_others,
