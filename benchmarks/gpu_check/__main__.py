@@ -1,11 +1,14 @@
 """Runs the checks in order, each in a process of its own: a crash or a time limit ends one check, not those after it.
 
-`python -m benchmarks.gpu_check` runs all and takes at most eight minutes; with the name of a check, it runs that one. Each
-finding is a line of JSON, printed at once. The exit status is 1 if anything has not passed.
+`python -m benchmarks.gpu_check` runs all and takes at most a quarter of an hour; with the name of a check, it runs that one.
+The checks of several ranks run under torchrun, with two ranks. If you launch this module with torchrun yourself, only these
+run, on your ranks. Each finding is a line of JSON, printed at once. The exit status is 1 if anything has not passed.
 """
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import json
 import subprocess
 import sys
@@ -13,9 +16,11 @@ import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 
+import psutil
 import torch
+import torch.distributed as dist
 
-from benchmarks.gpu_check import speed, values
+from benchmarks.gpu_check import ranks, speed, values
 from benchmarks.gpu_check.global_model import global_model
 from benchmarks.gpu_check.student import GPU, Finding, Scale
 
@@ -37,21 +42,51 @@ CHECKS: dict[str, tuple[Callable[[Scale], Iterator[Finding]], float]] = {
     "profile": (speed.profile, 70),
 }
 """What each checks, and its time limit in seconds: about twice what it should need."""
-MAX_TOTAL_S = 460.0
+RANK_CHECKS: dict[str, tuple[Callable[[ranks.Job], Iterator[Finding]], float]] = {
+    "teachers_on_ranks": (ranks.teachers_on_ranks, 160),
+    "global_model_on_ranks": (ranks.global_model_on_ranks, 200),
+    "stops_on_ranks": (ranks.stops_on_ranks, 60),
+}
+"""The same for several ranks. With fewer GPUs than ranks, they run on CPUs."""
+MAX_TOTAL_S = 880.0
 """For all of them. Starting takes some seconds before that, and ending what has been stopped some after it."""
+_TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2")
 
 
 def main(names: Sequence[str]) -> int:
     """Run the named check, or all. Returns the exit status; 2 for a name that does not exist, or without a GPU."""
-    if unknown := [name for name in names if name not in CHECKS]:
-        print(f"no check {unknown[0]!r}: choose from {', '.join(CHECKS)}", file=sys.stderr)
+    known = [*RANK_CHECKS] if dist.is_torchelastic_launched() else [*RANK_CHECKS, *CHECKS]
+    if unknown := [name for name in names if name not in known]:
+        print(f"no check {unknown[0]!r}: choose from {', '.join(known)}", file=sys.stderr)
         return 2
-    if not torch.cuda.is_available():
-        print("PyTorch finds no GPU here: is its build for CUDA, and the driver loaded?", file=sys.stderr)
-        return 2
-    end_s = time.monotonic() + MAX_TOTAL_S
-    has_passed = [run(name, GPU) for name in names] or [run_apart(name, end_s) for name in CHECKS]
-    return 0 if all(has_passed) else 1
+    if dist.is_torchelastic_launched():
+        return _run_as_rank(names or known)
+    end_s, wanted = time.monotonic() + MAX_TOTAL_S, names or known
+    possible = [name for name in wanted if name in RANK_CHECKS or torch.cuda.is_available()]
+    has_passed = [run(name, GPU) if names and name in CHECKS else run_apart(name, end_s) for name in possible]
+    if len(possible) < len(wanted):
+        print(
+            "PyTorch finds no GPU here, so only the checks of several ranks can run, on CPUs: is its build for CUDA, and "
+            "the driver loaded?",
+            file=sys.stderr,
+        )
+    return 1 if not all(has_passed) else 2 if len(possible) < len(wanted) else 0
+
+
+def _run_as_rank(names: Sequence[str]) -> int:
+    """A rank ends at its first error, because the others may be waiting for it. torchrun then ends those."""
+    job, has_passed = ranks.Job.start(), True
+    where = f"{dist.get_world_size()} ranks on {job.device.type}, with {dist.get_backend()}"
+    for name in names:
+        check, _ = RANK_CHECKS[name]
+        start_s = time.perf_counter()
+        for finding in itertools.chain([Finding("where it runs", where, "none", None)], check(job)):
+            if dist.get_rank() == 0:
+                _print(name, finding, start_s)
+            has_passed, start_s = has_passed and finding.passed is not False, time.perf_counter()
+    dist.barrier()
+    dist.destroy_process_group()
+    return 0 if has_passed else 1
 
 
 def run(name: str, scale: Scale) -> bool:
@@ -72,19 +107,26 @@ def run(name: str, scale: Scale) -> bool:
 
 def run_apart(name: str, end_s: float) -> bool:
     """Run a check in a new process, and end it at its time limit or at `end_s`, by `time.monotonic`."""
-    _, limit_s = CHECKS[name]
+    launcher, limit_s = (_TORCHRUN, RANK_CHECKS[name][1]) if name in RANK_CHECKS else ((), CHECKS[name][1])
     limit_s = max(0.0, min(limit_s, end_s - time.monotonic()))
     start_s = time.perf_counter()
-    try:
-        status = subprocess.run(
-            [sys.executable, "-m", "benchmarks.gpu_check", name], timeout=limit_s
-        ).returncode
-    except subprocess.TimeoutExpired:
-        _print(name, Finding("time limit", "exceeded", f"at most {limit_s} s", False), start_s)
-        return False
-    if status not in (0, 1):
-        _print(name, Finding("exit status", status, "0 or 1", False), start_s)
+    with subprocess.Popen([sys.executable, *launcher, "-m", "benchmarks.gpu_check", name]) as process:
+        try:
+            status = process.wait(limit_s)
+        except subprocess.TimeoutExpired:
+            _kill_with_ranks(process.pid)
+            _print(name, Finding("time limit", "exceeded", f"at most {limit_s} s", False), start_s)
+            return False
+    if status not in (0, 1) or (status and launcher):  # a rank's error is only on the standard error
+        _print(name, Finding("exit status", status, "0", False), start_s)
     return status == 0
+
+
+def _kill_with_ranks(pid: int) -> None:
+    parent = psutil.Process(pid)
+    for process in (*parent.children(recursive=True), parent):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.kill()
 
 
 def _print(check: str, finding: Finding, start_s: float) -> None:

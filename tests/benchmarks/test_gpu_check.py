@@ -96,7 +96,18 @@ def test_a_check_ends_at_its_time_limit_and_at_that_for_all(
     assert [finding["value"] for finding in read(capsys)] == ["exceeded"]
 
 
-def test_without_a_gpu_there_is_nothing_to_check(capsys: pytest.CaptureFixture[str]) -> None:
+def test_without_a_gpu_only_the_ranks_are_checked(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert not torch.cuda.is_available()
-    assert gpu_check.main([]) == 2
+    names: list[str] = []
+    monkeypatch.setattr(gpu_check, "run_apart", lambda name, _: not names.append(name))
+    assert gpu_check.main([]) == 2 and names == [*gpu_check.RANK_CHECKS]
     assert "no GPU" in capsys.readouterr().err
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", gpu_check.RANK_CHECKS)
+def test_a_check_of_two_ranks_passes_under_torchrun(name: str, capfd: pytest.CaptureFixture[str]) -> None:
+    assert gpu_check.main([name]) == 0
+    assert any(finding["passed"] for finding in read(capfd))
