@@ -48,6 +48,7 @@ check: $(READY) site ## format, lint, types, layers, and the manual's site
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
+	$(BIN)/mypy tests/old_imports.py
 	$(BIN)/lint-imports
 
 docs: $(READY) ## write the tables of keys in docs/ from the docstrings, and the results from what simulations/ and benchmarks/ have stored
@@ -98,7 +99,7 @@ $(READY) $(DEMO_READY): pyproject.toml constraints.txt
 	@$(COMPILE) 'import torch._dynamo, torch.distributed.run' 2>/dev/null & \
 	  { $(if $(WITH_UV),$(BIN)/uv pip install --quiet --python $(BIN)/python --constraint constraints.txt --editable '.$(EXTRAS)' ||) \
 	    PYTHONWARNINGS=ignore $(INSTALL) --editable '.$(EXTRAS)'; } && wait
-	@$(COMPILE) 'import p2pcodistill.trainer.main, torch._dynamo, matplotlib.figure'
+	@$(COMPILE) 'import p2pcodistill.training.trainer.main, torch._dynamo, matplotlib.figure'
 	@touch $@ $(DEMO_READY)
 
 $(PEERS_READY): constraints.txt Makefile

@@ -7,9 +7,9 @@ import functools
 from collections.abc import Callable, Iterator
 from unittest import mock
 
-from p2pcodistill.checkpoint import fragments
-from p2pcodistill.strategies.global_model import strategy, vectors
-from p2pcodistill.strategies.global_model.background import Background
+from p2pcodistill.core.checkpoint import fragments
+from p2pcodistill.federated.global_model import strategy, vectors
+from p2pcodistill.federated.global_model.background import Background
 
 
 class DelayedBackground(Background):

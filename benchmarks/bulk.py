@@ -67,10 +67,10 @@ def worker() -> None:
     """The training script: rank 0 of the first site publishes on command; all wait until told to stop."""
     import threading
 
-    from p2pcodistill.config.site import GroupSpec
-    from p2pcodistill.group.link import RankLink
-    from p2pcodistill.group.link_messages import FrameReady, StopRequested
-    from p2pcodistill.group.orphans import die_with_parent
+    from p2pcodistill.assembly.config import GroupSpec
+    from p2pcodistill.core.group.link import RankLink
+    from p2pcodistill.core.group.link_messages import FrameReady, StopRequested
+    from p2pcodistill.core.group.orphans import die_with_parent
 
     die_with_parent()
     spec = GroupSpec.model_validate_json(Path(os.environ["P2PCODISTILL_GROUP"]).read_text())

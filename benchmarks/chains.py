@@ -13,14 +13,14 @@ from safetensors import safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 
-from p2pcodistill.checkpoint.codec.decoder import decode_frame, read_codes
-from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.checkpoint.codec.entries import CODE_PIECES, EXACT, LOSSLESS
-from p2pcodistill.checkpoint.codec.frames import read_header
-from p2pcodistill.checkpoint.codec.quantize import ALPHABETS
-from p2pcodistill.checkpoint.codec.reference import Reference
-from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config.site import FramesConfig
+from p2pcodistill.assembly.config import FramesConfig
+from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, read_codes
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.codec.entries import CODE_PIECES, EXACT, LOSSLESS
+from p2pcodistill.core.checkpoint.codec.frames import read_header
+from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
 
 MAX_BYTES = 1 << 34
 

@@ -18,11 +18,11 @@ from torch import Tensor, nn
 
 from benchmarks.figure import print_figure
 from benchmarks.large_model import LargeModel, change_weights, num_parameters
-from p2pcodistill.checkpoint.codec.decoder import decode_frame
-from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.checkpoint.codec.reference import Reference
-from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.config.site import FramesConfig
+from p2pcodistill.assembly.config import FramesConfig
+from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 
 NUM_FRAMES = 7  # the first is a keyframe, the second warms up
 MAX_BYTES = 1 << 34

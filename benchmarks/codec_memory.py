@@ -15,11 +15,11 @@ from pathlib import Path
 import torch
 
 from benchmarks.large_model import LargeModel
-from p2pcodistill.checkpoint.codec.decoder import decode_frame
-from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.checkpoint.codec.reference import Reference
-from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
-from p2pcodistill.config.site import FramesConfig
+from p2pcodistill.assembly.config import FramesConfig
+from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
 
 MAX_BYTES = 1 << 34
 

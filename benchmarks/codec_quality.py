@@ -25,7 +25,7 @@ from typing import Any
 from benchmarks.figure import print_figure
 from benchmarks.quality_jobs import ChainJob, ChainResult, TrainJob, run_jobs
 from benchmarks.training import EXACT, SITES, Run, SiteResult, codistillation_config, demo_scenario
-from p2pcodistill.config.site import FramesConfig
+from p2pcodistill.assembly.config import FramesConfig
 
 EARLY_STEPS = 1000
 LETTERS_STEPS = 1500

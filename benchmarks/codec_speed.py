@@ -43,13 +43,13 @@ from pcodec import standalone
 from benchmarks import straightforward
 from benchmarks.figure import print_figure
 from benchmarks.training import Run, train_checkpoints
-from p2pcodistill.checkpoint.codec.decoder import decode_frame
-from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.checkpoint.codec.entropy import BLOCK_BYTES, MAX_RAW_BYTES
-from p2pcodistill.checkpoint.codec.reference import Reference
-from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, digest_chunks
-from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config.site import FramesConfig
+from p2pcodistill.assembly.config import FramesConfig
+from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.codec.entropy import BLOCK_BYTES, MAX_RAW_BYTES
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.manifest import DEFAULT_CHUNK_BYTES, digest_chunks
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
 
 NUM_PARAMETERS = 64_000_000
 NUM_PAIRS = 7

@@ -23,19 +23,19 @@ import torch
 from sklearn.datasets import load_diabetes
 
 from benchmarks.figure import print_figure
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.strict import parse_model
-from p2pcodistill.node.attempts import Attempts
-from p2pcodistill.runfolder import RunPaths
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.node.attempts import Attempts
+from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import Evaluated
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout
+from p2pcodistill.federated.global_model.vectors import Amounts
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
-from p2pcodistill.strategies.global_model.contribution import Contribution, Layout
-from p2pcodistill.strategies.global_model.vectors import Amounts
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import Evaluated
-from p2pcodistill.topology.build import build_topology
-from p2pcodistill.trainer.loop import Join
+from p2pcodistill.training.trainer.loop import Join
 
 SEEDS = (0, 1, 2)
 SHARDS = {"a": [0], "b": [1, 2], "c": [3, 4, 5, 6], "d": [7], "e": [8]}

@@ -97,13 +97,13 @@ def worker() -> None:
 
     from benchmarks.large_model import LargeModel
     from p2pcodistill.assembly.joining import read_group_spec
-    from p2pcodistill.group.exchange import GroupExchange
+    from p2pcodistill.core.group.exchange import GroupExchange
 
     spec = read_group_spec()
     assert spec is not None
     torch.set_num_threads(spec.group.num_threads)
     result_path = Path(sys.argv[1])
-    exchange = GroupExchange(spec, is_lead=True, max_frame_bytes=1 << 30)
+    exchange = GroupExchange(spec, is_rank_zero=True, max_frame_bytes=1 << 30)
     if spec.site == SITES[0]:
         result = _publish(exchange, LargeModel(), result_path.parent)
     else:
@@ -114,7 +114,7 @@ def worker() -> None:
 
 def _publish(exchange: Any, model: Any, folder: Path) -> dict[str, Any]:
     from benchmarks.large_model import num_parameters
-    from p2pcodistill.checkpoint.snapshot import take_snapshot
+    from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 
     published_s, copies_s = [], []
     for step in range(1, NUM_WARM_UPS + NUM_EXCHANGES + 1):

@@ -55,9 +55,9 @@ def worker() -> None:
 
     import p2pcodistill
     from p2pcodistill.assembly.joining import read_group_spec
-    from p2pcodistill.group.device import choose_device, choose_precision
-    from p2pcodistill.tasks.base import load_task
-    from p2pcodistill.teachers.bank import map_tensors
+    from p2pcodistill.core.teachers.bank import map_tensors
+    from p2pcodistill.training.tasks.base import load_task
+    from p2pcodistill.training.tasks.device import choose_device, choose_precision
 
     spec = read_group_spec()
     assert spec is not None

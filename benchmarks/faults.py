@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import tomli_w
 
 from benchmarks.figure import print_figure
-from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES
+from p2pcodistill.core.checkpoint.manifest import DEFAULT_CHUNK_BYTES
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.faults import afflicted

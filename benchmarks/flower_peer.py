@@ -16,8 +16,8 @@ from typing import Any
 
 import flwr
 
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.strict import load_toml, parse_model
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.core.config.strict import load_toml, parse_model
 
 
 def _config_of(file: Path) -> NodeConfig:
@@ -49,8 +49,8 @@ def train(site: str, folder: Path, address: str) -> None:
     from p2pcodistill.simulation.arms.weights import put, weights_of
     from p2pcodistill.simulation.files import NodeFiles
     from p2pcodistill.simulation.virtual.specs import spec_of_node
-    from p2pcodistill.trainer.from_sums.head import HeadStart
-    from p2pcodistill.trainer.loop import Training
+    from p2pcodistill.training.trainer.from_sums.head import HeadStart
+    from p2pcodistill.training.trainer.loop import Training
 
     torch.set_num_threads(1)
     place = NodeFiles(site, folder / f"{site}.toml", folder / f"flower-{site}")

@@ -23,14 +23,14 @@ import torch
 from torch import nn
 
 from benchmarks.figure import print_figure
+from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import Join
-from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.member import IMPORTANCE_INTERVALS
 from p2pcodistill.simulation import copies as simulator
 from p2pcodistill.simulation.copies import Copies
-from p2pcodistill.strategies.global_model.member import IMPORTANCE_INTERVALS
-from p2pcodistill.tasks.pretrained import load_network
-from p2pcodistill.topology.build import build_topology
+from p2pcodistill.training.tasks.pretrained import load_network
 
 BASE = "google/bert_uncased_L-2_H-128_A-2"
 INTERVAL_STEPS = 15

@@ -16,11 +16,11 @@ from torch.nn import functional
 
 from benchmarks.as_if_large import as_if_large
 from benchmarks.figure import print_figure
+from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import Join
-from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.copies import Copies
-from p2pcodistill.topology.build import build_topology
 
 SIZES = {"a": 2000, "b": 1000, "c": 1000, "d": 400}
 NUM_CLASSES, NUM_FEATURES, NUM_STEPS, INTERVAL_STEPS = 20, 24, 200, 20

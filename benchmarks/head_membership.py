@@ -27,14 +27,14 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.figure import print_figure
-from p2pcodistill.config.sums import SumsConfig
+from p2pcodistill.federated.sums.config import SumsConfig
+from p2pcodistill.federated.sums.head import Rows, fit_head
+from p2pcodistill.federated.sums.last_layer import LastLayer
 from p2pcodistill.simulation.lockstep_sums import sum_in_lockstep
-from p2pcodistill.sums.head import Rows, fit_head
-from p2pcodistill.sums.last_layer import LastLayer
-from p2pcodistill.tasks.pretrained import load_network, load_tokenizer
-from p2pcodistill.tasks.text_classification.network import PooledClassifier
-from p2pcodistill.tasks.text_classification.task import classify
-from p2pcodistill.tasks.tokenized import TokenizedTexts
+from p2pcodistill.training.tasks.pretrained import load_network, load_tokenizer
+from p2pcodistill.training.tasks.text_classification.network import PooledClassifier
+from p2pcodistill.training.tasks.text_classification.task import classify
+from p2pcodistill.training.tasks.tokenized import TokenizedTexts
 
 BASE = "sentence-transformers/all-MiniLM-L6-v2"
 MULTIPLES = (1, 2, 4, 8)

@@ -32,23 +32,23 @@ from torch import Tensor, nn
 
 from benchmarks.as_if_large import in_fragments
 from benchmarks.figure import print_figure
+from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.checkpoint.codec.frames import RAW_CODES_VERSION
-from p2pcodistill.checkpoint.initial_weights import Start
-from p2pcodistill.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.site import CodistillationConfig, FramesConfig
-from p2pcodistill.group.exchange import RankExchange
-from p2pcodistill.group.link_messages import FrameOffered, FrameReady, FrameTaken
-from p2pcodistill.group.receiving import FrameReceiver
-from p2pcodistill.group.sending import FrameSender
-from p2pcodistill.strategies.global_model import ending
-from p2pcodistill.strategies.global_model.contribution import Contribution, Layout, Note
-from p2pcodistill.strategies.global_model.history import History
-from p2pcodistill.strategies.global_model.member import IMPORTANCE_INTERVALS
-from p2pcodistill.strategies.global_model.vectors import Amounts
-from p2pcodistill.teachers.part import ModelPart
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION
+from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.group.exchange import RankExchange
+from p2pcodistill.core.group.link_messages import FrameOffered, FrameReady, FrameTaken
+from p2pcodistill.core.group.receiving import FrameReceiver
+from p2pcodistill.core.group.sending import FrameSender
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.federated.global_model import ending
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Note
+from p2pcodistill.federated.global_model.history import History
+from p2pcodistill.federated.global_model.member import IMPORTANCE_INTERVALS
+from p2pcodistill.federated.global_model.vectors import Amounts
 
 WIDTH = 2000
 INTERVAL_STEPS = 12

@@ -18,7 +18,7 @@ from PIL import Image, ImageDraw, ImageFont
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.tasks.base import Evaluation
+from p2pcodistill.training.tasks.base import Evaluation
 
 CHARACTERS = "ABCDEFGHJKLMNPQRSTUVWXYZabdefghnqrt23456789"
 _FONTS = ("DejaVuSans", "DejaVuSans-Bold", "DejaVuSansMono", "DejaVuSerif", "STIXGeneral", "STIXGeneralBol",

@@ -18,9 +18,9 @@ from pathlib import Path
 
 from benchmarks.figure import print_figure
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.telemetry.log import EventLog, EventTail
-from p2pcodistill.telemetry.records import Record
-from p2pcodistill.telemetry.state.saving import saved
+from p2pcodistill.core.telemetry.log import EventLog, EventTail
+from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.core.telemetry.state.saving import saved
 
 STORED_RUN = Path(__file__).parent.parent / "tests/report/stored-run"
 LOG_BYTES = 100_000_000

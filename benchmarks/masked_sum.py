@@ -13,9 +13,9 @@ from torch import Tensor, nn
 
 from benchmarks.figure import print_figure
 from p2pcodistill.assembly.joining import Join
-from p2pcodistill.config.sums import SumsConfig
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.simulation.copies import Copies
-from p2pcodistill.topology.build import build_topology
 
 NUM_MEMBERS = 16
 NUM_NUMBERS = 1_000_000

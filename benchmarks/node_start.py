@@ -17,7 +17,7 @@ from pathlib import Path
 import psutil
 
 from benchmarks.figure import print_figure
-from p2pcodistill.identity import Identity
+from p2pcodistill.core.identity import Identity
 
 NUM_STARTS = 9
 DEADLINE_S = 30.0

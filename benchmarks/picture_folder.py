@@ -15,9 +15,9 @@ from PIL import Image
 
 from benchmarks.figure import print_figure
 from benchmarks.growth import measure
-from p2pcodistill.config.site import GroupSpec, NodeConfig
-from p2pcodistill.config.strict import parse_model
-from p2pcodistill.tasks.base import load_task
+from p2pcodistill.assembly.config import GroupSpec, NodeConfig
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.training.tasks.base import load_task
 
 _NUM_CLASSES = 10
 _PIXELS = 64

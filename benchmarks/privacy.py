@@ -33,15 +33,15 @@ import torch
 
 from benchmarks.figure import print_figure
 from benchmarks.private_sites import prepare, train
+from p2pcodistill.assembly.config import GroupSpec, NodeConfig
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.config.site import GroupSpec, NodeConfig
-from p2pcodistill.config.strict import override, parse_model
-from p2pcodistill.data.tables import open_table
+from p2pcodistill.core.config.strict import override, parse_model
 from p2pcodistill.errors import DataError, UserError
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.tasks.folder import saved_module
-from p2pcodistill.trainer.loop import Training
-from p2pcodistill.trainer.model_file import folder_of
+from p2pcodistill.training.data.tables import open_table
+from p2pcodistill.training.tasks.folder import saved_module
+from p2pcodistill.training.trainer.loop import Training
+from p2pcodistill.training.trainer.model_file import folder_of
 
 Row: TypeAlias = dict[str, str]
 

@@ -27,8 +27,8 @@ from benchmarks.chains import (
     send,
 )
 from benchmarks.training import Run, SiteResult, evaluate_tensors, make_task, train
-from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config.site import FramesConfig
+from p2pcodistill.assembly.config import FramesConfig
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
 
 EVALUATION_STRIDE = 2  # teachers' losses are measured on every second checkpoint of a chain
 

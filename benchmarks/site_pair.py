@@ -13,7 +13,7 @@ from typing import Any
 
 import tomli_w
 
-from p2pcodistill.identity import Identity
+from p2pcodistill.core.identity import Identity
 
 SITES = ("berlin", "tokyo")
 _STOP_S = 30.0

@@ -22,15 +22,15 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.figure import print_figure
-from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.config.site import CodistillationConfig
-from p2pcodistill.config.tasks import TextClassificationConfig
-from p2pcodistill.data.docstrings import read_docstrings
-from p2pcodistill.data.labelled_texts import LabelledTexts, read_labelled_texts
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictions
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.strategies.shared_examples import Shared, SharedPredictions
-from p2pcodistill.tasks.pretrained import load_network, load_tokenizer
-from p2pcodistill.tasks.tokenized import TokenizedTexts
+from p2pcodistill.training.config import TextClassificationConfig
+from p2pcodistill.training.data.docstrings import read_docstrings
+from p2pcodistill.training.data.labelled_texts import LabelledTexts, read_labelled_texts
+from p2pcodistill.training.tasks.pretrained import load_network, load_tokenizer
+from p2pcodistill.training.tasks.tokenized import TokenizedTexts
 
 BASE = "google/bert_uncased_L-2_H-128_A-2"
 TALKING = "asyncio email xml multiprocessing mailbox http urllib xmlrpc wsgiref imaplib smtplib ftplib ipaddress ssl"

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pcodistill.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
 
 BLOCK_ELEMENTS = 1024
 SEGMENT_ELEMENTS = 1000 * BLOCK_ELEMENTS  # whole blocks, and whole bytes of codes

@@ -19,11 +19,11 @@ import torch
 
 from benchmarks.figure import print_figure
 from benchmarks.growth import measure
+from p2pcodistill.assembly.config import GroupSpec, NodeConfig
 from p2pcodistill.cli import main as command
-from p2pcodistill.config.site import GroupSpec, NodeConfig
-from p2pcodistill.config.strict import parse_model
-from p2pcodistill.tasks.base import load_task
-from p2pcodistill.trainer.model_file import save_model
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.training.tasks.base import load_task
+from p2pcodistill.training.trainer.model_file import save_model
 
 _BLOCK_ROWS = 10_000
 _MAX_PREDICTED_ROWS = 1_000_000

@@ -14,13 +14,13 @@ import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.report.html import figures
 from p2pcodistill.simulation.processes.links import neighbour_pairs
 from p2pcodistill.simulation.processes.shaping import LinkShape
 from p2pcodistill.simulation.synthetic.run import SyntheticRun
 from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
-from p2pcodistill.topology.build import build_topology
-from p2pcodistill.topology.graph import Topology
 
 SPECS = (
     "ring:16",

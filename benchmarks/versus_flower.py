@@ -43,19 +43,19 @@ from sklearn.preprocessing import normalize
 from benchmarks import summary
 from benchmarks.figure import print_figure
 from benchmarks.site_pair import write_node_files
-from p2pcodistill.config.sums import SumsConfig
-from p2pcodistill.config.table_format import TableFormat
+from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.simulation.comparison.dealing import Dealing, deal
 from p2pcodistill.simulation.comparison.units import Columns, read_units, write_rows
 from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.lockstep_sums import sum_in_lockstep
 from p2pcodistill.simulation.scenario.file import load_scenario_table
 from p2pcodistill.simulation.virtual.specs import spec_of_node
-from p2pcodistill.tasks.model_folder import find_model
-from p2pcodistill.tasks.text_classification.saved import load
-from p2pcodistill.telemetry.log import EventTail
-from p2pcodistill.trainer.from_sums.head import HeadStart
-from p2pcodistill.trainer.learner import Learner
+from p2pcodistill.training.config.table_format import TableFormat
+from p2pcodistill.training.tasks.model_folder import find_model
+from p2pcodistill.training.tasks.text_classification.saved import load
+from p2pcodistill.training.trainer.from_sums.head import HeadStart
+from p2pcodistill.training.trainer.learner import Learner
 from simulations.baselines import embeddings
 
 ROOT = Path(__file__).parent.parent

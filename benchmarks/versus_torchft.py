@@ -41,9 +41,9 @@ from benchmarks.figure import print_figure
 from benchmarks.origin import ROOT
 from benchmarks.pretraining_job import INTERVAL_STEPS, SITES, Job, Trainee, Transformer, write_pieces
 from benchmarks.site_pair import running_nodes, write_node_files
+from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.errors import UserError
 from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
-from p2pcodistill.telemetry.log import EventTail
 
 TORCHFT = Path(os.environ.get("TORCHFT_FOLDER", ROOT / ".venv-peers" / "torchft"))
 SEEDS = (0, 1, 2)

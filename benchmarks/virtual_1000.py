@@ -12,11 +12,11 @@ import sys
 import time
 
 from benchmarks.figure import print_figure
+from p2pcodistill.core.topology.build import build_topology, default_members
 from p2pcodistill.simulation.processes.links import neighbour_pairs
 from p2pcodistill.simulation.processes.shaping import LinkShape
 from p2pcodistill.simulation.synthetic.run import SyntheticRun
 from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
-from p2pcodistill.topology.build import build_topology, default_members
 
 MODEL = SyntheticModel.of(1_000_000)
 SCHEDULE = SyntheticSchedule(num_versions=50, interval_steps=50, step_time_s=0.08, first_step=50)

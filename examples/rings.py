@@ -5,14 +5,14 @@
     task = "rings:Rings"
     options = { noise = 0.1 }
 
-run `p2pcodistill node FILE`. `p2pcodistill/tasks/base.py` documents what the methods get and return.
+run `p2pcodistill node FILE`. `p2pcodistill/training/tasks/base.py` documents what the methods get and return.
 """
 
 import torch
 import torch.nn.functional as F
 from torch import nn
 
-from p2pcodistill.tasks.base import Evaluation, Predictions
+from p2pcodistill.training.tasks.base import Evaluation, Predictions
 
 
 def draw_points(count, noise, generator):

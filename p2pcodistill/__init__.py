@@ -8,6 +8,8 @@ other's predictions (codistillation). A training loop takes three more lines:
     codistiller.step()
 
 Importing the package is cheap: each name is only imported when it is first used.
+
+The source begins with `core`, which knows none of the other packages; docs/explanations/architecture.md shows the way.
 """
 
 from __future__ import annotations
@@ -16,40 +18,40 @@ import importlib
 import sys
 from typing import TYPE_CHECKING
 
-from p2pcodistill._moved import MovedModules
+from p2pcodistill._moved import MOVED, MovedModules
 
 if TYPE_CHECKING:
+    from p2pcodistill.assembly.codistiller import Codistiller as Codistiller
+    from p2pcodistill.assembly.config import CodistillationConfig as CodistillationConfig
+    from p2pcodistill.assembly.evaluating import evaluate_teachers as evaluate_teachers
     from p2pcodistill.assembly.joining import join as join
-    from p2pcodistill.codistill.codistiller import Codistiller as Codistiller
-    from p2pcodistill.codistill.own_model import OwnModel as OwnModel
-    from p2pcodistill.config.site import CodistillationConfig as CodistillationConfig
-    from p2pcodistill.group.evaluating import evaluate_teachers as evaluate_teachers
+    from p2pcodistill.core.strategies.base import Strategy as Strategy
+    from p2pcodistill.core.strategies.shared_examples.predictions import Shared as Shared
+    from p2pcodistill.core.teachers.head_logits import HeadLogits as HeadLogits
+    from p2pcodistill.federated.own_model.own_model import OwnModel as OwnModel
+    from p2pcodistill.federated.privacy.training import PrivateTraining as PrivateTraining
     from p2pcodistill.notebook.comparison import compare as compare
     from p2pcodistill.notebook.model import load_model as load_model
     from p2pcodistill.notebook.site import run_site as run_site
-    from p2pcodistill.privacy.training import PrivateTraining as PrivateTraining
-    from p2pcodistill.strategies.base import Strategy as Strategy
-    from p2pcodistill.strategies.shared_examples.predictions import Shared as Shared
-    from p2pcodistill.tasks.table.saved import load_table_model as load_table_model
-    from p2pcodistill.teachers.head_logits import HeadLogits as HeadLogits
+    from p2pcodistill.training.tasks.table.saved import load_table_model as load_table_model
 
 __version__ = "0.2.0"
 
-sys.meta_path.append(MovedModules())
+sys.meta_path.insert(0, MovedModules())
 
 _HOMES = {
-    "CodistillationConfig": "p2pcodistill.config.site",
-    "Codistiller": "p2pcodistill.codistill.codistiller",
-    "HeadLogits": "p2pcodistill.teachers.head_logits",
-    "OwnModel": "p2pcodistill.codistill.own_model",
-    "PrivateTraining": "p2pcodistill.privacy.training",
-    "Shared": "p2pcodistill.strategies.shared_examples.predictions",
-    "Strategy": "p2pcodistill.strategies.base",
+    "CodistillationConfig": "p2pcodistill.assembly.config",
+    "Codistiller": "p2pcodistill.assembly.codistiller",
+    "HeadLogits": "p2pcodistill.core.teachers.head_logits",
+    "OwnModel": "p2pcodistill.federated.own_model.own_model",
+    "PrivateTraining": "p2pcodistill.federated.privacy.training",
+    "Shared": "p2pcodistill.core.strategies.shared_examples.predictions",
+    "Strategy": "p2pcodistill.core.strategies.base",
     "compare": "p2pcodistill.notebook.comparison",
-    "evaluate_teachers": "p2pcodistill.group.evaluating",
+    "evaluate_teachers": "p2pcodistill.assembly.evaluating",
     "join": "p2pcodistill.assembly.joining",
     "load_model": "p2pcodistill.notebook.model",
-    "load_table_model": "p2pcodistill.tasks.table.saved",
+    "load_table_model": "p2pcodistill.training.tasks.table.saved",
     "run_site": "p2pcodistill.notebook.site",
 }
 
@@ -74,6 +76,8 @@ __all__ = [
 def __getattr__(name: str) -> object:
     if name in _HOMES:
         return getattr(importlib.import_module(_HOMES[name]), name)
+    if name in MOVED:
+        return importlib.import_module(f"{__name__}.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

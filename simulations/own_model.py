@@ -27,25 +27,25 @@ import pandas as pd  # type: ignore[import-untyped]
 import torch
 
 from p2pcodistill import load_table_model
-from p2pcodistill.codistill.own_training import Measured
-from p2pcodistill.config.site import GroupSpec, NodeConfig
-from p2pcodistill.config.strict import parse_model
-from p2pcodistill.config.sums import is_exact, is_of_use
-from p2pcodistill.config.table_format import TableFormat
-from p2pcodistill.metrics.paired import RowLosses, paired_loss_difference
-from p2pcodistill.runfolder import RECOMMENDATION_FILE
+from p2pcodistill.assembly.config import GroupSpec, NodeConfig
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.federated.own_model.own_training import Measured
+from p2pcodistill.federated.sums.config import is_exact, is_of_use
 from p2pcodistill.simulation.comparison.units import Columns, read_units, write_rows
 from p2pcodistill.simulation.copies import Copies, Student
 from p2pcodistill.simulation.virtual.exact_student import ExactStudent
 from p2pcodistill.simulation.virtual.specs import spec_of
-from p2pcodistill.topology.build import build_topology
-from p2pcodistill.trainer.home.after_run import codistil_own_model, finish_at_home
-from p2pcodistill.trainer.home.baseline import lone_training
-from p2pcodistill.trainer.home.loading import load_weights
-from p2pcodistill.trainer.home.verdict import measure
-from p2pcodistill.trainer.learner import Learner
-from p2pcodistill.trainer.loop import Join, Training
-from p2pcodistill.trainer.model_file import save_model
+from p2pcodistill.training.config.table_format import TableFormat
+from p2pcodistill.training.metrics.paired import RowLosses, paired_loss_difference
+from p2pcodistill.training.trainer.home.after_run import codistil_own_model, finish_at_home
+from p2pcodistill.training.trainer.home.baseline import lone_training
+from p2pcodistill.training.trainer.home.loading import load_weights
+from p2pcodistill.training.trainer.home.verdict import measure
+from p2pcodistill.training.trainer.learner import Learner
+from p2pcodistill.training.trainer.loop import Join, Training
+from p2pcodistill.training.trainer.model_file import save_model
 
 HERE = Path(__file__).parent
 CPU = torch.device("cpu")

@@ -22,14 +22,14 @@ import numpy as np
 from scipy.optimize import brentq
 from scipy.special import expit
 
-from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN, compare_models
-from p2pcodistill.regression.at_home import OtherSites, fit_alone
-from p2pcodistill.regression.design import Design, Scale
-from p2pcodistill.regression.likelihood import Sample
-from p2pcodistill.regression.newton import Problem, fit_regression
-from p2pcodistill.regression.pooling import pool
-from p2pcodistill.regression.summing import Array, Summing
-from p2pcodistill.regression.validation import NUM_FOLDS, cross_validate, folds_of, losses_of
+from p2pcodistill.training.metrics.choice import GLOBAL, LONE, OWN, compare_models
+from p2pcodistill.training.regression.at_home import OtherSites, fit_alone
+from p2pcodistill.training.regression.design import Design, Scale
+from p2pcodistill.training.regression.likelihood import Sample
+from p2pcodistill.training.regression.newton import Problem, fit_regression
+from p2pcodistill.training.regression.pooling import pool
+from p2pcodistill.training.regression.summing import Array, Summing
+from p2pcodistill.training.regression.validation import NUM_FOLDS, cross_validate, folds_of, losses_of
 
 NUM_OTHER_ROWS, NUM_FURTHER_ROWS, NUM_TRUE_ROWS = 1000, 400, 5000
 WAYS = ("cross-validated", "eighth", "further")

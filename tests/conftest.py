@@ -14,7 +14,7 @@ import zmq
 from hypothesis import HealthCheck, settings
 
 if TYPE_CHECKING:
-    from codistill.scripted import ScriptedExchange
+    from core.codistill.scripted import ScriptedExchange
 
 os.environ["OMP_NUM_THREADS"] = "1"
 os.environ["CUDA_VISIBLE_DEVICES"] = (
@@ -104,6 +104,6 @@ def zero_copy() -> None:
 @pytest.fixture
 def exchange() -> "ScriptedExchange":
     """An exchange whose answers the test sets."""
-    from codistill.scripted import ScriptedExchange  # late: most tests need no torch
+    from core.codistill.scripted import ScriptedExchange  # late: most tests need no torch
 
     return ScriptedExchange()

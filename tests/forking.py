@@ -16,7 +16,7 @@ from children.fork_server import VARIABLE
 FORKING = {
     "tests/cli/test_own_model.py",
     "tests/consortium/test_tutorial.py",
-    "tests/federation/test_training.py",
+    "tests/consortium/cards/test_training.py",
     "tests/integration/test_codistillation_tutorial.py",
     "tests/integration/test_fine_tuning.py",
     "tests/integration/test_global_model.py",

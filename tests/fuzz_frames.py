@@ -36,13 +36,12 @@ import plain_decoder
 import torch
 from pcodec import ChunkConfig, DeltaSpec, ModeSpec, PagingSpec, standalone
 
-from p2pcodistill.checkpoint.codec.decoder import decode_frame, read_codes
-from p2pcodistill.checkpoint.codec.entropy import compress_raw, compress_symbols
-from p2pcodistill.checkpoint.codec.reference import Reference, raw_bytes
-from p2pcodistill.checkpoint.manifest import Manifest, Version
-from p2pcodistill.errors import RefusedError
-from p2pcodistill.gossip.codec import decode_message, encode_message
-from p2pcodistill.gossip.messages import (
+from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, read_codes
+from p2pcodistill.core.checkpoint.codec.entropy import compress_raw, compress_symbols
+from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
+from p2pcodistill.core.checkpoint.manifest import Manifest, Version
+from p2pcodistill.core.gossip.codec import decode_message, encode_message
+from p2pcodistill.core.gossip.messages import (
     Announce,
     CatchUp,
     Chunk,
@@ -52,13 +51,14 @@ from p2pcodistill.gossip.messages import (
     Refusal,
     Want,
 )
+from p2pcodistill.errors import RefusedError
 
 MAX_BYTES = 4 << 20  # for the decoded content of a frame
 MAX_MEMORY_BYTES = 64 << 20  # on top of what the process needs for unmodified frames
 MAX_ADDRESS_BYTES = 1 << 30
 TIME_LIMIT_S = 30  # per mutation; other processes use the cores, too
 REPORT_EVERY_S = 2.0
-GOLDEN = Path(__file__).parent / "checkpoint" / "golden"
+GOLDEN = Path(__file__).parent / "core/checkpoint/golden"
 
 INTS = [0, 1, 2, 3, 255, 256, 1023, 1024, 1025, 4096, 2**16, 2**20, 2**22, 2**22 + 1, 2**23, 2**31 - 1, 2**31, 2**32 - 1,
         2**32, 2**48, 2**53, 2**62, 2**63 - 1, 2**63, 2**64 - 1, -1, -2, -(2**31), -(2**63)]  # fmt: skip

@@ -1,4 +1,4 @@
-"""Sites that sum in lockstep, in one process and without masks: for the statistics in `p2pcodistill.regression`."""
+"""Sites that sum in lockstep, in one process and without masks: for the statistics in `p2pcodistill.training.regression`."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from p2pcodistill.regression.cohort import Coded, Columns, describe_cohort
-from p2pcodistill.regression.scales import Declared
-from p2pcodistill.regression.study import Question, Study, study
-from p2pcodistill.regression.summing import Part, Summing
+from p2pcodistill.training.regression.cohort import Coded, Columns, describe_cohort
+from p2pcodistill.training.regression.scales import Declared
+from p2pcodistill.training.regression.study import Question, Study, study
+from p2pcodistill.training.regression.summing import Part, Summing
 
 
 def together(summings: Sequence[Summing[Any]], log: list[Part] | None = None) -> list[Any]:

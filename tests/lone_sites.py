@@ -8,11 +8,11 @@ from typing import Any
 
 import torch
 
-from p2pcodistill.config.site import GroupSpec, NodeConfig
-from p2pcodistill.config.strict import parse_model
-from p2pcodistill.runfolder import CONFIG_FILE
+from p2pcodistill.assembly.config import GroupSpec, NodeConfig
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.runfolder import CONFIG_FILE
 from p2pcodistill.simulation.virtual import specs
-from p2pcodistill.trainer.loop import Training
+from p2pcodistill.training.trainer.loop import Training
 
 
 def spec_of(task: dict[str, Any], folder: Path = Path("unused"), **training: Any) -> GroupSpec:

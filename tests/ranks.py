@@ -10,7 +10,7 @@ from typing import NoReturn
 import forking
 from patience import GENEROUS_S
 
-from p2pcodistill.group.orphans import die_with_parent
+from p2pcodistill.core.group.orphans import die_with_parent
 
 
 def ranks_environment() -> dict[str, str]:

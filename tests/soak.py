@@ -19,7 +19,7 @@ from integration.conftest import Sites
 from integration.endurance import exchange_for_long, survive_kills
 from integration.fault_runs import FAULT_SCENARIOS, FaultRun
 
-from p2pcodistill.group.orphans import adopt_orphans
+from p2pcodistill.core.group.orphans import adopt_orphans
 
 EXCHANGES_PER_S = 100 / 60
 NUM_SCENARIO_STEPS = 500

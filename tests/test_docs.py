@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
+from p2pcodistill.assembly import config
 from p2pcodistill.cli import commands as cli
-from p2pcodistill.config import site as config
-from p2pcodistill.config.strict import parse_model
+from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from tools import own_models, results, tables
 

@@ -13,15 +13,15 @@ from typing import Any
 
 import peft
 import pytest
-from codistill.scripted import EACH_STEP
+from core.codistill.scripted import EACH_STEP
 from torch import nn
 from transformers import AutoModelForSequenceClassification
 
+from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.teachers.part import ModelPart
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 LOADED: dict[str, tuple[str, Callable[[str], object]]] = {

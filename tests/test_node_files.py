@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.strict import parse_model
-from p2pcodistill.identity import Identity
-from p2pcodistill.topology.build import build_topology
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.topology.build import build_topology
 
 NODES = Path(__file__).parent.parent / "nodes"
 

@@ -15,9 +15,9 @@ import transformers
 from lone_sites import spec_of as spec_of
 from torch import nn
 
-from p2pcodistill.tasks.folder import saved_module
-from p2pcodistill.tasks.model_folder import find_model
-from p2pcodistill.tasks.saved import Predicted
+from p2pcodistill.training.tasks.folder import saved_module
+from p2pcodistill.training.tasks.model_folder import find_model
+from p2pcodistill.training.tasks.saved import Predicted
 
 CPU = torch.device("cpu")
 TEMPLATE = (

@@ -16,7 +16,7 @@ from patience import GENEROUS_S
 from ports import free_ports
 
 from p2pcodistill.cli.commands import main
-from p2pcodistill.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.log import EventTail
 
 
 class Reader:

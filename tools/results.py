@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.metrics.scores import few_rows_caveat
+from p2pcodistill.training.metrics.scores import few_rows_caveat
 from tools.blocks import with_blocks
 
 ROOT = Path(__file__).parent.parent

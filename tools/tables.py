@@ -18,15 +18,13 @@ from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
 import p2pcodistill
+from p2pcodistill.assembly import config
 from p2pcodistill.cli import commands as cli
-from p2pcodistill.config import site as config
-from p2pcodistill.config import tasks as task_configs
-from p2pcodistill.config.cards import CardsConfig
-from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.privacy import PrivacyConfig
-from p2pcodistill.config.strict import StrictModel
-from p2pcodistill.config.sums import SumsConfig
-from p2pcodistill.config.table_format import TableFormat
+from p2pcodistill.consortium.cards.config import CardsConfig
+from p2pcodistill.core.config.strict import StrictModel
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.privacy.config import PrivacyConfig
+from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.simulation.report import claim_config
 from p2pcodistill.simulation.scenario import arms as arm_config
 from p2pcodistill.simulation.scenario import faults as fault_config
@@ -35,6 +33,8 @@ from p2pcodistill.simulation.scenario import model as scenario
 from p2pcodistill.simulation.scenario import search as search_config
 from p2pcodistill.simulation.scenario import synthetic as synthetic_config
 from p2pcodistill.simulation.scenario import tables as scenario_tables
+from p2pcodistill.training import config as task_configs
+from p2pcodistill.training.config.table_format import TableFormat
 
 ROOT = Path(__file__).parent.parent
 CONFIGURATION = "docs/reference/configuration.md"
@@ -85,7 +85,7 @@ FUNCTIONS = {
     "lightning.Codistillation": "p2pcodistill.lightning.callback",
 }
 """What scripts call, with its module. These are parsed, not imported: that would take torch, transformers and Lightning."""
-CORE_CODISTILLER = "p2pcodistill.codistill.core"
+CORE_CODISTILLER = "p2pcodistill.core.codistill.codistiller"
 _REFERENCE_MARK = "<!-- `make docs` writes what follows from the code. -->\n"
 _INCLUDED = re.compile(
     r"^(<!-- (examples/\S+)(?: (\w+))? -->\n```python\n).*?^```$", re.MULTILINE | re.DOTALL

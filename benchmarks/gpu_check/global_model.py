@@ -9,11 +9,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.gpu_check.student import Finding, Scale, find_waits
-from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.copies import Copies
-from p2pcodistill.topology.build import build_topology
 
 _CPU = torch.device("cpu")
 _NUM_CLASSES, _WIDTH = 4, 64

@@ -27,23 +27,23 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.as_if_large import in_fragments
 from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding
 from p2pcodistill import HeadLogits
+from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.checkpoint.shards import own_part, whole
-from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.codistill import preemption
-from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.exchange import Inbox
-from p2pcodistill.config.codistillation import CodistillationConfig, FramesConfig
-from p2pcodistill.config.global_model import GlobalModelConfig
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.shards import own_part, whole
+from p2pcodistill.core.checkpoint.snapshot import take_snapshot
+from p2pcodistill.core.codistill import preemption
+from p2pcodistill.core.codistill.exchange import Inbox
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
+from p2pcodistill.core.group.receiving import FrameReceiver
+from p2pcodistill.core.teachers.head_logits import computed
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.group.receiving import FrameReceiver
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.teachers.head_logits import computed
-from p2pcodistill.teachers.part import ModelPart
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import WorkerWarned
 
 _NUM_STEPS, _INTERVAL_STEPS = 6, 2
 _SITES = ("berlin", "tokyo")
@@ -346,11 +346,11 @@ def _members(job: Job, way: str, **options: Any) -> tuple[Tensor, list[str]]:
     tokyo.codistiller.finish()
     tokyo.codistiller.close()
     weights = berlin.weights()
-    of_lead = weights.to(job.device, copy=True)
-    dist.broadcast(of_lead, 0)
+    of_rank_zero = weights.to(job.device, copy=True)
+    dist.broadcast(of_rank_zero, 0)
     for fault, is_found in {
         "the members end with other bits": not torch.equal(weights, tokyo.weights()),
-        "the ranks end with other bits": not torch.equal(weights, of_lead.cpu()),
+        "the ranks end with other bits": not torch.equal(weights, of_rank_zero.cpu()),
         "the member that has left does not teach": not berlin.has_distilled,
     }.items():
         if _at_any_rank(is_found, job):

@@ -24,8 +24,8 @@ from benchmarks import large_exchange
 from benchmarks.codec_gpu import time_codec
 from benchmarks.gpu_check.student import Finding, Loopback, Scale, Size, Student, find_waits
 from benchmarks.large_model import change_weights
-from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.teachers import losses
+from p2pcodistill.core.checkpoint.snapshot import take_snapshot
+from p2pcodistill.core.teachers import losses
 
 _NUM_SLOWEST = 15
 _WAITS = (

@@ -19,28 +19,28 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding, Scale, Student, find_waits
-from p2pcodistill.checkpoint.codec.decoder import decode_frame
-from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.checkpoint.codec.reference import Reference, raw_bytes
-from p2pcodistill.checkpoint.codec.scan import scan_tensor
-from p2pcodistill.checkpoint.manifest import Version
-from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
-from p2pcodistill.config.site import FramesConfig, GroupConfig, NodeConfig, TrainingConfig
-from p2pcodistill.config.strict import parse_model
-from p2pcodistill.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config import FramesConfig, GroupConfig, NodeConfig, TrainingConfig
+from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
+from p2pcodistill.core.checkpoint.codec.scan import scan_tensor
+from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.teachers.bank import TeacherBank
+from p2pcodistill.core.teachers.copying import in_eval_mode
+from p2pcodistill.core.teachers.precision import Precision
 from p2pcodistill.errors import RefusedError
-from p2pcodistill.group.device import choose_device, choose_precision
 from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.scenario.tables import VirtualConfig
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.step_time import StepTimes
-from p2pcodistill.tasks.base import load_task
-from p2pcodistill.tasks.images.models import SmallCNN
-from p2pcodistill.tasks.language_model.recurrent import LSTMModel
-from p2pcodistill.teachers.bank import TeacherBank
-from p2pcodistill.teachers.copying import in_eval_mode
-from p2pcodistill.teachers.precision import Precision
+from p2pcodistill.training.config import LanguageModelConfig
+from p2pcodistill.training.tasks.base import load_task
+from p2pcodistill.training.tasks.device import choose_device, choose_precision
+from p2pcodistill.training.tasks.images.models import SmallCNN
+from p2pcodistill.training.tasks.language_model.recurrent import LSTMModel
 
 _MAX_ERRORS: dict[Precision, float] = {"float32": 1e-5, "float16": 2e-3, "bfloat16": 2e-2, "int8": 5e-2}
 """How far a teacher's logits may be from those of the model that was published, relative to their norm."""

@@ -12,35 +12,35 @@ from typing import Any, TypeAlias, cast
 import torch
 from torch import nn
 
-from p2pcodistill.assembly.sum_link import connect_sums
-from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.progress import Progress
-from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.privacy import PrivacySpec
-from p2pcodistill.config.site import (
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.config import (
     CodistillationConfig,
     ExchangeSpec,
     FormerMembers,
     GroupSpec,
 )
-from p2pcodistill.group import joining as core
-from p2pcodistill.group.exchange import GroupExchange
-from p2pcodistill.group.job.attach import told_in_one_line
-from p2pcodistill.group.job.key import is_in_job, read_job
-from p2pcodistill.privacy.selection import private_global_model
-from p2pcodistill.privacy.training import PrivateTraining
-from p2pcodistill.strategies.base import Strategy
-from p2pcodistill.strategies.global_model.collaboration import GlobalCollaboration
-from p2pcodistill.strategies.global_model.member import Roster
-from p2pcodistill.strategies.global_model.strategy import GlobalModel, LocalTraining
-from p2pcodistill.strategies.global_model.training.optimizers import GivenOptimizers
-from p2pcodistill.strategies.shared_examples import Shared, predictions_of
-from p2pcodistill.sums.summing import SumSetup, counted_rows
-from p2pcodistill.teachers.bank import Forward
-from p2pcodistill.teachers.criterion import Criterion
-from p2pcodistill.teachers.outputs import OutputKind, Outputs
-from p2pcodistill.teachers.part import ModelPart, Published
-from p2pcodistill.telemetry.training_events import RowsCounted
+from p2pcodistill.assembly.sum_link import connect_sums
+from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.group import joining as core
+from p2pcodistill.core.group.exchange import GroupExchange
+from p2pcodistill.core.group.job.attach import told_in_one_line
+from p2pcodistill.core.group.job.key import is_in_job, read_job
+from p2pcodistill.core.strategies.base import Strategy
+from p2pcodistill.core.strategies.optimizers import GivenOptimizers
+from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
+from p2pcodistill.core.teachers.bank import Forward
+from p2pcodistill.core.teachers.criterion import Criterion
+from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
+from p2pcodistill.core.teachers.part import ModelPart, Published
+from p2pcodistill.core.telemetry.training_events import RowsCounted
+from p2pcodistill.federated.global_model.collaboration import GlobalCollaboration
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.member import Roster
+from p2pcodistill.federated.global_model.strategy import GlobalModel, LocalTraining
+from p2pcodistill.federated.privacy.config import PrivacySpec
+from p2pcodistill.federated.privacy.selection import private_global_model
+from p2pcodistill.federated.privacy.training import PrivateTraining
+from p2pcodistill.federated.sums.summing import SumSetup, counted_rows
 
 MAX_OWN_MODEL_WEIGHTS = 500_000_000
 """With more trained weights, a site only makes an own model if its file asks for one: that adds hours on GPUs."""

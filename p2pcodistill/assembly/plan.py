@@ -6,9 +6,7 @@ import hashlib
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.config.privacy import privacy_spec_of
-from p2pcodistill.config.roster import Status
-from p2pcodistill.config.site import (
+from p2pcodistill.assembly.config import (
     CodistillationConfig,
     ExchangeSpec,
     FormerMembers,
@@ -20,15 +18,17 @@ from p2pcodistill.config.site import (
     TrainingConfig,
     identity_file_of,
 )
-from p2pcodistill.config.strict import StrictModel, defaults_of, parse_model
-from p2pcodistill.config.sums import has_head, with_sums
-from p2pcodistill.config.tasks import TaskConfig
+from p2pcodistill.assembly.model_digest import digest_model
+from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.strict import StrictModel, defaults_of, parse_model
+from p2pcodistill.core.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
+from p2pcodistill.core.node.plan import CorePlan, WorkersDescription
+from p2pcodistill.core.runfolder import RunPaths, stage_of
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
-from p2pcodistill.node.model_digest import digest_model
-from p2pcodistill.node.plan import CorePlan, WorkersDescription
-from p2pcodistill.privacy.ledger import require_ready
-from p2pcodistill.runfolder import RunPaths, stage_of
+from p2pcodistill.federated.privacy.config import privacy_spec_of
+from p2pcodistill.federated.privacy.ledger import require_ready
+from p2pcodistill.federated.sums.config import has_head, with_sums
+from p2pcodistill.training.config import TaskConfig
 
 _INTERVALS = (
     "report_interval_steps",

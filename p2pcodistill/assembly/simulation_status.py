@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
-from p2pcodistill.telemetry.state.site import CoreState, printable
+from p2pcodistill.assembly.simulation_events import FaultInjected, SyntheticMeasured
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.state.site import CoreState, printable
 
 
 @dataclass

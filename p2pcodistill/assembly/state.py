@@ -8,12 +8,12 @@ from typing import ClassVar
 
 from p2pcodistill.assembly.events import EVENTS
 from p2pcodistill.assembly.simulation_status import SimulationStatus
-from p2pcodistill.privacy.status import PrivacyStatus
-from p2pcodistill.sums.status import SumsStatus
-from p2pcodistill.telemetry.records import EventTypes
-from p2pcodistill.telemetry.state.global_model import GlobalModelStatus
-from p2pcodistill.telemetry.state.saving import read_state_of
-from p2pcodistill.trainer.status import ComparisonStatus
+from p2pcodistill.core.telemetry.records import EventTypes
+from p2pcodistill.core.telemetry.state.saving import read_state_of
+from p2pcodistill.federated.global_model.status import GlobalModelStatus
+from p2pcodistill.federated.privacy.status import PrivacyStatus
+from p2pcodistill.federated.sums.status import SumsStatus
+from p2pcodistill.training.trainer.status import ComparisonStatus
 
 
 @dataclass

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import astuple, fields
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from p2pcodistill.core.group.link_messages import ServiceAnswer, ServiceRequest
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.group.link_messages import ServiceAnswer, ServiceRequest
-from p2pcodistill.sums.asking import SumAnswered, SumAsked, SumLink
+from p2pcodistill.federated.sums.asking import SumAnswered, SumAsked, SumLink
 
 if TYPE_CHECKING:  # the node imports this module, and no torch
-    from p2pcodistill.group.exchange import RankExchange
+    from p2pcodistill.core.group.exchange import RankExchange
 
 _Message = TypeVar("_Message", SumAsked, SumAnswered)
 

@@ -20,15 +20,15 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor
 
-from p2pcodistill.checkpoint.chain import shortest_chain
-from p2pcodistill.checkpoint.codec.decoder import decode_frame, read_codes
-from p2pcodistill.checkpoint.codec.entries import TensorEntry
-from p2pcodistill.checkpoint.codec.frames import FrameHeader, read_header
-from p2pcodistill.checkpoint.codec.quantize import ALPHABETS, BLOCK_ELEMENTS, Alphabet
-from p2pcodistill.checkpoint.codec.reference import Reference
-from p2pcodistill.checkpoint.manifest import Manifest, Part, Version, digest_chunks
-from p2pcodistill.checkpoint.snapshot import dtype_name
-from p2pcodistill.checkpoint.store.frame_files import read_manifest
+from p2pcodistill.core.checkpoint.chain import shortest_chain
+from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, read_codes
+from p2pcodistill.core.checkpoint.codec.entries import TensorEntry
+from p2pcodistill.core.checkpoint.codec.frames import FrameHeader, read_header
+from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, BLOCK_ELEMENTS, Alphabet
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.manifest import Manifest, Part, Version, digest_chunks
+from p2pcodistill.core.checkpoint.snapshot import dtype_name
+from p2pcodistill.core.checkpoint.store.frame_files import read_manifest
 from p2pcodistill.errors import RefusedError, UserError
 
 _SPARE_BYTES = 1 << 30

@@ -25,7 +25,7 @@ def add_keygen(commands: Commands) -> None:
 
 
 def _keygen(options: argparse.Namespace) -> int:
-    from p2pcodistill.identity import Identity, check_site_name
+    from p2pcodistill.core.identity import Identity, check_site_name
 
     path: Path = options.out or Path(f"{check_site_name(options.name)}.key")
     if path.exists():

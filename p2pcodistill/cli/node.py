@@ -17,7 +17,7 @@ from p2pcodistill.cli.parsing import Commands, add_set, require_file_first
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
-    from p2pcodistill.config.site import NodeConfig
+    from p2pcodistill.assembly.config import NodeConfig
 
 _NO_PLUGINS = "PYDANTIC_DISABLE_PLUGINS"
 _EPILOG = """\
@@ -115,22 +115,22 @@ def add_node(commands: Commands) -> None:
 
 def _node(options: argparse.Namespace) -> int:
     if options.die_with_parent is not None:
-        from p2pcodistill.group.orphans import die_with_parent
+        from p2pcodistill.core.group.orphans import die_with_parent
 
         die_with_parent(options.die_with_parent)
     with _importing_quickly():
         import asyncio
 
+        from p2pcodistill.assembly.services import FEATURES
         from p2pcodistill.cli.describe import describing, print_table_one, require_describable
         from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
-        from p2pcodistill.node import Node
-        from p2pcodistill.node.process import RESTARTING
+        from p2pcodistill.core.node import Node
+        from p2pcodistill.core.node.process import RESTARTING
+        from p2pcodistill.core.telemetry.state.ending import tell_endings
         from p2pcodistill.report.convergence import convergence_in_words
         from p2pcodistill.report.terminal.view import make_view
-        from p2pcodistill.services import FEATURES
-        from p2pcodistill.tasks.data_summary import overview_of
-        from p2pcodistill.tasks.preflight import require_own_data
-        from p2pcodistill.telemetry.state.ending import tell_endings
+        from p2pcodistill.training.tasks.data_summary import overview_of
+        from p2pcodistill.training.tasks.preflight import require_own_data
 
     if (options.check or options.check_peers) and options.job_key is None:
         return _check_node(options)
@@ -209,10 +209,10 @@ def _importing_quickly() -> Iterator[None]:
 
 
 def _write_job_key(config: NodeConfig, base_folder: Path, path: Path) -> int:
-    from p2pcodistill.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, identity_file_of
-    from p2pcodistill.group.job.key import JobKey
-    from p2pcodistill.identity import Identity
-    from p2pcodistill.transport.base import split_address
+    from p2pcodistill.assembly.config import JOB_KEY_VARIABLE, NODE_VARIABLE, identity_file_of
+    from p2pcodistill.core.group.job.key import JobKey
+    from p2pcodistill.core.identity import Identity
+    from p2pcodistill.core.transport.base import split_address
 
     if config.job.listen is None:
         raise ConfigError(
@@ -246,9 +246,9 @@ def _check_node(options: argparse.Namespace) -> int:
 
 
 def _node_config(options: argparse.Namespace) -> tuple[NodeConfig, Path]:
-    from p2pcodistill.config.site import NodeConfig
-    from p2pcodistill.config.strict import parse_model
+    from p2pcodistill.assembly.config import NodeConfig
     from p2pcodistill.consortium.membership import among_members
+    from p2pcodistill.core.config.strict import parse_model
 
     table, base_folder, source = _node_table(options)
     return among_members(parse_model(NodeConfig, table, source=source), base_folder), base_folder
@@ -256,11 +256,11 @@ def _node_config(options: argparse.Namespace) -> tuple[NodeConfig, Path]:
 
 def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]:
     """All settings of a site, the folder from which their paths start, and what to call them in messages."""
-    from p2pcodistill.config.site import parse_peer
-    from p2pcodistill.config.strict import load_toml, override
-    from p2pcodistill.config.tasks import entry_in
+    from p2pcodistill.assembly.config import parse_peer
     from p2pcodistill.consortium.membership import with_run_file
-    from p2pcodistill.topology.build import map_files
+    from p2pcodistill.core.config.strict import load_toml, override
+    from p2pcodistill.core.topology.build import map_files
+    from p2pcodistill.training.config import entry_in
 
     require_file_first(options.file, options.peers, options.data)
     table: dict[str, Any] = load_toml(options.file) if options.file else {}

@@ -12,8 +12,8 @@ from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
-    from p2pcodistill.config.privacy import PrivacySpec
-    from p2pcodistill.privacy.ledger import Balance
+    from p2pcodistill.federated.privacy.config import PrivacySpec
+    from p2pcodistill.federated.privacy.ledger import Balance
 
 _WIDTH = 100
 
@@ -39,15 +39,15 @@ def add_privacy(commands: Commands) -> None:
 
 
 def _privacy(options: argparse.Namespace) -> int:
-    from p2pcodistill.config.privacy import privacy_spec_of
-    from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
-    from p2pcodistill.config.strict import load_toml, override, parse_model
+    from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
     from p2pcodistill.consortium.membership import among_members, with_run_file
-    from p2pcodistill.privacy.ledger import all_ledgers, read_ledger
-    from p2pcodistill.privacy.statement import describe
-    from p2pcodistill.privacy.traces import other_runs
-    from p2pcodistill.tasks.guesses import refuse_guesses
-    from p2pcodistill.tasks.preflight import require_own_data
+    from p2pcodistill.core.config.strict import load_toml, override, parse_model
+    from p2pcodistill.federated.privacy.config import privacy_spec_of
+    from p2pcodistill.federated.privacy.ledger import all_ledgers, read_ledger
+    from p2pcodistill.federated.privacy.statement import describe
+    from p2pcodistill.federated.privacy.traces import other_runs
+    from p2pcodistill.training.tasks.guesses import refuse_guesses
+    from p2pcodistill.training.tasks.preflight import require_own_data
 
     base_folder, source = options.file.parent, str(options.file)
     table = with_run_file(override(load_toml(options.file), options.set), base_folder, source=source)
@@ -81,9 +81,9 @@ def _privacy(options: argparse.Namespace) -> int:
 
 def _open_ledger(spec: PrivacySpec, run_folder: Path) -> Balance:
     """The run's ledger. It is made if the run has not begun, and follows the site's file until then."""
-    from p2pcodistill.privacy.accounting import noise_multiplier_for
-    from p2pcodistill.privacy.ledger import read_current, require_plan, write_ledger
-    from p2pcodistill.runfolder import CONFIG_FILE
+    from p2pcodistill.core.runfolder import CONFIG_FILE
+    from p2pcodistill.federated.privacy.accounting import noise_multiplier_for
+    from p2pcodistill.federated.privacy.ledger import read_current, require_plan, write_ledger
 
     if spec.ledger.exists():
         balance = read_current(spec.ledger, run_folder)

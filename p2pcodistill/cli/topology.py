@@ -12,13 +12,12 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, TextIO
 
-from p2pcodistill.errors import ConfigError, IdentityError, TopologyError
-from p2pcodistill.identity import check_site_name
-from p2pcodistill.topology.build import build_topology, default_members
-from p2pcodistill.topology.density import CODEC_BITS
-from p2pcodistill.topology.graph import LinkAttributes, Topology
-from p2pcodistill.topology.named import MAX_SITES
-from p2pcodistill.topology.statistics import (
+from p2pcodistill.core.identity import check_site_name
+from p2pcodistill.core.topology.build import build_topology, default_members
+from p2pcodistill.core.topology.density import CODEC_BITS
+from p2pcodistill.core.topology.graph import LinkAttributes, Topology
+from p2pcodistill.core.topology.named import MAX_SITES
+from p2pcodistill.core.topology.statistics import (
     Range,
     diameter,
     longest_way_s,
@@ -28,6 +27,7 @@ from p2pcodistill.topology.statistics import (
     num_teachers_at_once,
     spectral_gap,
 )
+from p2pcodistill.errors import ConfigError, IdentityError, TopologyError
 
 TEACHER_SHARE = 1 / 3
 """The cost of a teacher's forward pass, as a share of a training step's forward and backward pass."""
@@ -119,7 +119,9 @@ def describe(
     topology = build_topology(spec, members_for(spec, members, num_sites))
     facts = figures(topology, assumptions)
     if picture is not None:
-        from p2pcodistill.topology.drawing import save_picture  # here, as importing matplotlib takes time
+        from p2pcodistill.core.topology.drawing import (
+            save_picture,  # here, as importing matplotlib takes time
+        )
 
         save_picture(topology, picture, title=spec)
     if as_json:

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from p2pcodistill.cli.parsing import Commands, positive
-from p2pcodistill.topology.density import CODEC_BITS, NUM_EXCHANGES, adaptive_bits
+from p2pcodistill.core.topology.density import CODEC_BITS, NUM_EXCHANGES, adaptive_bits
 
 _EPILOG = """\
 SPEC is a graph:
@@ -128,7 +128,7 @@ def _find_graph_file(given: str) -> str:
 
 def _topology(options: argparse.Namespace) -> int:
     from p2pcodistill.cli.topology import Assumptions, describe
-    from p2pcodistill.topology.build import map_files
+    from p2pcodistill.core.topology.build import map_files
 
     bits = CODEC_BITS[options.codec] if options.bits is None else options.bits
     if options.codec == "adaptive" and options.bits is None:

@@ -60,7 +60,7 @@ def add_vocabulary(commands: Commands) -> None:
 
 
 def _train_vocabulary(options: argparse.Namespace) -> int:
-    from p2pcodistill.tasks.language_model.vocabulary_training import train_vocabulary
+    from p2pcodistill.training.tasks.language_model.vocabulary_training import train_vocabulary
 
     return train_vocabulary(
         options.data,

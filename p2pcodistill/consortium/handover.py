@@ -13,11 +13,11 @@ from typing import Annotated
 import msgpack
 from pydantic import Field
 
-from p2pcodistill.checkpoint.manifest import MAX_COUNTER
-from p2pcodistill.config.core import PublicIdentityText
-from p2pcodistill.config.strict import SiteName, StrictModel
+from p2pcodistill.core.checkpoint.manifest import MAX_COUNTER
+from p2pcodistill.core.config.site import PublicIdentityText
+from p2pcodistill.core.config.strict import SiteName, StrictModel
+from p2pcodistill.core.identity import Identity, PublicIdentity
 from p2pcodistill.errors import ConfigError, SignatureError
-from p2pcodistill.identity import Identity, PublicIdentity
 
 MAX_HANDOVERS = 32
 ListNumber = Annotated[int, Field(ge=1, lt=MAX_COUNTER)]

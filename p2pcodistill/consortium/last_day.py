@@ -6,7 +6,7 @@ import time
 from datetime import UTC, datetime
 from datetime import time as time_of_day
 
-from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.errors import ConfigError
 
 

@@ -9,15 +9,15 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from p2pcodistill.config.consortium import Address, Digest
-from p2pcodistill.config.core import PublicIdentityText
-from p2pcodistill.config.roster import Departures
-from p2pcodistill.config.site import NodeConfig, PeerConfig
-from p2pcodistill.config.strict import SiteName, StrictModel, parse_model
+from p2pcodistill.assembly.config import NodeConfig, PeerConfig
+from p2pcodistill.consortium.config import Address, Digest
 from p2pcodistill.consortium.handover import MAX_HANDOVERS, Handover, check_chain
+from p2pcodistill.core.config.roster import Departures
+from p2pcodistill.core.config.site import PublicIdentityText
+from p2pcodistill.core.config.strict import SiteName, StrictModel, parse_model
+from p2pcodistill.core.identity import PublicIdentity
+from p2pcodistill.core.transport.base import check_address
 from p2pcodistill.errors import AddressError, ConfigError, MalformedError
-from p2pcodistill.identity import PublicIdentity
-from p2pcodistill.transport.base import check_address
 
 NEWER = "install_a_newer_p2pcodistill_to_read_this"
 """The key that gives the format of a list with retired members or handovers. Releases that only know the first format name

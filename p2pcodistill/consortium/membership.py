@@ -13,22 +13,22 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.config.consortium import ConsortiumConfig
-from p2pcodistill.config.global_model import MAX_MEMBERS as MAX_GLOBAL_MEMBERS
-from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
-from p2pcodistill.config.strict import load_toml, parse_model
+from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
+from p2pcodistill.consortium.config import ConsortiumConfig
 from p2pcodistill.consortium.members import MemberList, fingerprint, with_members
 from p2pcodistill.consortium.revocations import Revocations
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.settings import merge_settings
 from p2pcodistill.consortium.signed_list import LATER_TOPIC, TOPIC, SignedList
+from p2pcodistill.core.config.strict import load_toml, parse_model
+from p2pcodistill.core.gossip.messages import Statement
+from p2pcodistill.core.gossip.statements import Topic, verify_statement
+from p2pcodistill.core.identity import Identity, PublicIdentity
+from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.core.statement_store import StatementStore, read_statement, write_statement
+from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError, RefusedError, UserError
-from p2pcodistill.gossip.messages import Statement
-from p2pcodistill.gossip.statements import Topic, verify_statement
-from p2pcodistill.identity import Identity, PublicIdentity
-from p2pcodistill.runfolder import RunPaths
-from p2pcodistill.statement_store import StatementStore, read_statement, write_statement
-from p2pcodistill.topology.build import build_topology
+from p2pcodistill.federated.global_model.config import MAX_MEMBERS as MAX_GLOBAL_MEMBERS
 
 
 def read_run_file(consortium: ConsortiumConfig, base_folder: Path) -> RunFile:

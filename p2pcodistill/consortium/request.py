@@ -10,11 +10,11 @@ from dataclasses import dataclass
 
 import msgpack
 
-from p2pcodistill.config.strict import parse_model
 from p2pcodistill.consortium.members import Member, short_digest
 from p2pcodistill.consortium.run_file import RunFile
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.identity import KEY_BYTES, SIGNATURE_BYTES, Identity, PublicIdentity, tidy_key
 from p2pcodistill.errors import SECRET_PREFIX, ConfigError, SignatureError
-from p2pcodistill.identity import KEY_BYTES, SIGNATURE_BYTES, Identity, PublicIdentity, tidy_key
 
 PREFIX = "p2p1-join-"
 MAX_REQUEST_CHARS = 1024

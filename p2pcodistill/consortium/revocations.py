@@ -10,12 +10,12 @@ import json
 from pathlib import Path
 from typing import Literal
 
-from p2pcodistill.config.core import PublicIdentityText
-from p2pcodistill.config.strict import StrictModel, parse_model
 from p2pcodistill.consortium.members import Member, MemberList, fingerprint
+from p2pcodistill.core.config.site import PublicIdentityText
+from p2pcodistill.core.config.strict import StrictModel, parse_model
+from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.errors import ConfigError, ReplayedError
-from p2pcodistill.files.atomic import write_durably
-from p2pcodistill.identity import PublicIdentity
 
 _MAX_FILE_BYTES = 1 << 20
 

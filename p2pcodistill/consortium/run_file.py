@@ -18,16 +18,16 @@ from typing import Any
 
 import tomli_w
 
-from p2pcodistill.config.strict import StrictModel, load_toml, parse_model
 from p2pcodistill.consortium.handover import ListNumber, SignatureText
 from p2pcodistill.consortium.members import MemberList, format_mark, short_digest, unmarked
 from p2pcodistill.consortium.settings import check_settings
 from p2pcodistill.consortium.signed_list import SignedList
+from p2pcodistill.core.config.strict import StrictModel, load_toml, parse_model
+from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.files.encoding import decode
+from p2pcodistill.core.gossip.messages import Statement
+from p2pcodistill.core.identity import Identity
 from p2pcodistill.errors import ConfigError, RefusedError
-from p2pcodistill.files.atomic import write_durably
-from p2pcodistill.files.encoding import decode
-from p2pcodistill.gossip.messages import Statement
-from p2pcodistill.identity import Identity
 
 SUFFIX = ".run.toml"
 _TABLE = "membership"

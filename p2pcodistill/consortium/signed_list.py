@@ -10,10 +10,10 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from p2pcodistill.consortium.members import MemberList, fingerprint
+from p2pcodistill.core.gossip.messages import MAX_STATEMENT_BYTES, Statement
+from p2pcodistill.core.gossip.statements import sign_statement, verify_statement
+from p2pcodistill.core.identity import Identity, PublicIdentity
 from p2pcodistill.errors import ConfigError, MalformedError, ReplayedError, SignatureError
-from p2pcodistill.gossip.messages import MAX_STATEMENT_BYTES, Statement
-from p2pcodistill.gossip.statements import sign_statement, verify_statement
-from p2pcodistill.identity import Identity, PublicIdentity
 
 TOPIC = "members"
 LATER_TOPIC = "later-members"

@@ -11,12 +11,12 @@ from typing import Any
 
 import tomli_w
 
-from p2pcodistill.config.strict import load_toml
+from p2pcodistill.core.config.strict import load_toml
+from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.files.encoding import decode
+from p2pcodistill.core.identity import tidy_address
+from p2pcodistill.core.transport.base import check_address, is_loopback, split_address
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.files.atomic import write_durably
-from p2pcodistill.files.encoding import decode
-from p2pcodistill.identity import tidy_address
-from p2pcodistill.transport.base import check_address, is_loopback, split_address
 
 DEFAULT_PORT = 5600
 _HEAD = """\

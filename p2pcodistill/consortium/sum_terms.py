@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from p2pcodistill.config.length import budget_of
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.sums import SumsConfig, has_head, is_of_use, is_regression, takes_head
-from p2pcodistill.config.tasks.common_keys import ReadsTables
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.length import budget_of
+from p2pcodistill.federated.sums.config import SumsConfig, has_head, is_of_use, is_regression, takes_head
+from p2pcodistill.training.config.common_keys import ReadsTables
 
 
 def what_is_summed(config: NodeConfig) -> Iterator[str]:

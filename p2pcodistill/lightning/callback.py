@@ -11,10 +11,12 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.utilities import CombinedLoader
 from torch.utils.data import SubsetRandomSampler
 
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE
 from p2pcodistill.assembly.joining import check_options, join
-from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.updates import Updates, describe_site
-from p2pcodistill.config.site import GROUP_SPEC_VARIABLE
+from p2pcodistill.assembly.updates import Updates, describe_site
+from p2pcodistill.core.teachers.part import Published
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.lightning.ending import (
     idle_codistiller,
@@ -23,8 +25,6 @@ from p2pcodistill.lightning.ending import (
     validate,
 )
 from p2pcodistill.lightning.other_callbacks import Bracket
-from p2pcodistill.teachers.part import Published
-from p2pcodistill.telemetry.training_events import WorkerWarned
 
 
 class Codistillation(Callback):  # type: ignore[misc]

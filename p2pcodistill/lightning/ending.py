@@ -15,9 +15,12 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor, nn
 
-from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.own_model import OwnModel
-from p2pcodistill.codistill.own_training import (
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
+from p2pcodistill.federated.global_model.description import describe_global_model
+from p2pcodistill.federated.own_model.own_model import OwnModel
+from p2pcodistill.federated.own_model.own_training import (
     Measured,
     is_told_to_stop,
     make_own_model,
@@ -26,11 +29,8 @@ from p2pcodistill.codistill.own_training import (
     shift_last_bias,
     student_of,
 )
-from p2pcodistill.codistill.recommendation import forget_unless_for
-from p2pcodistill.config.site import CodistillationConfig
-from p2pcodistill.metrics.choice import GLOBAL, OWN
-from p2pcodistill.runfolder import RECOMMENDATION_FILE
-from p2pcodistill.strategies.global_model.description import describe_global_model
+from p2pcodistill.federated.own_model.recommendation import forget_unless_for
+from p2pcodistill.training.metrics.choice import GLOBAL, OWN
 
 OWN_MODEL_NAME = "own-model"
 

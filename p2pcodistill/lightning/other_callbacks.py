@@ -11,7 +11,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import Checkpoint
 from torch import nn
 
-from p2pcodistill.teachers.part import ModelPart
+from p2pcodistill.core.teachers.part import ModelPart
 
 DISREGARDED = (
     "a moving average or a hook would replace the weights at the end of training, which is disregarded: the module and its "

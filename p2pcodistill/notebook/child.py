@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 
 from p2pcodistill.cli.commands import run
-from p2pcodistill.codistill.recommendation import forget
+from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.errors import UserError
-from p2pcodistill.group.orphans import die_with_parent
+from p2pcodistill.federated.own_model.recommendation import forget
 
 _PATH_OPTIONS = ("file", "folder", "data", "test")
 

@@ -11,16 +11,16 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.config.tasks import entry_in
-from p2pcodistill.data.columns import ColumnNames
-from p2pcodistill.data.formats.data_frames import (
+from p2pcodistill.errors import DataError
+from p2pcodistill.training.config import entry_in
+from p2pcodistill.training.data.columns import ColumnNames
+from p2pcodistill.training.data.formats.data_frames import (
     columns_of,
     index_advice,
     index_names,
     levels_of,
     write_columns,
 )
-from p2pcodistill.errors import DataError
 
 
 class Data:

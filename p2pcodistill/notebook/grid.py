@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.errors import ConfigError, escaped
-from p2pcodistill.metrics.scores import show
+from p2pcodistill.training.metrics.scores import show
 
 
 def import_pandas() -> Any:

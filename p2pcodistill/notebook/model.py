@@ -11,19 +11,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pcodistill.config.tasks import ImagesConfig, TextClassificationConfig
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.metrics.scores import Estimate, Scores, few_rows_caveat
 from p2pcodistill.notebook.frames import Data
 from p2pcodistill.notebook.grid import Grid, read_csv
 from p2pcodistill.notebook.settings import path_of
-from p2pcodistill.tasks.folder import saved_module
-from p2pcodistill.tasks.model_folder import find_model
+from p2pcodistill.training.config import ImagesConfig, TextClassificationConfig
+from p2pcodistill.training.metrics.scores import Estimate, Scores, few_rows_caveat
+from p2pcodistill.training.tasks.folder import saved_module
+from p2pcodistill.training.tasks.model_folder import find_model
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from p2pcodistill.tasks.saved import SavedModel
+    from p2pcodistill.training.tasks.saved import SavedModel
 
 _WHOLE = re.compile(r"0|-?[1-9]\d{0,17}", re.ASCII)
 _PROBABILITY = "probability_"
@@ -89,7 +89,7 @@ class Model:
         import numpy as np
         import torch
 
-        from p2pcodistill.tasks.saved import SavedClassifier
+        from p2pcodistill.training.tasks.saved import SavedClassifier
 
         with _transformers_left_alone(), torch.random.fork_rng(devices=[]):
             self._saved: SavedModel = load(config, self.path, torch.device("cpu"))
@@ -177,7 +177,7 @@ class Model:
         Raises:
             ConfigError: The model was trained by steps, or pandas is not installed.
         """
-        from p2pcodistill.tasks.table.exact_model import COEFFICIENTS_FILE
+        from p2pcodistill.training.tasks.table.exact_model import COEFFICIENTS_FILE
 
         if not (file := self.path / COEFFICIENTS_FILE).is_file():
             raise ConfigError(

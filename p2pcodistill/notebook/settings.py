@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.data.formats.data_frames import plain
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.data.formats.data_frames import plain
 
 _LISTS_OF_COLUMNS = ("features", "ignored_columns")
 

@@ -7,18 +7,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from p2pcodistill.codistill.recommendation import find_recommended, forget
-from p2pcodistill.config.site import NodeConfig, run_folder_of
-from p2pcodistill.config.strict import load_toml, override, parse_model
+from p2pcodistill.assembly.config import NodeConfig, run_folder_of
 from p2pcodistill.consortium.membership import with_run_file
-from p2pcodistill.errors import ConfigError, FolderInUseError, RunFolderError
-from p2pcodistill.notebook.command import run_command
-from p2pcodistill.notebook.frames import Data
-from p2pcodistill.notebook.grid import Grid, read_csv
-from p2pcodistill.notebook.model import Model
-from p2pcodistill.notebook.settings import assignments_of, path_of, pictures_here
-from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.runfolder import (
+from p2pcodistill.core.config.strict import load_toml, override, parse_model
+from p2pcodistill.core.runfolder import (
     BASELINE_FOLDER,
     CONFIG_FILE,
     OWN_MODEL_FILE,
@@ -27,8 +19,16 @@ from p2pcodistill.runfolder import (
     is_locked,
     lock_folder,
 )
-from p2pcodistill.tasks.model_folder import read_json
-from p2pcodistill.telemetry.state.ending import tell_endings
+from p2pcodistill.core.telemetry.state.ending import tell_endings
+from p2pcodistill.errors import ConfigError, FolderInUseError, RunFolderError
+from p2pcodistill.federated.own_model.recommendation import find_recommended, forget
+from p2pcodistill.notebook.command import run_command
+from p2pcodistill.notebook.frames import Data
+from p2pcodistill.notebook.grid import Grid, read_csv
+from p2pcodistill.notebook.model import Model
+from p2pcodistill.notebook.settings import assignments_of, path_of, pictures_here
+from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.training.tasks.model_folder import read_json
 
 _FRAMES = "data-frames"
 _SOURCE = "run_site"
@@ -113,7 +113,7 @@ class SiteRun:
         Raises:
             ConfigError: The run has none, or pandas is not installed.
         """
-        from p2pcodistill.regression.paper_table import TABLE_ONE_FILE
+        from p2pcodistill.training.regression.paper_table import TABLE_ONE_FILE
 
         if not (file := self.folder / TABLE_ONE_FILE).is_file():
             raise ConfigError(

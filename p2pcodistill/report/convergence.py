@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from p2pcodistill.telemetry.sum_events import ConvergenceJudged
+from p2pcodistill.federated.sums.events import ConvergenceJudged
 
 if TYPE_CHECKING:
     from p2pcodistill.report.arms import ArmResult

@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import TextIO
 
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.consortium.cards.card import TOPIC_NAME, read_cards
+from p2pcodistill.consortium.cards.overview import Overview
+from p2pcodistill.core.runfolder import CONFIG_FILE, EVENTS_FILE, RunPaths
+from p2pcodistill.core.statement_store import StatementStore
+from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.errors import RunFolderError
-from p2pcodistill.federation.card import TOPIC_NAME, read_cards
-from p2pcodistill.federation.overview import Overview
 from p2pcodistill.report.terminal.status import SiteStatus
-from p2pcodistill.runfolder import CONFIG_FILE, EVENTS_FILE, RunPaths
-from p2pcodistill.statement_store import StatementStore
-from p2pcodistill.telemetry.state.site import printable
 
 
 def read_overview(folder: Path, state: SiteState) -> Overview:

@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, TypeAlias, TypeVar
 
+from p2pcodistill.assembly.simulation_events import FaultInjected
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.report.peers import PeerHistory, note_peers
-from p2pcodistill.telemetry.log import EventTail
-from p2pcodistill.telemetry.node_events import (
+from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.node_events import (
     FrameFetched,
     FramePublished,
     FrameRelayed,
@@ -32,11 +32,10 @@ from p2pcodistill.telemetry.node_events import (
     TrafficMeasured,
     VersionAnnounced,
 )
-from p2pcodistill.telemetry.records import Record
-from p2pcodistill.telemetry.simulation_events import FaultInjected
-from p2pcodistill.telemetry.state.fetched import Fetched
-from p2pcodistill.telemetry.state.totals import Elapsed
-from p2pcodistill.telemetry.training_events import (
+from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.core.telemetry.state.fetched import Fetched
+from p2pcodistill.core.telemetry.state.totals import Elapsed
+from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     FinalMeanAwaited,
     StepMeasured,
@@ -46,6 +45,7 @@ from p2pcodistill.telemetry.training_events import (
     TrainingEnded,
     TrainingStarted,
 )
+from p2pcodistill.report.peers import PeerHistory, note_peers
 
 Curve: TypeAlias = list[tuple[int, float]]
 """(step, value), steps strictly increasing. A value that was not finite is NaN."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from p2pcodistill.core.telemetry.node_events import LinkMeasured
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number
-from p2pcodistill.telemetry.node_events import LinkMeasured
 
 if TYPE_CHECKING:
     from p2pcodistill.report.history import SiteHistory

@@ -9,14 +9,14 @@ from enum import StrEnum
 from pathlib import Path
 
 from p2pcodistill.assembly.events import from_record
-from p2pcodistill.data.writing import write_table
-from p2pcodistill.strategies.global_model.events import GlobalModelJoined
-from p2pcodistill.telemetry.log import EventTail
-from p2pcodistill.telemetry.node_events import FramePublished, MemberTrustChanged, NodeStarted
-from p2pcodistill.telemetry.records import Record
-from p2pcodistill.telemetry.state.site import printable
-from p2pcodistill.telemetry.sum_events import PartPublished, SumTaken
-from p2pcodistill.telemetry.training_events import RowsCounted
+from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.node_events import FramePublished, MemberTrustChanged, NodeStarted
+from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.telemetry.training_events import RowsCounted
+from p2pcodistill.federated.global_model.events import GlobalModelJoined
+from p2pcodistill.federated.sums.events import PartPublished, SumTaken
+from p2pcodistill.training.data.writing import write_table
 
 OUTGOING_FILE = "outgoing.csv"
 MAX_SHOWN = 200

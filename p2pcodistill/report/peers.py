@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from p2pcodistill.assembly.simulation_events import LinkCarried
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import (
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import (
     LinkMeasured,
     NodeStarted,
     PeerDisconnected,
@@ -14,8 +15,7 @@ from p2pcodistill.telemetry.node_events import (
     PeerSuspected,
     Refused,
 )
-from p2pcodistill.telemetry.simulation_events import LinkCarried
-from p2pcodistill.telemetry.state.refusals import ABSENCES
+from p2pcodistill.core.telemetry.state.refusals import ABSENCES
 
 
 @dataclass(slots=True)

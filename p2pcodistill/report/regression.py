@@ -10,9 +10,14 @@ from pathlib import Path
 from rich.cells import cell_len, set_cell_size
 
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.regression.paper_table import TABLE_ONE_FILE, aligned_lines, read_table_one, table_one_html
-from p2pcodistill.telemetry.state.site import printable
-from p2pcodistill.telemetry.sum_events import RegressionFitted
+from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.federated.sums.events import RegressionFitted
+from p2pcodistill.training.regression.paper_table import (
+    TABLE_ONE_FILE,
+    aligned_lines,
+    read_table_one,
+    table_one_html,
+)
 
 _FOREST_FILE = "model/forest.png"
 _MAX_LABEL_CELLS = 48

@@ -7,7 +7,9 @@ from pathlib import Path
 from typing import TextIO
 
 from p2pcodistill.assembly.plan import RunDescription
-from p2pcodistill.config.strict import parse_model
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.runfolder import CONFIG_FILE, EVENTS_FILE, PREDICTIONS_FILE
+from p2pcodistill.core.telemetry.state.ending import tell_endings
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.convergence import convergence_of_arms
@@ -27,8 +29,6 @@ from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.results import REPORT_FILE, tell, write_summary
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.table import table
-from p2pcodistill.runfolder import CONFIG_FILE, EVENTS_FILE, PREDICTIONS_FILE
-from p2pcodistill.telemetry.state.ending import tell_endings
 
 
 class NoResultError(RunFolderError):

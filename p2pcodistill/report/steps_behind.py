@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from p2pcodistill.assembly.events import from_record
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import FramePublished, NodeStopped
-from p2pcodistill.telemetry.records import Record
-from p2pcodistill.telemetry.simulation_events import FaultInjected
-from p2pcodistill.telemetry.training_events import TeacherSwapped, TrainingEnded, TrainingStarted
+from p2pcodistill.assembly.simulation_events import FaultInjected
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import FramePublished, NodeStopped
+from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.core.telemetry.training_events import TeacherSwapped, TrainingEnded, TrainingStarted
 
 Edge: TypeAlias = tuple[str, str]
 """(teacher, student)."""

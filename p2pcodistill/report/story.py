@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from statistics import mean
 
-from p2pcodistill.federation.overview import metric_in_words
+from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.report.arms import KINDS, Kind
 from p2pcodistill.report.figure_words import byte_count, score
 from p2pcodistill.report.main_metric import NAMED_LOSSES

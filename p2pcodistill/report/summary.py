@@ -17,14 +17,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any, TypeAlias
 
+from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.core.telemetry.state.fetched import fp16_ratio
 from p2pcodistill.report.arms import KINDS, ArmResult, Kind, headline_arms
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.main_metric import main_metric_of
 from p2pcodistill.report.notes import notes
 from p2pcodistill.report.peers import PeerHistory
 from p2pcodistill.report.reaching import Point, mean_curve, steps_ratio
-from p2pcodistill.telemetry.state.ending import ending_of
-from p2pcodistill.telemetry.state.fetched import fp16_ratio
 
 Summary: TypeAlias = dict[str, Any]
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import math
 
-from p2pcodistill.federation.overview import metric_in_words
-from p2pcodistill.metrics.scores import few_rows_caveat
+from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.report.arms import KINDS, Kind
 from p2pcodistill.report.figure_words import (
     ABSENT,
@@ -22,6 +21,7 @@ from p2pcodistill.report.main_metric import NAMED_LOSSES, loss_in_words
 from p2pcodistill.report.notes import of_seed, seeds_without_gap, step_in_words
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.terminal.columns import Column, FittedTable
+from p2pcodistill.training.metrics.scores import few_rows_caveat
 
 
 def headline(summary: Summary) -> str:

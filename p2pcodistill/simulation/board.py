@@ -8,17 +8,17 @@ from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from dataclasses import replace
 
-from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.checkpoint.codec.reference import Reference
-from p2pcodistill.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.checkpoint.series import Follower, Series
-from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.codistill.exchange import Exchange, Inbox
-from p2pcodistill.config.site import FramesConfig
+from p2pcodistill.assembly.config import FramesConfig
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.series import Follower, Series
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.codistill.exchange import Exchange, Inbox
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import FramePublished
+from p2pcodistill.core.telemetry.training_events import SnapshotSkipped
 from p2pcodistill.errors import NonFiniteError, RefusedError
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import FramePublished
-from p2pcodistill.telemetry.training_events import SnapshotSkipped
 
 
 class MemoryBoard:

@@ -32,15 +32,19 @@ import numpy as np
 import torch
 from torch import nn
 
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.config import CodistillationConfig, FormerMembers, FramesConfig
 from p2pcodistill.assembly.joining import Join, make_codistiller
 from p2pcodistill.assembly.sum_link import connect_sums
-from p2pcodistill.checkpoint.offer import Offer
-from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.site import CodistillationConfig, FormerMembers, FramesConfig
-from p2pcodistill.config.sums import SumsConfig
+from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.group.link_messages import NodeOrder, StopRequested
+from p2pcodistill.core.topology.flooded import FloodedTopology
+from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.errors import BeginAgainError, GroupError, UserError
-from p2pcodistill.group.link_messages import NodeOrder, StopRequested
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.sums.config import SumsConfig
+from p2pcodistill.federated.sums.rules import Rules
+from p2pcodistill.federated.sums.summing import SumSetup
 from p2pcodistill.simulation.faults import absentees, impostor_of
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.clock import VirtualClock
@@ -48,11 +52,7 @@ from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.simulation.virtual.run import Shapes, VirtualRun
 from p2pcodistill.simulation.virtual.surroundings import OnEvent, VirtualSettings
 from p2pcodistill.simulation.virtual.wiring import VirtualExchange
-from p2pcodistill.sums.rules import Rules
-from p2pcodistill.sums.summing import SumSetup
-from p2pcodistill.topology.flooded import FloodedTopology
-from p2pcodistill.topology.graph import Topology
-from p2pcodistill.trainer.rng import random_states, restore_random_states
+from p2pcodistill.training.trainer.rng import random_states, restore_random_states
 
 STUCK_S = 3600.0
 """If nobody makes a step for this many virtual seconds, and no fault is due, nobody ever will."""

@@ -12,29 +12,29 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pcodistill.config.tasks import LanguageModelConfig, TaskConfig
-from p2pcodistill.data.entries import distinct_entries
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.search import trial_arms
-from p2pcodistill.tasks.language_model.site_text import (
+from p2pcodistill.training.config import LanguageModelConfig, TaskConfig
+from p2pcodistill.training.data.entries import distinct_entries
+from p2pcodistill.training.tasks.language_model.site_text import (
     comes_from_hub,
     load_unlabelled,
     require_enough_text,
     require_held_out,
     split_corpus,
 )
-from p2pcodistill.tasks.language_model.text import Documents, join_documents, split_documents
-from p2pcodistill.tasks.language_model.vocabulary import (
+from p2pcodistill.training.tasks.language_model.text import Documents, join_documents, split_documents
+from p2pcodistill.training.tasks.language_model.vocabulary import (
     ByteVocabulary,
     Vocabulary,
     parse_vocabulary,
     read_vocabulary_file,
 )
-from p2pcodistill.tasks.language_model.vocabulary_training import train_word_pieces
-from p2pcodistill.tasks.preflight import require_data
+from p2pcodistill.training.tasks.language_model.vocabulary_training import train_word_pieces
+from p2pcodistill.training.tasks.preflight import require_data
 
 _DATA_FOLDER = "data"
 _HELD_OUT_FILE = "held-out.txt"

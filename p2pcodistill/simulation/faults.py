@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
+from p2pcodistill.assembly.simulation_events import FaultInjected
 from p2pcodistill.simulation.scenario.faults import FaultConfig
-from p2pcodistill.telemetry.simulation_events import FaultInjected
 
 _OF_ANY_SITE = frozenset({"restart", "replace", "heal", "join"})
 """Kinds whose `at_step` refers to the most advanced of all sites, because their own sites may be down or cut off."""

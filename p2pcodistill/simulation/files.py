@@ -33,16 +33,16 @@ from typing import Any, TypeAlias
 
 import tomli_w
 
-from p2pcodistill.config.site import NodeConfig, PeerConfig
+from p2pcodistill.assembly.config import NodeConfig, PeerConfig
+from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.topology.build import files_of, map_files
 from p2pcodistill.errors import RunFolderError
-from p2pcodistill.files.atomic import write_durably
-from p2pcodistill.identity import Identity
 from p2pcodistill.simulation.data import ScenarioText, task_of_site
 from p2pcodistill.simulation.jobs import Job, SiteRun, seeded_training
 from p2pcodistill.simulation.scenario.model import DATA_KEYS_OF_TEXT, DECIDED_BY_SIMULATION, ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import TRAINING_TABLES
 from p2pcodistill.simulation.scenario.tables import SiteConfig
-from p2pcodistill.topology.build import files_of, map_files
 
 LATEST_LINK = "latest"
 SCENARIO_FILE = "scenario.toml"

@@ -15,16 +15,16 @@ import math
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.core.files.atomic import sync, write_durably
+from p2pcodistill.core.runfolder import PREDICTIONS_FILE
+from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.training_events import TrainingEnded, TrainingStarted
 from p2pcodistill.errors import GroupError, RunFolderError
-from p2pcodistill.files.atomic import sync, write_durably
-from p2pcodistill.runfolder import PREDICTIONS_FILE
 from p2pcodistill.simulation.files import SCENARIO_FILE, NodeFiles, node_files, simulator_events
 from p2pcodistill.simulation.jobs import Job
 from p2pcodistill.simulation.processes.job_run import expected_to_finish, failure
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE
-from p2pcodistill.telemetry.log import EventTail
-from p2pcodistill.telemetry.training_events import TrainingEnded, TrainingStarted
 
 JOBS_FILE = "jobs.json"
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Literal, NamedTuple, TypeAlias
 
-from p2pcodistill.checkpoint.manifest import (
+from p2pcodistill.core.checkpoint.manifest import (
     DIGEST_BYTES,
     MIN_CHUNK_BYTES,
     Manifest,
@@ -22,9 +22,14 @@ from p2pcodistill.checkpoint.manifest import (
     digest_chunks,
     sign_manifest,
 )
-from p2pcodistill.errors import RefusedError
-from p2pcodistill.gossip.codec import MAX_HEADER_BYTES, decode_message, encode_message, finished_text, lane_of
-from p2pcodistill.gossip.messages import (
+from p2pcodistill.core.gossip.codec import (
+    MAX_HEADER_BYTES,
+    decode_message,
+    encode_message,
+    finished_text,
+    lane_of,
+)
+from p2pcodistill.core.gossip.messages import (
     Announce,
     Chunk,
     Finished,
@@ -38,7 +43,8 @@ from p2pcodistill.gossip.messages import (
     Refusal,
     Want,
 )
-from p2pcodistill.identity import Identity
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.errors import RefusedError
 from p2pcodistill.simulation.scenario.faults import Misdeed
 
 TICK_S = 0.5

@@ -12,11 +12,11 @@ import heapq
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from p2pcodistill.config.site import TrainingConfig
+from p2pcodistill.assembly.config import TrainingConfig
+from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.topology.build import build_topology
 
 MAX_PLANNED_THREADS = 4
 # A teacher's forward pass, as a share of the student's whole step.

@@ -6,8 +6,8 @@ import tempfile
 from pathlib import Path
 from typing import TextIO
 
-from p2pcodistill.config.length import of_length, steps_for
-from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.length import of_length, steps_for
 from p2pcodistill.simulation.data import task_of_site
 from p2pcodistill.simulation.files import SCENARIO_FILE, rewrite_scenario
 from p2pcodistill.simulation.scenario.loading import load_scenario
@@ -35,9 +35,9 @@ def load_with_length(folder: Path, stream: TextIO) -> ScenarioConfig:
 def _part_of(scenario: ScenarioConfig, site: str, folder: Path) -> tuple[int, int]:
     import torch  # late: the simulator needs it for nothing else
 
-    from p2pcodistill.tasks.base import load_task
-    from p2pcodistill.tasks.offers import Offers
-    from p2pcodistill.trainer.from_sums.length import rows_and_batch
+    from p2pcodistill.training.tasks.base import load_task
+    from p2pcodistill.training.tasks.offers import Offers
+    from p2pcodistill.training.trainer.from_sums.length import rows_and_batch
 
     task = task_of_site(scenario, (site,), folder, Path()).located_in(folder)
     config = NodeConfig(name=site, task=task, training=scenario.training, sums=scenario.sums)

@@ -7,10 +7,10 @@ from typing import TypeVar
 
 from torch import Tensor
 
-from p2pcodistill.config.sums import SumsConfig
-from p2pcodistill.sums import masks
-from p2pcodistill.sums.asking import Joiner, SumAnswered, SumAsked, SumLink
-from p2pcodistill.sums.summing import Steps, Sums, SumSetup
+from p2pcodistill.federated.sums import masks
+from p2pcodistill.federated.sums.asking import Joiner, SumAnswered, SumAsked, SumLink
+from p2pcodistill.federated.sums.config import SumsConfig
+from p2pcodistill.federated.sums.summing import Steps, Sums, SumSetup
 
 _T = TypeVar("_T")
 

@@ -9,8 +9,11 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from rich.console import RenderableType
 
+from p2pcodistill.core.files.atomic import write_whole
+from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import GroupError, RunFolderError
-from p2pcodistill.files.atomic import write_whole
 from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms
 from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.history import SiteHistory
@@ -33,9 +36,6 @@ from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE as SYNTHETIC_RESULT_FILE
 from p2pcodistill.simulation.search import describe_choice
-from p2pcodistill.telemetry.log import EventTail
-from p2pcodistill.telemetry.records import Record
-from p2pcodistill.topology.build import build_topology
 
 if TYPE_CHECKING:
     from p2pcodistill.report.html.edges import EdgeResults

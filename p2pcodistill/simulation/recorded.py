@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+from p2pcodistill.core.runfolder import PREDICTIONS_FILE
 from p2pcodistill.errors import RunFolderError, UserError
 from p2pcodistill.report.recorded import (
     HeldOut,
@@ -14,7 +15,6 @@ from p2pcodistill.report.recorded import (
     read_examples,
     settings_of,
 )
-from p2pcodistill.runfolder import PREDICTIONS_FILE
 from p2pcodistill.simulation.data import evaluation_files
 from p2pcodistill.simulation.files import SCENARIO_FILE, node_files
 from p2pcodistill.simulation.jobs import make_jobs

@@ -7,6 +7,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import TextIO
 
+from p2pcodistill.core.runfolder import EVENTS_FILE
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.report.outgoing import Outgoing
 from p2pcodistill.report.recorded import RecordedRun
@@ -18,7 +19,6 @@ from p2pcodistill.report.site_run import (
     report_outgoing,
     report_site,
 )
-from p2pcodistill.runfolder import EVENTS_FILE
 from p2pcodistill.simulation.files import SCENARIO_FILE, create_run_folder
 from p2pcodistill.simulation.outcome import report
 from p2pcodistill.simulation.recorded import load_recorded_scenario, read_scenario_run

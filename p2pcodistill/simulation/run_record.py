@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill import __version__
+from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.errors import RunFolderError
-from p2pcodistill.files.atomic import write_durably
 
 RUN_FORMAT = 1
 """Version of the run folder's format. Raise it when current readers would misunderstand a new folder."""

@@ -15,8 +15,8 @@ from torch import Tensor
 from transformers import DefaultFlowCallback
 from transformers.trainer_utils import has_length
 
-from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.schedule import advance, check_scheduler
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.core.codistill.schedule import advance, check_scheduler
 from p2pcodistill.errors import ConfigError
 
 ENDLESS = sys.maxsize

@@ -14,7 +14,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from transformers.trainer import TRAINER_STATE_NAME
 
-from p2pcodistill.config.site import RUN_FOLDER_VARIABLE
+from p2pcodistill.assembly.config import RUN_FOLDER_VARIABLE
 from p2pcodistill.errors import ConfigError
 
 STATE_FILE = "codistiller.pt"

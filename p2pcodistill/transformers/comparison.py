@@ -20,14 +20,14 @@ from typing import Any, NamedTuple, TypeAlias, cast
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.checkpoint.snapshot import unwrap
-from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.core.checkpoint.snapshot import unwrap
+from p2pcodistill.core.teachers.bank import State
+from p2pcodistill.core.teachers.copying import in_eval_mode
+from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
+from p2pcodistill.core.teachers.outputs import CHOICES, OutputKind, Outputs
+from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.teachers.bank import State
-from p2pcodistill.teachers.copying import in_eval_mode
-from p2pcodistill.teachers.criterion import IGNORED_CLASS
-from p2pcodistill.teachers.outputs import CHOICES, OutputKind, Outputs
-from p2pcodistill.teachers.sharding import has_shards
 from p2pcodistill.transformers.fused import has_plain_head, teach
 from p2pcodistill.transformers.logits import (
     Call,

@@ -9,9 +9,12 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.own_model import OwnModel
-from p2pcodistill.codistill.own_training import (
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
+from p2pcodistill.federated.global_model.description import describe_global_model
+from p2pcodistill.federated.global_model.events import GlobalModelFinished
+from p2pcodistill.federated.own_model.own_model import OwnModel
+from p2pcodistill.federated.own_model.own_training import (
     Measured,
     is_told_to_stop,
     make_own_model,
@@ -20,11 +23,8 @@ from p2pcodistill.codistill.own_training import (
     shift_last_bias,
     student_of,
 )
-from p2pcodistill.codistill.recommendation import forget, forget_unless_for
-from p2pcodistill.metrics.choice import OWN
-from p2pcodistill.runfolder import RECOMMENDATION_FILE
-from p2pcodistill.strategies.global_model.description import describe_global_model
-from p2pcodistill.strategies.global_model.events import GlobalModelFinished
+from p2pcodistill.federated.own_model.recommendation import forget, forget_unless_for
+from p2pcodistill.training.metrics.choice import OWN
 from p2pcodistill.transformers.logits import fit_to_copy
 
 OWN_MODEL_FOLDER, GLOBAL_MODEL_FOLDER = "own-model", "global-model"

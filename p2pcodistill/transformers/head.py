@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 from transformers import Trainer
 
-from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.core.telemetry.training_events import TaskDescribed
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.sums.head import Rows, fit_head
-from p2pcodistill.sums.last_layer import LastLayer
-from p2pcodistill.telemetry.training_events import TaskDescribed
+from p2pcodistill.federated.sums.head import Rows, fit_head
+from p2pcodistill.federated.sums.last_layer import LastLayer
 
 _logger = logging.getLogger("p2pcodistill")
 

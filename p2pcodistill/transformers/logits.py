@@ -12,12 +12,12 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.checkpoint.snapshot import unwrap
+from p2pcodistill.core.checkpoint.snapshot import unwrap
+from p2pcodistill.core.strategies.distillation import first_rows
+from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
+from p2pcodistill.core.teachers.head_logits import HeadLogits
+from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.strategies.distillation import first_rows
-from p2pcodistill.teachers.criterion import IGNORED_CLASS
-from p2pcodistill.teachers.head_logits import HeadLogits
-from p2pcodistill.teachers.sharding import has_shards
 from p2pcodistill.transformers.fused import has_plain_head, head_logits
 
 _FOR_THE_LOSS = (

@@ -7,7 +7,7 @@ import signal
 from collections.abc import Callable
 from typing import Any
 
-from p2pcodistill.codistill.preemption import outlast_sigterm
+from p2pcodistill.core.codistill.preemption import outlast_sigterm
 
 
 def replace_jit_checkpoint(trainer: Any) -> None:

@@ -21,16 +21,16 @@ import torch
 from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
 
+from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.joining import check_options, find_site, join
-from p2pcodistill.checkpoint.snapshot import unwrap
-from p2pcodistill.codistill import preemption
-from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.own_model import OwnModel
-from p2pcodistill.codistill.updates import Updates, describe_site
+from p2pcodistill.assembly.updates import Updates, describe_site
+from p2pcodistill.core.checkpoint.snapshot import unwrap
+from p2pcodistill.core.codistill import preemption
+from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
+from p2pcodistill.core.teachers.part import Published
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.strategies.global_model.description import describe_global_model
-from p2pcodistill.teachers.criterion import IGNORED_CLASS
-from p2pcodistill.teachers.part import Published
+from p2pcodistill.federated.global_model.description import describe_global_model
+from p2pcodistill.federated.own_model.own_model import OwnModel
 from p2pcodistill.transformers.budget import ENDLESS, Budget, TokenCount
 from p2pcodistill.transformers.checkpoints import STATE_FILE, choose_checkpoint, load_state, lock, save_state
 from p2pcodistill.transformers.comparison import Comparison, Step, answer

@@ -17,8 +17,8 @@ from benchmarks.chains import (
     send,
 )
 from benchmarks.training import SiteResult
-from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config.site import FramesConfig
+from p2pcodistill.assembly.config import FramesConfig
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
 
 
 def make_checkpoints() -> list[Snapshot]:

@@ -24,7 +24,7 @@ from benchmarks.faults import (
     shrink,
     small,
 )
-from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES
+from p2pcodistill.core.checkpoint.manifest import DEFAULT_CHUNK_BYTES
 from p2pcodistill.simulation.scenario.loading import load_scenario
 
 ALL = ("berlin", "tokyo", "lima", "accra")

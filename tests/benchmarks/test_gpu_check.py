@@ -15,14 +15,14 @@ from torch.distributed.device_mesh import DeviceMesh
 from benchmarks.gpu_check import __main__ as gpu_check
 from benchmarks.gpu_check import speed, values
 from benchmarks.gpu_check.student import TINY
-from p2pcodistill.checkpoint.codec.decoder import decode_frame
-from p2pcodistill.checkpoint.codec.reference import Reference
-from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.strategies.global_model.strategy import GlobalModel
-from p2pcodistill.teachers import outputs
-from p2pcodistill.teachers.bank import TeacherBank
-from p2pcodistill.teachers.losses import distillation_loss
-from p2pcodistill.trainer import loop
+from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.teachers import outputs
+from p2pcodistill.core.teachers.bank import TeacherBank
+from p2pcodistill.core.teachers.losses import distillation_loss
+from p2pcodistill.federated.global_model.strategy import GlobalModel
+from p2pcodistill.training.trainer import loop
 
 
 def read(capsys: pytest.CaptureFixture[str]) -> list[dict[str, Any]]:

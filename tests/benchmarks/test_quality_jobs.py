@@ -11,7 +11,7 @@ import pytest
 from benchmarks import quality_jobs
 from benchmarks.quality_jobs import TrainJob, run_jobs
 from benchmarks.training import EXACT, Run, SiteResult
-from p2pcodistill.config.site import FramesConfig
+from p2pcodistill.assembly.config import FramesConfig
 
 
 def test_only_a_finished_run_of_the_same_kind_is_not_trained_again(

@@ -6,10 +6,10 @@ import os
 import sys
 
 # Only the rank itself rests: the command lines of the processes above it end alike.
-if "STEP_PAUSE_S" in os.environ and sys.orig_argv[1:] == ["-m", "p2pcodistill.trainer.main"]:
+if "STEP_PAUSE_S" in os.environ and sys.orig_argv[1:] == ["-m", "p2pcodistill.training.trainer.main"]:
     import time
 
-    from p2pcodistill.trainer.loop import Training
+    from p2pcodistill.training.trainer.loop import Training
 
     _advance = Training.advance
 
@@ -21,7 +21,7 @@ if "STEP_PAUSE_S" in os.environ and sys.orig_argv[1:] == ["-m", "p2pcodistill.tr
 
 elif "TESTS_FORK_SERVER" in os.environ and os.environ.get("OMP_NUM_THREADS") == "1":  # as in the server
     _arguments = sys.orig_argv[2:] if sys.orig_argv[1:2] == ["-u"] else sys.orig_argv[1:]
-    if _arguments == ["-m", "p2pcodistill.trainer.main"] or "".join(_arguments[:1]).endswith(".py"):
+    if _arguments == ["-m", "p2pcodistill.training.trainer.main"] or "".join(_arguments[:1]).endswith(".py"):
         from fork_server import hand_over
 
         hand_over(_arguments)

@@ -11,7 +11,7 @@ from ranks import fork_ranks
 
 def rank_main(rank: int, _folder: Path) -> None:
     os.environ |= {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}
-    runpy.run_module("p2pcodistill.trainer.main", run_name="__main__")
+    runpy.run_module("p2pcodistill.training.trainer.main", run_name="__main__")
 
 
 os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(*free_ports(1))}

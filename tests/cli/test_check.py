@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from p2pcodistill.cli.checking.check import require_all
+from p2pcodistill.core.identity import Identity
 from p2pcodistill.errors import AddressError, ConfigError, UserError
-from p2pcodistill.identity import Identity
 
 
 def site(**changes: Any) -> dict[str, Any]:

@@ -15,18 +15,18 @@ import pytest
 from cli.measuring import measure_briefly
 from ports import free_ports
 
+from p2pcodistill.assembly.config import NodeConfig, PeerConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.checking import check_peers as peer_check
 from p2pcodistill.cli.checking.check_peers import PeerCheck, Stage, try_peers
-from p2pcodistill.config.site import NodeConfig, PeerConfig
-from p2pcodistill.gossip.codec import encode_message
-from p2pcodistill.gossip.handshake import Handshake
-from p2pcodistill.gossip.messages import Ballast, Lane
-from p2pcodistill.identity import Identity
-from p2pcodistill.node import Node
-from p2pcodistill.runfolder import lock_folder
-from p2pcodistill.transport.base import Opened, Received
-from p2pcodistill.transport.zeromq import ZeroMQTransport
+from p2pcodistill.core.gossip.codec import encode_message
+from p2pcodistill.core.gossip.handshake import Handshake
+from p2pcodistill.core.gossip.messages import Ballast, Lane
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.node import Node
+from p2pcodistill.core.runfolder import lock_folder
+from p2pcodistill.core.transport.base import Opened, Received
+from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 
 
 @pytest.fixture(autouse=True)
@@ -258,7 +258,7 @@ async def test_a_running_node_tells_of_a_peer_that_cannot_reach_it(
     configure: Callable[..., NodeConfig], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_connected: bool
 ) -> None:
     """Unless the peer has connected: through a tunnel, or from the same machine."""
-    monkeypatch.setattr("p2pcodistill.node.process.Timing", lambda: SimpleNamespace(unanswered_s=0.0))
+    monkeypatch.setattr("p2pcodistill.core.node.process.Timing", lambda: SimpleNamespace(unanswered_s=0.0))
     config = configure("berlin")
     muted = config.model_copy(update={"peers": (config.peers[0].model_copy(update={"address": None}),)})
     told: list[Any] = []

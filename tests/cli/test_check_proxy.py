@@ -9,18 +9,18 @@ from typing import Any
 
 import pytest
 from cli.measuring import measure_briefly
+from core.transport.proxies import PASSWORD, USER, SmallProxy
 from integration.conftest import free_ports
 from patience import GENEROUS_S
-from transport.proxies import PASSWORD, USER, SmallProxy
 
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.assembly.services import FEATURES
 from p2pcodistill.cli.checking import check_peers
 from p2pcodistill.cli.checking.check_peers import PeerCheck, PeerFindings, Stage, try_peers
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.strict import parse_model
-from p2pcodistill.identity import Identity
-from p2pcodistill.node import Node
-from p2pcodistill.services import FEATURES
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.node import Node
 
 
 class Members:

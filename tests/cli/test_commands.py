@@ -19,9 +19,9 @@ from patience import GENEROUS_S
 
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.cli.commands import main
-from p2pcodistill.identity import Identity, PublicIdentity
-from p2pcodistill.node import plan as site_plan
-from p2pcodistill.runfolder import lock_folder
+from p2pcodistill.core.identity import Identity, PublicIdentity
+from p2pcodistill.core.node import plan as site_plan
+from p2pcodistill.core.runfolder import lock_folder
 
 
 def run(*arguments, cwd):
@@ -227,7 +227,7 @@ def test_a_run_that_is_all_burn_in_is_told_so_at_once_and_may_start(folder, caps
         node._folder.close()
         return SimpleNamespace(reason="stopped", exit_status=0)
 
-    monkeypatch.setattr("p2pcodistill.node.Node.run", stop_at_once)
+    monkeypatch.setattr("p2pcodistill.core.node.Node.run", stop_at_once)
     file = folder / "berlin.toml"
     file.write_text(
         f'name = "berlin"\nlisten = "tcp://127.0.0.1:0"\ntask.name = "clicks"\ntraining.num_steps = {num_steps}\n'
@@ -245,7 +245,7 @@ def test_a_check_says_what_it_loads_before_it_does(folder, capsys, monkeypatch):
         "p2pcodistill.cli.checking.check._check_workers",
         lambda *_, **__: told.append(capsys.readouterr().out) or ([], ""),
     )
-    monkeypatch.setattr("p2pcodistill.tasks.preflight.require_data", lambda *_, **__: None)
+    monkeypatch.setattr("p2pcodistill.training.tasks.preflight.require_data", lambda *_, **__: None)
     (folder / "berlin.toml").write_text(
         'name = "berlin"\nlisten = "tcp://127.0.0.1:0"\n[task]\nname = "text-classification"\npretrained = "some/bert"\n'
         'data = ["notes.csv"]\nclasses = ["a", "b"]\n'
@@ -350,10 +350,10 @@ def test_a_node_loads_only_what_it_needs_and_then_collects_garbage_again(folder)
     program = (
         "import gc, os, sys, p2pcodistill.cli\n"
         "p2pcodistill.cli.main(['node', 'berlin.toml', '--set', 'no_such_key=1'])\n"
-        "unneeded = {'torch', 'numpy', 'p2pcodistill.node.workers.attached', 'rich.console', "
+        "unneeded = {'torch', 'numpy', 'p2pcodistill.core.node.workers.attached', 'rich.console', "
         "'p2pcodistill.report.summary', 'p2pcodistill.report.history', "
         "'cryptography.hazmat.primitives.serialization'}\n"
-        "print('p2pcodistill.node' in sys.modules, sorted(unneeded & sys.modules.keys()))\n"
+        "print('p2pcodistill.core.node' in sys.modules, sorted(unneeded & sys.modules.keys()))\n"
         "print(gc.isenabled(), 'PYDANTIC_DISABLE_PLUGINS' in os.environ)"
     )
     result = subprocess.run([sys.executable, "-c", program], cwd=folder, capture_output=True, text=True)
@@ -362,8 +362,9 @@ def test_a_node_loads_only_what_it_needs_and_then_collects_garbage_again(folder)
 
 def test_a_node_and_its_workers_load_nothing_of_the_laboratory() -> None:
     program = (
-        "import sys, p2pcodistill.cli, p2pcodistill.node, p2pcodistill.report.terminal.live, p2pcodistill.trainer.main\n"
-        "p2pcodistill.cli.commands._parser(), p2pcodistill.node.Node, p2pcodistill.join\n"
+        "import sys, p2pcodistill.cli, p2pcodistill.core.node, p2pcodistill.report.terminal.live\n"
+        "import p2pcodistill.training.trainer.main\n"
+        "p2pcodistill.cli.commands._parser(), p2pcodistill.core.node.Node, p2pcodistill.join\n"
         "print([name for name in sys.modules if name.startswith('p2pcodistill.simulation')])"
     )
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n"

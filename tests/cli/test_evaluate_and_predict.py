@@ -17,8 +17,8 @@ from lone_sites import train_alone
 from sklearn.datasets import load_breast_cancer
 
 from p2pcodistill.cli import main
-from p2pcodistill.data.writing import write_table
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.data.writing import write_table
 
 HOSTILE = ['=HYPERLINK("x")', "+1+cmd", "-2+3", "@SUM(A1)", "\t=1", "a;=1+1", "-1.5", 'two\nlines, "quoted"']
 

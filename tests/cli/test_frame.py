@@ -13,24 +13,24 @@ from safetensors import safe_open
 from safetensors.torch import load_file, load_model
 from torch import nn
 
-from p2pcodistill.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
-from p2pcodistill.checkpoint.manifest import (
+from p2pcodistill.assembly.config import FramesConfig
+from p2pcodistill.cli.commands import main
+from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
+from p2pcodistill.core.checkpoint.manifest import (
     DEFAULT_CHUNK_BYTES,
     Manifest,
     Version,
     digest_chunks,
     sign_manifest,
 )
-from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
-from p2pcodistill.checkpoint.store.store import FrameStore
-from p2pcodistill.cli.commands import main
-from p2pcodistill.config.site import FramesConfig
-from p2pcodistill.identity import Identity
+from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
+from p2pcodistill.core.checkpoint.store.store import FrameStore
+from p2pcodistill.core.identity import Identity
 
 BERLIN = Identity.from_secrets(b"\1" * 32, b"\1" * 32)
 TOKYO = Identity.from_secrets(b"\2" * 32, b"\2" * 32)
 KEYS = {"berlin": BERLIN.public, "tokyo": TOKYO.public}
-GOLDEN = Path(__file__).parents[1] / "checkpoint" / "golden"
+GOLDEN = Path(__file__).parents[1] / "core/checkpoint/golden"
 STEPS = (0, 50, 100)
 
 

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.cli.consortium.new import KINDS, write_sites
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.strict import load_toml, parse_model
+from p2pcodistill.core.config.strict import load_toml, parse_model
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError, UserError
-from p2pcodistill.identity import Identity
-from p2pcodistill.topology.build import build_topology
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.test_training import write_rows
-from privacy.clinics import site_table
-from trainer.test_at_home import run, site, weights
+from consortium.cards.test_training import write_rows
+from federated.privacy.clinics import site_table
+from training.trainer.test_at_home import run, site, weights
 
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.cli.commands import main
-from p2pcodistill.config.privacy import privacy_spec_of
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.strict import parse_model
-from p2pcodistill.runfolder import lock_folder
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.runfolder import lock_folder
+from p2pcodistill.federated.privacy.config import privacy_spec_of
 
 
 @pytest.fixture

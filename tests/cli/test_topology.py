@@ -10,8 +10,8 @@ import pytest
 
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.cli.topology import Assumptions, figures
-from p2pcodistill.topology.build import build_topology, default_members
-from p2pcodistill.topology.density import CODEC_BITS
+from p2pcodistill.core.topology.build import build_topology, default_members
+from p2pcodistill.core.topology.density import CODEC_BITS
 
 WIDE_AREA = str(Path(__file__).parents[2] / "topologies" / "three-continents.json")
 

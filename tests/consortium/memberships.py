@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.config.site import NodeConfig
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.consortium.run_file import RunFile
-from p2pcodistill.statement_store import StatementStore
+from p2pcodistill.core.statement_store import StatementStore
 
 
 def membership_of(desks: Any, name: str) -> MembershipState:

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 from consortium.conftest import Desks
 
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.consortium.membership import MembershipState
+from p2pcodistill.core.config.strict import load_toml, parse_model
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.node.attempts import Attempts
+from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.errors import RunFolderError
-from p2pcodistill.identity import Identity
-from p2pcodistill.node.attempts import Attempts
-from p2pcodistill.runfolder import RunPaths
 
 BY_HAND = """name = "north"  # ours
 [global_model]

@@ -12,9 +12,9 @@ from consortium.memberships import config_of, edit, gossip, membership_of
 from p2pcodistill.consortium.handover import Handover
 from p2pcodistill.consortium.members import NEWER, MemberList, fingerprint
 from p2pcodistill.consortium.run_file import RunFile
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.errors import MalformedError, ReplayedError, SignatureError
-from p2pcodistill.identity import Identity
-from p2pcodistill.statement_store import StatementStore
 
 pytestmark = pytest.mark.usefixtures("nobody_answers")
 

@@ -11,8 +11,8 @@ from consortium.memberships import config_of, membership_of
 
 from p2pcodistill.consortium.revocations import Revocations
 from p2pcodistill.consortium.run_file import RunFile
+from p2pcodistill.core.identity import Identity
 from p2pcodistill.errors import ReplayedError
-from p2pcodistill.identity import Identity
 
 pytestmark = pytest.mark.usefixtures("nobody_answers")
 

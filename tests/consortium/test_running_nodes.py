@@ -14,8 +14,8 @@ import tomli_w
 from patience import GENEROUS_S
 from ports import free_ports
 
-from p2pcodistill.identity import Identity
-from p2pcodistill.telemetry.log import EventTail
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.telemetry.log import EventTail
 
 
 class Nodes:

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 from consortium.memberships import config_of
 
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.strict import parse_model
 from p2pcodistill.consortium.sum_terms import what_is_missed, what_is_summed
 from p2pcodistill.consortium.terms import _what_leaves
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.identity import Identity
 from p2pcodistill.errors import RunFolderError
-from p2pcodistill.identity import Identity
-from p2pcodistill.services.sums import SumService
+from p2pcodistill.federated.sums.service import SumService
 
 TASK = {"name": "text-classification", "pretrained": "some/model", "classes": ["no", "yes"]}
 

@@ -13,12 +13,12 @@ from gpu import hardware
 from patience import GENEROUS_S
 
 from p2pcodistill.assembly import joining as assembled
+from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.events import from_record
-from p2pcodistill.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.config.site import GroupSpec
-from p2pcodistill.config.strict import parse_model
-from p2pcodistill.group import exchange, joining
-from p2pcodistill.group.link_messages import (
+from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.group import exchange, joining
+from p2pcodistill.core.group.link_messages import (
     EventHappened,
     FrameOffered,
     FrameReady,
@@ -28,8 +28,8 @@ from p2pcodistill.group.link_messages import (
     VersionKnown,
     Welcome,
 )
-from p2pcodistill.group.machine import submit
-from p2pcodistill.telemetry.event import Event
+from p2pcodistill.core.group.machine import submit
+from p2pcodistill.core.telemetry.event import Event
 
 NAMES = ("berlin", "tokyo")
 INTERVAL_STEPS = 12

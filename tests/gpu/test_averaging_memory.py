@@ -7,9 +7,9 @@ from gpu.hardware import Machine
 from torch import nn
 
 from p2pcodistill import CodistillationConfig, Codistiller
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import WeightsAveraged
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import WeightsAveraged
 
 
 def test_student_teacher_and_one_copy_are_all_that_is_on_the_device(gpu: Machine) -> None:

@@ -10,7 +10,7 @@ from benchmarks import large_exchange
 from benchmarks.gpu_check import global_model, values
 from benchmarks.gpu_check.__main__ import CHECKS
 from benchmarks.gpu_check.student import TINY
-from p2pcodistill.strategies.global_model import vectors
+from p2pcodistill.federated.global_model import vectors
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,10 @@ import io
 
 import torch
 
-from p2pcodistill.checkpoint.codec import threads
-from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config.site import FramesConfig
+from p2pcodistill.assembly.config import FramesConfig
+from p2pcodistill.core.checkpoint.codec import threads
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
 
 
 def test_helpers_use_the_senders_stream_and_write_the_frames_of_the_host(gpu, monkeypatch):

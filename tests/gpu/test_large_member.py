@@ -8,10 +8,10 @@ from gpu.sites import Sites
 from torch import nn
 
 from benchmarks.as_if_large import as_if_large
-from p2pcodistill.strategies.global_model.contribution import Layout
-from p2pcodistill.strategies.global_model.shares import importance_of
-from p2pcodistill.strategies.global_model.training.weights import Weights
-from p2pcodistill.teachers.part import ModelPart
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.federated.global_model.contribution import Layout
+from p2pcodistill.federated.global_model.shares import importance_of
+from p2pcodistill.federated.global_model.training.weights import Weights
 
 
 @pytest.mark.parametrize("second_device", ["cuda:0", "cuda:1"])

@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 import tiny_models
 import torch
+from federated.privacy import wards
 from gpu.pretended import pretended_cuda
-from privacy import wards
 
-from p2pcodistill.config.tasks import TASKS
-from p2pcodistill.tasks.folder import saved_module
-from p2pcodistill.tasks.model_folder import find_model
+from p2pcodistill.training.config import TASKS
+from p2pcodistill.training.tasks.folder import saved_module
+from p2pcodistill.training.tasks.model_folder import find_model
 
 
 def task_and_file(name: str, folder: Path) -> tuple[dict, Path]:

@@ -8,8 +8,8 @@ from gpu.hardware import Machine
 from torch import nn
 
 from p2pcodistill import CodistillationConfig, Codistiller, Shared
+from p2pcodistill.core.strategies.shared_examples import SharedPredictions
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.strategies.shared_examples import SharedPredictions
 
 
 @pytest.mark.parametrize("where", ["cpu", "cuda"])

@@ -2,6 +2,7 @@
 
 import importlib
 import io
+import itertools
 import pkgutil
 import runpy
 from collections.abc import Callable
@@ -16,10 +17,11 @@ from torch import nn
 from torch.nn import functional as F
 
 import p2pcodistill
-import p2pcodistill.strategies
+from p2pcodistill.core import strategies
+from p2pcodistill.core.strategies import base
+from p2pcodistill.core.teachers.bank import map_tensors
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.strategies import base
-from p2pcodistill.teachers.bank import map_tensors
+from p2pcodistill.federated import global_model
 
 FedProx = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "fedprox.py"))["FedProx"]
 NUM_STEPS = INTERVAL_STEPS + 8
@@ -88,7 +90,8 @@ RARER = {
 
 
 def all_strategies():
-    for module in pkgutil.walk_packages(p2pcodistill.strategies.__path__, "p2pcodistill.strategies."):
+    walks = [pkgutil.walk_packages(each.__path__, f"{each.__name__}.") for each in (strategies, global_model)]
+    for module in itertools.chain(*walks):
         for kind in vars(importlib.import_module(module.name)).values():
             is_defined_here = isinstance(kind, type) and kind.__module__ == module.name != base.__name__
             if is_defined_here and issubclass(kind, base.Strategy):

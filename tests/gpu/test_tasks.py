@@ -6,19 +6,19 @@ from pathlib import Path
 
 import pytest
 import tiny_models
+from federated.privacy import wards
 from gpu.sites import INTERVAL_STEPS, NAMES
-from privacy import wards
 
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.config.tasks import TASKS
-from p2pcodistill.group.device import choose_device
-from p2pcodistill.privacy.ledger import write_ledger
-from p2pcodistill.strategies.global_model.events import ModelsCompared
-from p2pcodistill.trainer.home.after_run import finish_at_home
-from p2pcodistill.trainer.home.loading import load_weights
-from p2pcodistill.trainer.home.verdict import measure
-from p2pcodistill.trainer.loop import Training
-from p2pcodistill.trainer.model_file import saved_as
+from p2pcodistill.federated.global_model.events import ModelsCompared
+from p2pcodistill.federated.privacy.ledger import write_ledger
+from p2pcodistill.training.config import TASKS
+from p2pcodistill.training.tasks.device import choose_device
+from p2pcodistill.training.trainer.home.after_run import finish_at_home
+from p2pcodistill.training.trainer.home.loading import load_weights
+from p2pcodistill.training.trainer.home.verdict import measure
+from p2pcodistill.training.trainer.loop import Training
+from p2pcodistill.training.trainer.model_file import saved_as
 
 NUM_STEPS = INTERVAL_STEPS
 RESTART_STEP = NUM_STEPS - 2

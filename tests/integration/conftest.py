@@ -22,10 +22,10 @@ from living import living_descendants
 from patience import GENEROUS_S
 from ports import free_ports
 
-from p2pcodistill.group.orphans import adopt_orphans
-from p2pcodistill.identity import Identity
-from p2pcodistill.telemetry.log import EventTail
-from p2pcodistill.telemetry.records import Record
+from p2pcodistill.core.group.orphans import adopt_orphans
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.records import Record
 
 TINY = {
     "task": {

@@ -20,7 +20,7 @@ from integration.stores import require_whole_store
 from patience import GENEROUS_S
 
 RING = ("berlin", "tokyo", "lima", "accra")
-PARTS = ("node", "p2pcodistill.group.reaper", "p2pcodistill.trainer.main")
+PARTS = ("node", "p2pcodistill.core.group.reaper", "p2pcodistill.training.trainer.main")
 PACED_TRAINING = Path(__file__).with_name("paced_training.py")
 ALLOWED_GROWTH = 0.1
 """Between the second and the last third of a soak: what has levelled off still wobbles."""

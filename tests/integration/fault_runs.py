@@ -14,7 +14,7 @@ import tomli_w
 from integration.conftest import TINY, merged, write_text
 from integration.stores import require_whole_store
 
-from p2pcodistill.checkpoint.store.site_record import SiteRecord
+from p2pcodistill.core.checkpoint.store.site_record import SiteRecord
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.faults import absentees
 from p2pcodistill.simulation.files import SCENARIO_FILE, write_scenario

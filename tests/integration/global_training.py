@@ -9,10 +9,10 @@ import torch.distributed as dist
 import torch.nn.functional as F
 
 import p2pcodistill
-from p2pcodistill.checkpoint import fragments
-from p2pcodistill.checkpoint.shards import whole
-from p2pcodistill.strategies.global_model import vectors
-from p2pcodistill.strategies.global_model.training import weights
+from p2pcodistill.core.checkpoint import fragments
+from p2pcodistill.core.checkpoint.shards import whole
+from p2pcodistill.federated.global_model import vectors
+from p2pcodistill.federated.global_model.training import weights
 
 kind, first_class, num_steps = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 if "as-if-large" in sys.argv:

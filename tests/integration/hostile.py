@@ -10,20 +10,20 @@ from unittest import mock
 
 import torch
 
-from p2pcodistill.checkpoint.codec import encoder
-from p2pcodistill.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest, Version, digest_chunks
-from p2pcodistill.checkpoint.snapshot import Snapshot, take_snapshot
-from p2pcodistill.config.site import FramesConfig
-from p2pcodistill.config.tasks import LanguageModelConfig
-from p2pcodistill.gossip.codec import decode_message, encode_message, lane_of
-from p2pcodistill.gossip.handshake import members_digest
-from p2pcodistill.gossip.messages import HELLO_VERSION, Announce, CatchUp, Chunk, Hello, Message, Want
-from p2pcodistill.identity import Identity
-from p2pcodistill.tasks.language_model.recurrent import LSTMModel
-from p2pcodistill.topology.build import build_topology
-from p2pcodistill.transport.base import Opened, Received
-from p2pcodistill.transport.zeromq import PeerEndpoint, ZeroMQTransport
+from p2pcodistill.assembly.config import FramesConfig
+from p2pcodistill.core.checkpoint.codec import encoder
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.manifest import Manifest, SignedManifest, Version, digest_chunks
+from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
+from p2pcodistill.core.gossip.codec import decode_message, encode_message, lane_of
+from p2pcodistill.core.gossip.handshake import members_digest
+from p2pcodistill.core.gossip.messages import HELLO_VERSION, Announce, CatchUp, Chunk, Hello, Message, Want
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.core.transport.base import Opened, Received
+from p2pcodistill.core.transport.zeromq import PeerEndpoint, ZeroMQTransport
+from p2pcodistill.training.config import LanguageModelConfig
+from p2pcodistill.training.tasks.language_model.recurrent import LSTMModel
 
 CHUNK_BYTES = 16 * 1024
 

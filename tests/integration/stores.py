@@ -7,10 +7,10 @@ import os
 import tomllib
 from pathlib import Path
 
-from p2pcodistill.checkpoint.store.store import FrameStore
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.strict import parse_model
-from p2pcodistill.identity import Identity
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.core.checkpoint.store.store import FrameStore
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.identity import Identity
 
 
 def require_whole_store(node_file: Path, run_folder: Path) -> None:

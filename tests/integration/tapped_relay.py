@@ -14,12 +14,12 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pcodistill.checkpoint.store.store import FrameStore
-from p2pcodistill.gossip.messages import OLDEST_PROTOCOL_VERSION, Terms
-from p2pcodistill.gossip.protocol import Gossip
-from p2pcodistill.statement_store import StatementStore
-from p2pcodistill.transport.lanes import Lanes
-from p2pcodistill.transport.zeromq import ZeroMQTransport
+from p2pcodistill.core.checkpoint.store.store import FrameStore
+from p2pcodistill.core.gossip.messages import OLDEST_PROTOCOL_VERSION, Terms
+from p2pcodistill.core.gossip.protocol import Gossip
+from p2pcodistill.core.statement_store import StatementStore
+from p2pcodistill.core.transport.lanes import Lanes
+from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 
 if TYPE_CHECKING:
     from integration.conftest import Site

@@ -10,8 +10,8 @@ import msgpack
 import pytest
 from patience import GENEROUS_S
 
-from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
-from p2pcodistill.checkpoint.manifest import Manifest
+from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
+from p2pcodistill.core.checkpoint.manifest import Manifest
 
 SCRIPT = Path(__file__).with_name("step_on_command.py")
 

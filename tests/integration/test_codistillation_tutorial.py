@@ -14,7 +14,7 @@ import pytest
 from patience import GENEROUS_S
 from ports import free_ports
 
-from p2pcodistill.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.log import EventTail
 
 PAGE = (Path(__file__).parents[2] / "docs/tutorials/codistillation.md").read_text()
 

@@ -13,7 +13,7 @@ import pytest
 import torch
 from integration.fault_runs import FAULT_SCENARIOS, SIMULATIONS, FaultRun
 
-from p2pcodistill.config.strict import load_toml
+from p2pcodistill.core.config.strict import load_toml
 
 NUM_STEPS = 50
 FEW_STEPS = 30

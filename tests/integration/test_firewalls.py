@@ -16,13 +16,13 @@ from importlib.metadata import packages_distributions, requires
 from pathlib import Path
 
 import pytest
+from core.transport.proxies import USER, SmallProxy
 from integration.conftest import CHILDREN, Site, Sites
 from integration.tapped_relay import what_it_holds
-from transport.proxies import USER, SmallProxy
 
+from p2pcodistill.core.transport.base import split_address
 from p2pcodistill.errors import NamespaceError
 from p2pcodistill.simulation.processes.namespaces import SiteNetwork, require_namespaces
-from p2pcodistill.transport.base import split_address
 
 ROOT = Path(__file__).parents[2]
 PASSWORD = "0pen5esame"

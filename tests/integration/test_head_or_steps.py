@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 from tiny_models import save_sentence_encoder, write_rows
 
 import p2pcodistill
-from p2pcodistill.telemetry.sum_events import StepsJudged
+from p2pcodistill.federated.sums.events import StepsJudged
 
 LETTERS = {"x": "abc", "y": "def", "z": "ghi"}
 

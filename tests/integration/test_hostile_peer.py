@@ -10,11 +10,11 @@ from integration.conftest import ENDLESS
 from integration.hostile import HostileTokyo, encode, encode_ruined, hostile, snapshot_of_tiny_model
 from patience import GENEROUS_S
 
-from p2pcodistill.checkpoint.manifest import SignedManifest, Version, sign_manifest
-from p2pcodistill.gossip.messages import CatchUp, Lane
-from p2pcodistill.gossip.sessions import MAX_REFUSALS
-from p2pcodistill.identity import Identity
-from p2pcodistill.transport.base import Closed, Rejected
+from p2pcodistill.core.checkpoint.manifest import SignedManifest, Version, sign_manifest
+from p2pcodistill.core.gossip.messages import CatchUp, Lane
+from p2pcodistill.core.gossip.sessions import MAX_REFUSALS
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.transport.base import Closed, Rejected
 
 
 @pytest.fixture

@@ -234,7 +234,7 @@ async def test_workers_that_alone_get_sigterm_save_and_are_launched_again(sites)
 
 STUBBORN = """
 import signal, torch, p2pcodistill
-from p2pcodistill.telemetry.node_events import PeerConnected
+from p2pcodistill.core.telemetry.node_events import PeerConnected
 p2pcodistill.join(torch.nn.Linear(1, 1)).report(PeerConnected("the script itself"))
 signal.pause()
 """
@@ -284,7 +284,7 @@ async def test_a_disk_that_fails_a_running_node_ends_it_with_one_line_and_is_wor
     script = sites.folder / "idle.py"
     script.write_text("import signal; signal.pause()\n")
     (site,) = sites.make("berlin", peers=[], group={"script": str(script)})
-    fault = "import sys; from p2pcodistill.checkpoint.store.store import FrameStore\n"
+    fault = "import sys; from p2pcodistill.core.checkpoint.store.store import FrameStore\n"
     fault += "def prune(*_, **__): raise PermissionError(13, 'the disk is offended')\n"
     fault += "FrameStore.prune = prune; from p2pcodistill.cli import main; sys.exit(main(sys.argv[1:]))"
     await site.start(command=(sys.executable, "-c", fault, "node", str(site.file)))
@@ -296,7 +296,7 @@ async def test_a_disk_that_fails_a_running_node_ends_it_with_one_line_and_is_wor
 
 HOARD = """
 import torch, p2pcodistill
-from p2pcodistill.telemetry.training_events import SnapshotSkipped
+from p2pcodistill.core.telemetry.training_events import SnapshotSkipped
 codistiller = p2pcodistill.join(torch.nn.Linear(1, 1))
 for step in range(10_000):
     codistiller.report(SnapshotSkipped(step, "busy", "x" * 100))

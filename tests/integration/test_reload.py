@@ -5,7 +5,7 @@ import signal
 
 from integration.conftest import ENDLESS
 
-from p2pcodistill.identity import Identity
+from p2pcodistill.core.identity import Identity
 
 
 async def test_keys_are_added_revoked_taken_back_and_replaced_without_a_restart(sites):

@@ -53,15 +53,15 @@ wait
 """
 RANK = """\
 import runpy, time
-from p2pcodistill.telemetry.training_events import TrainingEnded
-from p2pcodistill.trainer.loop import Training
+from p2pcodistill.core.telemetry.training_events import TrainingEnded
+from p2pcodistill.training.trainer.loop import Training
 
 def advance(self, advance=Training.advance):
     advance(self)
     time.sleep(0.3)
 
 def report(self, event, report=Training.report):
-    if self.is_lead and isinstance(event, TrainingEnded):
+    if self.is_rank_zero and isinstance(event, TrainingEnded):
         time.sleep(4)  # the other machine is done long before
     report(self, event)
 

@@ -14,9 +14,9 @@ from integration.conftest import ENDLESS, Site, Sites
 from integration.hostile import HostileTokyo, encode, hostile, snapshot_of_tiny_model
 from patience import GENEROUS_S
 
-from p2pcodistill.checkpoint.manifest import sign_manifest
-from p2pcodistill.gossip.messages import Announce
-from p2pcodistill.transport.base import Closed
+from p2pcodistill.core.checkpoint.manifest import sign_manifest
+from p2pcodistill.core.gossip.messages import Announce
+from p2pcodistill.core.transport.base import Closed
 
 NUM_ANNOUNCEMENTS = 1500
 NUM_STRANGERS = 300

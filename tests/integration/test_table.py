@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 
 from p2pcodistill import load_table_model
 from p2pcodistill.cli import main
-from p2pcodistill.tasks.table.statistics import mean_and_deviation
+from p2pcodistill.training.tasks.table.statistics import mean_and_deviation
 
 
 def patients(num_rows: int, mean_age: float) -> pd.DataFrame:

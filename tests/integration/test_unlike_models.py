@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from p2pcodistill.checkpoint.follower import ChainFollower
-from p2pcodistill.checkpoint.store.store import FrameStore
+from p2pcodistill.core.checkpoint.follower import ChainFollower
+from p2pcodistill.core.checkpoint.store.store import FrameStore
 
 SCRIPT = Path(__file__).with_name("learn_from_predictions.py")
 

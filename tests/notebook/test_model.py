@@ -15,7 +15,7 @@ import p2pcodistill
 from p2pcodistill.cli.commands import main
 from p2pcodistill.errors import ConfigError, DataError
 
-STORED = Path(__file__).parents[1] / "tasks/text_classification/stored/69f0b65.tar.xz"
+STORED = Path(__file__).parents[1] / "training/tasks/text_classification/stored/69f0b65.tar.xz"
 
 
 def test_a_classifier_of_texts_predicts_on_a_frame_as_on_its_file(tmp_path: Path) -> None:
@@ -46,7 +46,7 @@ def test_a_classifier_of_texts_predicts_on_a_frame_as_on_its_file(tmp_path: Path
 
 
 def test_a_table_model_speaks_of_a_frame_as_pandas_does(caplog: pytest.LogCaptureFixture) -> None:
-    model = p2pcodistill.load_model(Path(__file__).parents[1] / "tasks/table/stored-model")
+    model = p2pcodistill.load_model(Path(__file__).parents[1] / "training/tasks/table/stored-model")
     frame = pd.DataFrame(
         {"ph": [7.4, None], "Platelets": [250, None], "smokes": [True, None], "ward": ["north", None]}
     )

@@ -7,10 +7,8 @@ from collections.abc import Callable, Iterator, Mapping
 
 import pytest
 
-from p2pcodistill.report.arms import ArmResult, Kind
-from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import (
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import (
     FrameFetched,
     FramePublished,
     GroupExited,
@@ -21,14 +19,16 @@ from p2pcodistill.telemetry.node_events import (
     TrafficMeasured,
     VersionAnnounced,
 )
-from p2pcodistill.telemetry.records import Record, to_record
-from p2pcodistill.telemetry.training_events import (
+from p2pcodistill.core.telemetry.records import Record, to_record
+from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     StepMeasured,
     TeacherSwapped,
     TrainingEnded,
     TrainingStarted,
 )
+from p2pcodistill.report.arms import ArmResult, Kind
+from p2pcodistill.report.history import SiteHistory
 
 FINAL_LOSSES = {"codistilled": 1.485, "alone": 1.601, "pooled": 1.479}
 NUM_PARAMETERS = 940_000

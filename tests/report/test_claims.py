@@ -12,7 +12,16 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from p2pcodistill.config.strict import parse_model
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import TrafficMeasured
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import (
+    Evaluated,
+    StepMeasured,
+    TrainingEnded,
+    TrainingStarted,
+)
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
@@ -22,10 +31,6 @@ from p2pcodistill.simulation.report.arm_figures import ArmFigures, Predicted, ar
 from p2pcodistill.simulation.report.claim_config import MEASURES, ClaimConfig, check_claims
 from p2pcodistill.simulation.report.claims import Settled, settle, strongest
 from p2pcodistill.simulation.report.comparison import compare, outcome_in_words
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import TrafficMeasured
-from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded, TrainingStarted
 
 
 def arm(

@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
+from p2pcodistill.assembly.simulation_events import FaultInjected
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import FramePublished, NodeStarted, NodeStopped, TrafficMeasured
+from p2pcodistill.core.telemetry.records import Record, to_record
+from p2pcodistill.core.telemetry.training_events import TeacherSwapped, TrainingEnded
 from p2pcodistill.report.html.edges import EdgeResults, bytes_sent_by_peer
 from p2pcodistill.report.html.figures import to_svg
 from p2pcodistill.report.html.steps_behind_figures import MAX_LINES, steps_behind_picture
 from p2pcodistill.report.steps_behind import StepsBehindTracker
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import FramePublished, NodeStarted, NodeStopped, TrafficMeasured
-from p2pcodistill.telemetry.records import Record, to_record
-from p2pcodistill.telemetry.simulation_events import FaultInjected
-from p2pcodistill.telemetry.training_events import TeacherSwapped, TrainingEnded
 
 
 def record(time_s: float, event: Event) -> Record:

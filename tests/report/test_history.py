@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import (
+from p2pcodistill.assembly.simulation_events import FaultInjected
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import (
     FrameFetched,
     FramePublished,
     GroupExited,
@@ -19,11 +19,10 @@ from p2pcodistill.telemetry.node_events import (
     TrafficMeasured,
     VersionAnnounced,
 )
-from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.telemetry.simulation_events import FaultInjected
-from p2pcodistill.telemetry.state.teachers import TeacherTracker
-from p2pcodistill.telemetry.state.totals import TrafficTotals
-from p2pcodistill.telemetry.training_events import (
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.state.teachers import TeacherTracker
+from p2pcodistill.core.telemetry.state.totals import TrafficTotals
+from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     FinalMeanAwaited,
     SnapshotSkipped,
@@ -35,6 +34,7 @@ from p2pcodistill.telemetry.training_events import (
     TrainingEnded,
     TrainingStarted,
 )
+from p2pcodistill.report.history import SiteHistory
 
 
 def node_started() -> NodeStarted:

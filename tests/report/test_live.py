@@ -13,12 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from rich.console import Console
 
+from p2pcodistill.assembly.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.report.terminal.live import LiveView
-from p2pcodistill.report.terminal.plain import PlainView
-from p2pcodistill.report.terminal.screen import screen
-from p2pcodistill.report.terminal.view import make_view
-from p2pcodistill.telemetry.node_events import (
+from p2pcodistill.core.telemetry.node_events import (
     ConfigReloaded,
     GroupExited,
     GroupStarted,
@@ -29,9 +26,8 @@ from p2pcodistill.telemetry.node_events import (
     TrafficMeasured,
     VersionAnnounced,
 )
-from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
-from p2pcodistill.telemetry.training_events import (
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     SnapshotSkipped,
     StepMeasured,
@@ -43,6 +39,10 @@ from p2pcodistill.telemetry.training_events import (
     TrainingStarted,
     WorkerWarned,
 )
+from p2pcodistill.report.terminal.live import LiveView
+from p2pcodistill.report.terminal.plain import PlainView
+from p2pcodistill.report.terminal.screen import screen
+from p2pcodistill.report.terminal.view import make_view
 
 TRAINING_STARTED = TrainingStarted(0, 2000, 1000, 1, "cpu", "float32")
 GATED = TeacherGated(60, "tokyo", 1, 50, 5.5, 1.5, "its loss is worse")

@@ -8,17 +8,17 @@ from pathlib import Path
 
 import pytest
 import torch
-from sums.parties import Parties
+from federated.sums.parties import Parties
 
+from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.node_events import FramePublished, MemberTrustChanged, NodeStarted
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import RowsCounted
 from p2pcodistill.errors import RunFolderError
+from p2pcodistill.federated.sums.events import PartPublished, SumTaken
+from p2pcodistill.federated.sums.records import Part, decode
 from p2pcodistill.report.outgoing import OUTGOING_FILE, Kind, Outgoing, items_of
 from p2pcodistill.simulation.reporting import report_runs
-from p2pcodistill.sums.records import Part, decode
-from p2pcodistill.telemetry.log import EventTail
-from p2pcodistill.telemetry.node_events import FramePublished, MemberTrustChanged, NodeStarted
-from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.telemetry.sum_events import PartPublished, SumTaken
-from p2pcodistill.telemetry.training_events import RowsCounted
 
 STORED_RUN = Path(__file__).parent / "stored-run"
 OTHERS = ["lima", "tokyo"]

@@ -6,16 +6,10 @@ import io
 
 import pytest
 
+from p2pcodistill.assembly.simulation_events import LinkCarried
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.html.document import write_report
-from p2pcodistill.report.link_words import link_rows, link_sentence, mbit
-from p2pcodistill.report.summary import summarise
-from p2pcodistill.report.terminal.plain import PlainView
-from p2pcodistill.report.terminal.progress import describe
-from p2pcodistill.report.terminal.screen import MAX_LINK_LINES, screen
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import (
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import (
     FrameRelayed,
     LinkMeasured,
     MemberTrustChanged,
@@ -31,9 +25,15 @@ from p2pcodistill.telemetry.node_events import (
     TeacherRelayed,
     VersionAnnounced,
 )
-from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.telemetry.simulation_events import LinkCarried
-from p2pcodistill.telemetry.training_events import TrainingStarted
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import TrainingStarted
+from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.html.document import write_report
+from p2pcodistill.report.link_words import link_rows, link_sentence, mbit
+from p2pcodistill.report.summary import summarise
+from p2pcodistill.report.terminal.plain import PlainView
+from p2pcodistill.report.terminal.progress import describe
+from p2pcodistill.report.terminal.screen import MAX_LINK_LINES, screen
 
 STARTED = NodeStarted("berlin", "run", "tcp://127.0.0.1:1", 1, ["tokyo", "lima"], 1)
 TRAINING = TrainingStarted(0, 100, 1000, 1, "cpu", "float32")

@@ -8,13 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.figure_words import against_fp16
-from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.summary import summarise
-from p2pcodistill.report.terminal.progress import describe, duration
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import (
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import (
     ConfigReloaded,
     FrameFetched,
     FramePublished,
@@ -29,10 +24,9 @@ from p2pcodistill.telemetry.node_events import (
     TrafficMeasured,
     VersionAnnounced,
 )
-from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.telemetry.state.site import MAX_SENTENCE_CHARACTERS, printable
-from p2pcodistill.telemetry.sum_events import SumAwaited
-from p2pcodistill.telemetry.training_events import (
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.state.site import MAX_SENTENCE_CHARACTERS, printable
+from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     SnapshotSkipped,
     StepMeasured,
@@ -44,6 +38,12 @@ from p2pcodistill.telemetry.training_events import (
     TrainingEnded,
     TrainingStarted,
 )
+from p2pcodistill.federated.sums.events import SumAwaited
+from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.figure_words import against_fp16
+from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.summary import summarise
+from p2pcodistill.report.terminal.progress import describe, duration
 
 NODE_STARTED = NodeStarted("berlin", "run", "tcp://127.0.0.1:1", 1, ["tokyo"], 1)
 TRAINING_STARTED = TrainingStarted(0, 100, 1000, 1, "cpu", "float32")

@@ -8,11 +8,11 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tasks.table.test_exact import LOGISTIC, fit, patients
+from training.tasks.table.test_exact import LOGISTIC, fit, patients
 
+from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.report.site_run import read_site_run, report_site
 from p2pcodistill.report.terminal.status import show_status
-from p2pcodistill.telemetry.records import to_record
 
 _EVENTS = ("training-started", "regression-fitted", "worker-warned", "evaluated", "training-ended")
 

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import StepMeasured
 from p2pcodistill.report.terminal.plain import PlainView
 from p2pcodistill.report.terminal.run_progress import JobProgress, RunProgress, about
 from p2pcodistill.report.terminal.screen import screen
-from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.telemetry.training_events import StepMeasured
 
 
 class Clock:

@@ -6,15 +6,15 @@ import itertools
 
 import pytest
 import torch
-from codistill.scripted import EACH_STEP, ScriptedExchange
+from core.codistill.scripted import EACH_STEP, ScriptedExchange
 from torch import nn
 
+from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.codistill.codistiller import Codistiller
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import StepMeasured
 from p2pcodistill.report.terminal.progress import describe
 from p2pcodistill.report.terminal.screen import _lay_out
-from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.telemetry.training_events import StepMeasured
 
 
 def state_after(*events: StepMeasured) -> SiteState:

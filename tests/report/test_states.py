@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.html.document import write_report
 from p2pcodistill.report.html.figures import to_svg
 from p2pcodistill.report.html.states import COLOURS, state_of, state_rows, states_picture
 from p2pcodistill.report.summary import summarise
-from p2pcodistill.topology.build import build_topology
 
 SITES = ("berlin", "lagos", "lima", "tokyo")
 

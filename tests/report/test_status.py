@@ -11,12 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.errors import RunFolderError
-from p2pcodistill.report.terminal.status import show_status
-from p2pcodistill.runfolder import lock_folder
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.log import EventLog
-from p2pcodistill.telemetry.node_events import (
+from p2pcodistill.core.runfolder import lock_folder
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.core.telemetry.node_events import (
     FramePublished,
     GroupExited,
     GroupJoined,
@@ -29,8 +27,8 @@ from p2pcodistill.telemetry.node_events import (
     Refused,
     VersionAnnounced,
 )
-from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.telemetry.training_events import (
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import (
     FinalMeanAwaited,
     FinalMeanTried,
     StepMeasured,
@@ -40,6 +38,8 @@ from p2pcodistill.telemetry.training_events import (
     WeightsAveraged,
     WeightsKept,
 )
+from p2pcodistill.errors import RunFolderError
+from p2pcodistill.report.terminal.status import show_status
 
 STARTED = NodeStarted("berlin", "run", "", 1, ["tokyo", "lima"], 4711, ["tokyo", "lima"], ["tokyo"], 10)
 TRAINING = (

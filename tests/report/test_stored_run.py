@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.node_events import GroupExited
+from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.report.site_run import read_site_run, report_site
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.terminal.status import show_status
 from p2pcodistill.simulation.report.run_comparison import compare_runs
-from p2pcodistill.telemetry.log import EventTail
-from p2pcodistill.telemetry.node_events import GroupExited
-from p2pcodistill.telemetry.records import to_record
 
 STORED_RUN = Path(__file__).parent / "stored-run"
 TOLD = {

@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.telemetry.state.fetched import Fetched
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import EvaluationDetail, SiteHistory
 from p2pcodistill.report.summary import HEADLINES, all_reduce_bytes, summarise
 from p2pcodistill.report.table import headline
-from p2pcodistill.telemetry.state.fetched import Fetched
 
 
 def site(*evaluations: tuple[int, float], finished: bool = True, **fields) -> SiteHistory:

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
+from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.report.html.edges import EdgeResult
 from p2pcodistill.report.html.figures import to_svg
 from p2pcodistill.report.html.states import MAX_DRAWN_SITES
@@ -27,7 +28,6 @@ from p2pcodistill.simulation.report.synthetic_html import (
     traffic_picture,
     write_synthetic_report,
 )
-from p2pcodistill.topology.build import build_topology
 
 
 def make_result(num_sites: int = 4, **changes) -> SyntheticResult:

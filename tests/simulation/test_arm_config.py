@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import tomli_w
 
-from p2pcodistill.config.strict import parse_model
+from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, TopologyError
 from p2pcodistill.simulation.arms.kinds import KINDS, POOLED_SITE
 from p2pcodistill.simulation.files import scenario_toml

@@ -21,9 +21,17 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from p2pcodistill.assembly.events import from_record
-from p2pcodistill.config.strict import load_toml
+from p2pcodistill.core.config.strict import load_toml
+from p2pcodistill.core.runfolder import PREDICTIONS_FILE
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import (
+    Evaluated,
+    StepMeasured,
+    TrainingEnded,
+    TrainingStarted,
+)
+from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.runfolder import PREDICTIONS_FILE
 from p2pcodistill.simulation.arms.ensemble import MeanPrediction
 from p2pcodistill.simulation.arms.gossip_averaging import mixing_weights
 from p2pcodistill.simulation.arms.kinds import KINDS
@@ -40,10 +48,7 @@ from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.virtual.job import run_job
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.simulation.virtual.step_time import StepTimes
-from p2pcodistill.tasks.base import Evaluation
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded, TrainingStarted
-from p2pcodistill.topology.build import build_topology
+from p2pcodistill.training.tasks.base import Evaluation
 
 torch.set_num_threads(1)
 
@@ -168,7 +173,7 @@ def test_the_workers_of_one_site_share_its_data_between_them(run: Run) -> None:
     done = run({"kind": "synchronous", "num_workers": 4})
     places = {place.site: place for place in node_files(done.job("synchronous"), done.folder)}
     arm = ArmRun(done.job("synchronous"), done.scenario, done.folder, places, VirtualLogs())
-    workers = {worker.name: worker.training for worker in make_workers(arm, has_lead=False)}
+    workers = {worker.name: worker.training for worker in make_workers(arm, first_reports=False)}
     data = {name: training._task._data for name, training in workers.items()}
     assert {name: (of._rank, of._num_ranks) for name, of in data.items()} == {
         "a": (0, 2),

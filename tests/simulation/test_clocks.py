@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 import p2pcodistill
+from p2pcodistill.assembly.simulation_events import FaultInjected
+from p2pcodistill.core.telemetry.records import Record, to_record
+from p2pcodistill.core.telemetry.training_events import StepMeasured
 from p2pcodistill.simulation.processes.clocks import WrongClock, put_right
-from p2pcodistill.telemetry.records import Record, to_record
-from p2pcodistill.telemetry.simulation_events import FaultInjected
-from p2pcodistill.telemetry.training_events import StepMeasured
 
 A_DAY_S = 86_400.0
 TELL = """
@@ -92,24 +92,24 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
     assert (
         readers
         == {
-            "node/workers/group_process.py": 1,
-            "node/http_server.py": 1,
+            "core/node/workers/group_process.py": 1,
+            "core/node/http_server.py": 1,
             "consortium/last_day.py": 2,  # a date that people have agreed on
-            "node/membership/trust.py": 1,  # only a floor for a serial number, which has to rise after a lost disk, too
-            "services/cards.py": 2,  # the age of a card is only shown
+            "core/node/membership/trust.py": 1,  # only a floor for a serial number, which has to rise after a lost disk, too
+            "consortium/cards/service.py": 2,  # the age of a card is only shown
             "report/federation.py": 1,
             "report/outgoing.py": 1,  # only shows the times of events
             "cli/privacy.py": 1,  # the date of a statement
-            "data/formats/base.py": 2,  # the types of cells
-            "data/formats/r_frame.py": 6,  # likewise
-            "data/formats/data_frames.py": 3,  # likewise
+            "training/data/formats/base.py": 2,  # the types of cells
+            "training/data/formats/r_frame.py": 6,  # likewise
+            "training/data/formats/data_frames.py": 3,  # likewise
             "notebook/comparison.py": 1,  # the name of a folder
             "simulation/comparison/run.py": 1,
             "report/terminal/plain.py": 1,
             "report/terminal/status.py": 1,
-            "telemetry/records.py": 1,
+            "core/telemetry/records.py": 1,
             "simulation/processes/run.py": 1,
             "simulation/reporting.py": 1,
-            "node/workers/attached.py": 1,  # stamps a job's events
+            "core/node/workers/attached.py": 1,  # stamps a job's events
         }
     )

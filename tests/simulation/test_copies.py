@@ -13,19 +13,19 @@ import pytest
 import torch
 from torch import nn
 
-from p2pcodistill.checkpoint.manifest import MIN_CHUNK_BYTES
-from p2pcodistill.config.site import CodistillationConfig, FramesConfig
+from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
+from p2pcodistill.core.checkpoint.manifest import MIN_CHUNK_BYTES
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.core.topology.graph import LinkAttributes, Topology
 from p2pcodistill.errors import GroupError
 from p2pcodistill.simulation import copies as copies_module
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.processes.shaping import LinkShape
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.topology.build import build_topology
-from p2pcodistill.topology.graph import LinkAttributes, Topology
-from p2pcodistill.trainer.loop import Join
+from p2pcodistill.training.trainer.loop import Join
 
 NUM_STEPS = 120
 CODISTILLATION = CodistillationConfig(burn_in_steps=20, exchange_interval_steps=20)

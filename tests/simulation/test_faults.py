@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from p2pcodistill.config.strict import parse_model
+from p2pcodistill.assembly.simulation_events import FaultInjected
+from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.simulation.faults import (
     FaultSchedule,
     Partitions,
@@ -16,7 +17,6 @@ from p2pcodistill.simulation.faults import (
     told,
 )
 from p2pcodistill.simulation.scenario.faults import FaultConfig
-from p2pcodistill.telemetry.simulation_events import FaultInjected
 
 
 def fault(kind: str, *sites: str, **more: Any) -> FaultConfig:

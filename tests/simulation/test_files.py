@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 import tomli_w
 
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.strict import load_toml, parse_model
-from p2pcodistill.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.core.config.strict import load_toml, parse_model
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import RunFolderError
-from p2pcodistill.identity import Identity
 from p2pcodistill.simulation.data import ScenarioText, prepare_data
 from p2pcodistill.simulation.files import (
     create_run_folder,
@@ -29,8 +29,8 @@ from p2pcodistill.simulation.files import (
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.tasks.language_model.site_text import load_site_text
-from p2pcodistill.topology.build import build_topology
+from p2pcodistill.training.config import LanguageModelConfig
+from p2pcodistill.training.tasks.language_model.site_text import load_site_text
 
 NOON = datetime(2030, 1, 2, 12, 0, 0)
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2pcodistill.checkpoint.manifest import (
+from p2pcodistill.core.checkpoint.manifest import (
     MIN_CHUNK_BYTES,
     Manifest,
     SignedManifest,
@@ -16,6 +16,13 @@ from p2pcodistill.checkpoint.manifest import (
     digest_chunks,
     sign_manifest,
 )
+from p2pcodistill.core.gossip import events as gossip
+from p2pcodistill.core.gossip.codec import decode_message
+from p2pcodistill.core.gossip.handshake import members_digest
+from p2pcodistill.core.gossip.messages import HELLO_VERSION, Hello, Payload, Refusal
+from p2pcodistill.core.gossip.protocol import Gossip
+from p2pcodistill.core.gossip.role import Role, StoredState
+from p2pcodistill.core.telemetry.node_events import PeerQuarantined, Refused, VersionAnnounced
 from p2pcodistill.errors import (
     ChecksumError,
     FloodedError,
@@ -24,15 +31,8 @@ from p2pcodistill.errors import (
     ReplayedError,
     SignatureError,
 )
-from p2pcodistill.gossip import events as gossip
-from p2pcodistill.gossip.codec import decode_message
-from p2pcodistill.gossip.handshake import members_digest
-from p2pcodistill.gossip.messages import HELLO_VERSION, Hello, Payload, Refusal
-from p2pcodistill.gossip.protocol import Gossip
-from p2pcodistill.gossip.role import Role, StoredState
 from p2pcodistill.simulation.hostile import FLOOD_PER_TICK, TICK_S, Deed, HostileSite, Spoken
 from p2pcodistill.simulation.virtual.run import seeded_identity
-from p2pcodistill.telemetry.node_events import PeerQuarantined, Refused, VersionAnnounced
 
 NAMES = ("berlin", "tokyo", "lima")
 IDENTITIES = {name: seeded_identity(0, name) for name in NAMES}

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pcodistill.config.strict import parse_model
+from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.simulation.jobs import (
     MAX_PLANNED_THREADS,
     Job,

@@ -10,6 +10,8 @@ import pytest
 import tomli_w
 from patience import GENEROUS_S
 
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.simulation.processes.links import (
     JobLinks,
     connected_pairs,
@@ -20,8 +22,6 @@ from p2pcodistill.simulation.processes.links import (
 from p2pcodistill.simulation.processes.shaping import LinkShape
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.topology.build import build_topology
-from p2pcodistill.topology.graph import Topology
 
 
 def load(folder: Path, **changes: Any) -> tuple[ScenarioConfig, Topology]:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import tomli_w
 
-from p2pcodistill.config.strict import load_toml
+from p2pcodistill.core.config.strict import load_toml
 from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.processes.machines import add_impostor, replace_machine
 

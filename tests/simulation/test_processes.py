@@ -18,6 +18,8 @@ import tomli_w
 from living import living_descendants
 from patience import GENEROUS_S
 
+from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.core.telemetry.training_events import TrainingEnded
 from p2pcodistill.errors import ConfigError, DataError, GroupError
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation import run_record
@@ -26,8 +28,6 @@ from p2pcodistill.simulation.processes import run as processes
 from p2pcodistill.simulation.processes.links import JobLinks
 from p2pcodistill.simulation.processes.run import resume, simulate
 from p2pcodistill.simulation.processes.site_process import SiteProcess
-from p2pcodistill.telemetry.log import EventLog
-from p2pcodistill.telemetry.training_events import TrainingEnded
 
 REPOSITORY = Path(__file__).parents[2]
 
@@ -36,10 +36,10 @@ REPOSITORY = Path(__file__).parents[2]
 FAKE_NODE = """
 import json, os, signal, sys, time, tomllib
 from pathlib import Path
-from p2pcodistill.group.orphans import die_with_parent
-from p2pcodistill.telemetry.log import EventLog
-from p2pcodistill.telemetry.node_events import NodeStarted, NodeStopped, TrafficMeasured
-from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded, TrainingStarted
+from p2pcodistill.core.group.orphans import die_with_parent
+from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.core.telemetry.node_events import NodeStarted, NodeStopped, TrafficMeasured
+from p2pcodistill.core.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded, TrainingStarted
 
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 flag, parent_pid, file = sys.argv[1:]

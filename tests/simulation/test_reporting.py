@@ -16,20 +16,20 @@ import tomli_w
 from torch import nn
 
 from p2pcodistill import __version__
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.commands import main
-from p2pcodistill.codistill.training_log import TrainingLog
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.strict import load_toml, parse_model
+from p2pcodistill.core.codistill.training_log import TrainingLog
+from p2pcodistill.core.config.strict import load_toml, parse_model
+from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.core.telemetry.node_events import TrafficMeasured
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.simulation import run_record
 from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.recorded import load_recorded_scenario
 from p2pcodistill.simulation.reporting import report_runs
 from p2pcodistill.simulation.scenario.file import scenario_digest
-from p2pcodistill.telemetry.log import EventLog
-from p2pcodistill.telemetry.node_events import TrafficMeasured
-from p2pcodistill.telemetry.training_events import WorkerWarned
 
 NUM_STEPS = 20
 SCENARIO: dict[str, Any] = {

@@ -18,10 +18,13 @@ import pytest
 import tomli_w
 
 from p2pcodistill.cli.commands import main
+from p2pcodistill.core.runfolder import lock_folder
+from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
 from p2pcodistill.errors import FolderInUseError, GroupError, RunFolderError
 from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.report.terminal.view import make_view
-from p2pcodistill.runfolder import lock_folder
 from p2pcodistill.simulation.files import SCENARIO_FILE, find_run_folder, node_files
 from p2pcodistill.simulation.finished import JOBS_FILE, FinishedJobs
 from p2pcodistill.simulation.jobs import Job, make_jobs
@@ -32,9 +35,6 @@ from p2pcodistill.simulation.processes.watch import JobWatch, stage_of
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual import pool
-from p2pcodistill.telemetry.log import EventLog
-from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
 
 REPOSITORY = Path(__file__).parents[2]
 

@@ -11,7 +11,7 @@ import tomli_w
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pcodistill.config.strict import parse_model
+from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, TopologyError, UserError
 from p2pcodistill.simulation.scenario.loading import find_scenario, load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig

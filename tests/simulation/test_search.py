@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import tomli_w
 
-from p2pcodistill.config.strict import parse_model
+from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 from patience import GENEROUS_S
 
-from p2pcodistill.config.strict import parse_model
+from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.simulation.processes.shaping import Direction, LinkShape, ShapedLink
 from p2pcodistill.simulation.scenario.links import LinkConfig
 

@@ -19,7 +19,7 @@ from p2pcodistill.simulation.processes.site_process import SiteProcess
 # The node waits for a guard, which waits for a busy worker. Each ends with its parent.
 NODE = """
 import subprocess, sys
-from p2pcodistill.group.orphans import die_with_parent
+from p2pcodistill.core.group.orphans import die_with_parent
 depth = int(sys.argv[1])
 die_with_parent()
 if depth == 0:

@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 import tomli_w
 
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.core.topology.statistics import distances_from
 from p2pcodistill.errors import ConfigError, GroupError, TopologyError
 from p2pcodistill.simulation.files import scenario_toml
 from p2pcodistill.simulation.processes.links import link_shapes
@@ -22,8 +24,6 @@ from p2pcodistill.simulation.report.synthetic import SyntheticResult
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import SyntheticConfig
-from p2pcodistill.topology.build import build_topology
-from p2pcodistill.topology.statistics import distances_from
 
 REPOSITORY = Path(__file__).parents[2]
 

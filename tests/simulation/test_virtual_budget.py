@@ -10,18 +10,18 @@ import pytest
 import torch
 from torch import nn
 
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import FramePublished
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.core.transport import rate_limit
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.processes.shaping import LinkShape
 from p2pcodistill.simulation.synthetic.run import SyntheticRun
 from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
 from p2pcodistill.simulation.virtual.surroundings import TRAFFIC_INTERVAL_S, VirtualSettings
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import FramePublished
-from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.topology.build import build_topology
-from p2pcodistill.trainer.loop import Join
-from p2pcodistill.transport import rate_limit
+from p2pcodistill.training.trainer.loop import Join
 
 NUM_STEPS = 300
 THIN = LinkShape(bandwidth_mbit=0.06, latency_ms=20)

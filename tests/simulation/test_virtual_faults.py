@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from p2pcodistill.config.strict import parse_model
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.synthetic.run import SyntheticRun
 from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.topology.build import build_topology
 
 SITES = ("a", "b", "c", "d")
 NUM_VERSIONS = 30

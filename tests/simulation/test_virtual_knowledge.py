@@ -5,7 +5,13 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from p2pcodistill.checkpoint.manifest import MIN_CHUNK_BYTES, Manifest, Version, digest_chunks, sign_manifest
+from p2pcodistill.core.checkpoint.manifest import (
+    MIN_CHUNK_BYTES,
+    Manifest,
+    Version,
+    digest_chunks,
+    sign_manifest,
+)
 from p2pcodistill.errors import SignatureError
 from p2pcodistill.simulation.scenario.synthetic import MAX_SITES
 from p2pcodistill.simulation.synthetic.knowledge import (

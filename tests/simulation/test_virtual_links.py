@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from p2pcodistill.gossip.messages import Lane, Payload
+from p2pcodistill.core.gossip.messages import Lane, Payload
 from p2pcodistill.simulation.link_shape import PACKET_BYTES, LinkShape, count_lost
 from p2pcodistill.simulation.virtual.clock import VirtualClock
 from p2pcodistill.simulation.virtual.wires import (

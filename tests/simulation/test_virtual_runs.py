@@ -15,6 +15,11 @@ from typing import Any
 
 import pytest
 
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.topology.build import build_topology, default_members
+from p2pcodistill.core.topology.graph import Topology
+from p2pcodistill.core.topology.statistics import distances_from
 from p2pcodistill.errors import GroupError
 from p2pcodistill.simulation.processes.links import neighbour_pairs
 from p2pcodistill.simulation.processes.shaping import LinkShape
@@ -22,11 +27,6 @@ from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.synthetic.run import SyntheticRun
 from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.records import to_record
-from p2pcodistill.topology.build import build_topology, default_members
-from p2pcodistill.topology.graph import Topology
-from p2pcodistill.topology.statistics import distances_from
 
 REPOSITORY = Path(__file__).parents[2]
 MODEL = SyntheticModel(num_fp16_bytes=1_000_000, keyframe_bytes=500_000, delta_bytes=50_000)

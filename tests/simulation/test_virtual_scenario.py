@@ -167,7 +167,7 @@ import sys
 from pathlib import Path
 import torch
 from torch.nn import functional
-from p2pcodistill.tasks.base import Evaluation, Predictions
+from p2pcodistill.training.tasks.base import Evaluation, Predictions
 
 num_made = 0
 

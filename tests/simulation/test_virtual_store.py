@@ -9,8 +9,8 @@ from pathlib import Path
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from p2pcodistill.checkpoint.chain import shortest_chain
-from p2pcodistill.checkpoint.manifest import (
+from p2pcodistill.core.checkpoint.chain import shortest_chain
+from p2pcodistill.core.checkpoint.manifest import (
     MIN_CHUNK_BYTES,
     Manifest,
     SignedManifest,
@@ -18,7 +18,7 @@ from p2pcodistill.checkpoint.manifest import (
     digest_chunks,
     sign_manifest,
 )
-from p2pcodistill.checkpoint.store.store import FrameStore
+from p2pcodistill.core.checkpoint.store.store import FrameStore
 from p2pcodistill.simulation.virtual.disk import empty_store
 from p2pcodistill.simulation.virtual.run import seeded_identity
 

@@ -7,11 +7,15 @@ from pathlib import Path
 import pytest
 import tomli_w
 
-from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.strict import load_toml, parse_model
-from p2pcodistill.node.link_meter import LEAST_CHUNK_BYTES
-from p2pcodistill.node.plan import upload_caps_of
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.core.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES
+from p2pcodistill.core.config.strict import load_toml, parse_model
+from p2pcodistill.core.node.link_meter import LEAST_CHUNK_BYTES
+from p2pcodistill.core.node.plan import upload_caps_of
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import FrameFetched
+from p2pcodistill.core.topology.build import build_topology, default_members
+from p2pcodistill.core.transport.shaper import UploadCaps
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import loopback, write_node_files, write_scenario
 from p2pcodistill.simulation.jobs import make_jobs
@@ -21,10 +25,6 @@ from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.synthetic.run import SyntheticRun
 from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import FrameFetched
-from p2pcodistill.topology.build import build_topology, default_members
-from p2pcodistill.transport.shaper import UploadCaps
 
 MBIT = 125_000.0
 MODEL = SyntheticModel(num_fp16_bytes=8_000_000, keyframe_bytes=4_000_000, delta_bytes=1_000_000)

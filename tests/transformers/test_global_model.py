@@ -16,19 +16,19 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, SubsetRandomSampler
 from transformers import BertForSequenceClassification, Trainer, TrainerCallback
 
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.contribution import NOTE, Note
 from p2pcodistill.lightning import callback as lightning_integration
-from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.strategies.global_model.contribution import NOTE, Note
 from p2pcodistill.transformers import trainer as integration
 from p2pcodistill.transformers.logits import depends_on
-from tests.test_lightning import Classifier
-from tests.test_lightning import pytestmark as pytestmark
+from tests.lightning.test_callback import Classifier
+from tests.lightning.test_callback import pytestmark as pytestmark
 from tests.transformers.test_trainer import DEFAULTS, arguments, bert, llama, second_half, texts, varied
 from tests.transformers.test_trainer import quick_collection as quick_collection
 

@@ -20,8 +20,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 from transformers import Trainer, TrainerCallback
 
-from p2pcodistill.checkpoint.shards import is_sharded, whole
-from p2pcodistill.runfolder import GLOBAL_MODEL_FILE
+from p2pcodistill.core.checkpoint.shards import is_sharded, whole
+from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.transformers import trainer as integration
 from tests.transformers.test_global_model import (
     BERLIN,

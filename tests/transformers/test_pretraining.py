@@ -17,7 +17,7 @@ from transformers import Trainer, TrainerCallback
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.lightning import Codistillation
 from p2pcodistill.transformers import trainer as integration
-from tests.test_lightning import pytestmark as pytestmark
+from tests.lightning.test_callback import pytestmark as pytestmark
 from tests.transformers.test_global_model import INPUTS, Adaptive, Members, are_equal
 from tests.transformers.test_global_model import members as members
 from tests.transformers.test_trainer import LENGTH, arguments, llama, texts, varied

@@ -14,13 +14,13 @@ from typing import Any
 import pytest
 import torch
 from accelerate import DistributedType, FullyShardedDataParallelPlugin
-from codistill.scripted import ScriptedExchange
+from core.codistill.scripted import ScriptedExchange
 from patience import GENEROUS_S
 from ranks import ranks_environment
 from torch import Tensor, nn
 from transformers import AutoTokenizer, Trainer, TrainingArguments
 
-from p2pcodistill.checkpoint.shards import is_sharded, whole
+from p2pcodistill.core.checkpoint.shards import is_sharded, whole
 from p2pcodistill.transformers import trainer as integration
 from tests.transformers.test_trainer import DEFAULTS, KL, LENGTH, Site, llama, second_half, texts, varied
 

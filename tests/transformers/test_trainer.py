@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from codistill.scripted import ScriptedExchange
+from core.codistill.scripted import ScriptedExchange
 from torch import Tensor, nn
 from torch.nn import functional
 from transformers import (
@@ -35,18 +35,16 @@ from transformers import (
     default_data_collator,
 )
 
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.checkpoint.initial_weights import Start
-from p2pcodistill.checkpoint.snapshot import START
-from p2pcodistill.codistill.codistiller import Codistiller
-from p2pcodistill.codistill.exchange import Exchange
-from p2pcodistill.config.site import CodistillationConfig
-from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.strategies.shared_examples import Shared
-from p2pcodistill.teachers.part import ModelPart
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import (
+from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.snapshot import START
+from p2pcodistill.core.codistill.exchange import Exchange
+from p2pcodistill.core.strategies.shared_examples import Shared
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     FinalMeanTried,
     StepMeasured,
@@ -55,6 +53,8 @@ from p2pcodistill.telemetry.training_events import (
     WeightsAveraged,
     WeightsKept,
 )
+from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.transformers import trainer as integration
 
 NUM_WORDS = 40

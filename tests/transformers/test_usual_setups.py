@@ -14,15 +14,15 @@ import pytest
 import torch
 from accelerate import Accelerator, ParallelismConfig
 from accelerate.state import AcceleratorState
-from codistill.scripted import ScriptedExchange
+from core.codistill.scripted import ScriptedExchange
 from ranks import fork_ranks, run_ranks
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from transformers import LlamaForCausalLM, Trainer, TrainingArguments
 from transformers.distributed import DistributedConfig
 
-from p2pcodistill.checkpoint.shards import is_sharded, whole
-from p2pcodistill.checkpoint.snapshot import own_state
+from p2pcodistill.core.checkpoint.shards import is_sharded, whole
+from p2pcodistill.core.checkpoint.snapshot import own_state
 from p2pcodistill.transformers import trainer as integration
 from tests.transformers.test_global_model import Members
 from tests.transformers.test_sharded_trainer import OPTIONS, rows_with_a_gap, turn_on_fsdp2

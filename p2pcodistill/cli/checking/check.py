@@ -13,28 +13,28 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.config import NodeConfig, PeerConfig, identity_file_of, run_folder_of
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.checking.memory import ModelSize, needed_bytes
-from p2pcodistill.config.site import NodeConfig, PeerConfig, identity_file_of, run_folder_of
-from p2pcodistill.config.strict import parse_or_list
-from p2pcodistill.config.sums import fits_exactly
-from p2pcodistill.config.tasks.common_keys import pretrained_of, trains_adapters
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.membership import MembershipState, among_members
 from p2pcodistill.consortium.sum_terms import how_long, what_is_missed, what_is_summed
+from p2pcodistill.core.config.strict import parse_or_list
+from p2pcodistill.core.group.host_memory import require_memory
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.node.plan import UNKNOWN_MODEL
+from p2pcodistill.core.node.workers.group_process import require_script
+from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths, is_locked, require_access
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.core.transport.base import check_address, split_address
+from p2pcodistill.core.transport.sockets import explain_bind_error
 from p2pcodistill.errors import AddressError, ConfigError, RunFolderError, UserError
-from p2pcodistill.group.host_memory import require_memory
-from p2pcodistill.identity import Identity
-from p2pcodistill.node.plan import UNKNOWN_MODEL
-from p2pcodistill.node.workers.group_process import require_script
-from p2pcodistill.privacy.ledger import require_ledger
-from p2pcodistill.runfolder import CONFIG_FILE, RunPaths, is_locked, require_access
-from p2pcodistill.tasks.data_summary import ColumnOverview, overview_of, summarise_data
-from p2pcodistill.tasks.fine_tuning.hub import require_library
-from p2pcodistill.tasks.preflight import is_read_early, rehearse, require_own_data
-from p2pcodistill.topology.build import build_topology
-from p2pcodistill.transport.base import check_address, split_address
-from p2pcodistill.transport.sockets import explain_bind_error
+from p2pcodistill.federated.privacy.ledger import require_ledger
+from p2pcodistill.federated.sums.config import fits_exactly
+from p2pcodistill.training.config.common_keys import pretrained_of, trains_adapters
+from p2pcodistill.training.tasks.data_summary import ColumnOverview, overview_of, summarise_data
+from p2pcodistill.training.tasks.fine_tuning.hub import require_library
+from p2pcodistill.training.tasks.preflight import is_read_early, rehearse, require_own_data
 
 _MAX_LISTED = 50
 _LARGE_NETWORKS = ("language-model", "images", "clicks")
@@ -183,7 +183,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
     if training:
         yield training
     if plan.privacy is not None:
-        from p2pcodistill.privacy.accounting import import_opacus
+        from p2pcodistill.federated.privacy.accounting import import_opacus
 
         import_opacus()
         yield f"privacy: {require_ledger(plan.privacy).spent.in_words}"
@@ -270,11 +270,11 @@ def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> t
     """What there is to know of the data, and what the workers will train on. (Of the latter nothing while they are running,
     because finding out would take memory that they need.) Raises UserError if they could not start, or if the disk or
     the memory is too small."""
-    from p2pcodistill.group.capacity import require_frames_fit
-    from p2pcodistill.group.device import choose_device, choose_precision
-    from p2pcodistill.tasks.base import make_model
-    from p2pcodistill.tasks.offers import Offers
-    from p2pcodistill.teachers.part import ModelPart
+    from p2pcodistill.core.group.capacity import require_frames_fit
+    from p2pcodistill.core.teachers.part import ModelPart
+    from p2pcodistill.training.tasks.base import make_model
+    from p2pcodistill.training.tasks.device import choose_device, choose_precision
+    from p2pcodistill.training.tasks.offers import Offers
 
     is_exact = fits_exactly(config)
     task = _load_whole_task(config, plan) if config.task.starts_alike and not is_exact else None
@@ -313,7 +313,7 @@ def _load_whole_task(config: NodeConfig, plan: SitePlan) -> Any:
     """The task of sites that start alike. This reads the data as the workers do, and gets the tokenizer from the hub."""
     import torch
 
-    from p2pcodistill.tasks.base import load_task
+    from p2pcodistill.training.tasks.base import load_task
 
     spec = plan.group_spec(RunPaths(plan.run_folder), link_address="", link_token="")
     return load_task(spec, rank=0, num_ranks=config.group.num_ranks, device=torch.device("cpu"))

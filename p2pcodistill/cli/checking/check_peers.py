@@ -15,14 +15,14 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import TextIO
 
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.model_digest import digest_model
 from p2pcodistill.assembly.plan import SitePlan
-from p2pcodistill.checkpoint.manifest import MAX_INCARNATION
-from p2pcodistill.config.proxy import FROM_ENVIRONMENT, proxy_variable
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.errors import HelloMismatchError, ProxyError, RefusedError, UnansweredError, UnresolvedError
-from p2pcodistill.gossip.codec import decode_message, encode_message
-from p2pcodistill.gossip.handshake import Handshake, common_version
-from p2pcodistill.gossip.messages import (
+from p2pcodistill.core.checkpoint.manifest import MAX_INCARNATION
+from p2pcodistill.core.config.proxy import FROM_ENVIRONMENT, proxy_variable
+from p2pcodistill.core.gossip.codec import decode_message, encode_message
+from p2pcodistill.core.gossip.handshake import Handshake, common_version
+from p2pcodistill.core.gossip.messages import (
     HELLO_VERSION,
     PROTOCOL_VERSION,
     SPLICING_VERSION,
@@ -32,14 +32,14 @@ from p2pcodistill.gossip.messages import (
     Refusal,
     Terms,
 )
-from p2pcodistill.node.model_digest import digest_model
-from p2pcodistill.node.plan import UNKNOWN_MODEL
-from p2pcodistill.runfolder import is_locked
-from p2pcodistill.transport.base import Cause, Closed, Opened, Received, Rejected, split_address
-from p2pcodistill.transport.lanes import CHECK_RUN
-from p2pcodistill.transport.sockets import Timing, resolve_address
-from p2pcodistill.transport.tunnels import Tunnels
-from p2pcodistill.transport.zeromq import ZeroMQTransport
+from p2pcodistill.core.node.plan import UNKNOWN_MODEL
+from p2pcodistill.core.runfolder import is_locked
+from p2pcodistill.core.transport.base import Cause, Closed, Opened, Received, Rejected, split_address
+from p2pcodistill.core.transport.lanes import CHECK_RUN
+from p2pcodistill.core.transport.sockets import Timing, resolve_address
+from p2pcodistill.core.transport.tunnels import Tunnels
+from p2pcodistill.core.transport.zeromq import ZeroMQTransport
+from p2pcodistill.errors import HelloMismatchError, ProxyError, RefusedError, UnansweredError, UnresolvedError
 
 ANSWER_TIMEOUT_S = 8.0
 """How long to wait for a peer. One that dials this site tries at least every five seconds."""

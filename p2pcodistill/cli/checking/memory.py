@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.group.host_memory import exchange_bytes
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.core.group.host_memory import exchange_bytes
 
 if TYPE_CHECKING:
     from torch import nn

@@ -10,12 +10,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.cli.output import tell
-from p2pcodistill.config.cards import FIELDS, FIGURES
-from p2pcodistill.config.consortium import ConsortiumConfig
-from p2pcodistill.config.site import NodeConfig, identity_file_of, run_folder_of
-from p2pcodistill.config.strict import load_toml, override, parse_model
-from p2pcodistill.config.tasks.base import DATA_FRAME
+from p2pcodistill.consortium.cards.config import FIELDS, FIGURES
+from p2pcodistill.consortium.config import ConsortiumConfig
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import Member, MemberList, fingerprint
 from p2pcodistill.consortium.membership import (
@@ -31,12 +29,14 @@ from p2pcodistill.consortium.run_file import SUFFIX, RunFile
 from p2pcodistill.consortium.settings import merge_settings
 from p2pcodistill.consortium.site_file import full_address, listen_for, set_key, write_site_file
 from p2pcodistill.consortium.terms import changed_settings, describe_terms
+from p2pcodistill.core.config.strict import load_toml, override, parse_model
+from p2pcodistill.core.identity import Identity, check_site_name
+from p2pcodistill.core.runfolder import is_locked
+from p2pcodistill.core.transport.base import check_address
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.identity import Identity, check_site_name
-from p2pcodistill.runfolder import is_locked
-from p2pcodistill.tasks.data_summary import overview_of
-from p2pcodistill.tasks.preflight import rehearse, require_own_data
-from p2pcodistill.transport.base import check_address
+from p2pcodistill.training.config.base import DATA_FRAME
+from p2pcodistill.training.tasks.data_summary import overview_of
+from p2pcodistill.training.tasks.preflight import rehearse, require_own_data
 
 OWN_FLAGS = (
     "data",

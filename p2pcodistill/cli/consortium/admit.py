@@ -11,8 +11,8 @@ from p2pcodistill.cli.consortium.signing import signing
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.members import MAX_MEMBERS, fingerprint
 from p2pcodistill.consortium.request import MAX_REQUEST_CHARS, PREFIX, parse_requests, terms_of
+from p2pcodistill.core.files.encoding import decode
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.files.encoding import decode
 
 
 def admit(options: argparse.Namespace) -> None:

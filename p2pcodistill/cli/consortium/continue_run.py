@@ -7,15 +7,15 @@ import shlex
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.config import NodeConfig, run_folder_of
 from p2pcodistill.cli.consortium.signing import signing
 from p2pcodistill.cli.output import tell
-from p2pcodistill.config.site import NodeConfig, run_folder_of
-from p2pcodistill.config.strict import load_toml, parse_model
 from p2pcodistill.consortium.run_file import is_run_file
 from p2pcodistill.consortium.settings import check_settings
 from p2pcodistill.consortium.site_file import set_key
+from p2pcodistill.core.config.strict import load_toml, parse_model
+from p2pcodistill.core.runfolder import stage_of
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.runfolder import stage_of
 
 
 def continue_run(options: argparse.Namespace) -> None:

@@ -10,8 +10,8 @@ from p2pcodistill.cli.consortium.signing import signing
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.handover import Handover
 from p2pcodistill.consortium.members import fingerprint
+from p2pcodistill.core.identity import Identity, PublicIdentity, tidy_key
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.identity import Identity, PublicIdentity, tidy_key
 
 
 def hand_over(options: argparse.Namespace) -> None:

@@ -5,17 +5,17 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from p2pcodistill.assembly.config import run_folder_of
 from p2pcodistill.cli.output import tell
-from p2pcodistill.config.site import run_folder_of
-from p2pcodistill.config.strict import load_toml
 from p2pcodistill.consortium.members import fingerprint
 from p2pcodistill.consortium.membership import (
     MembershipState,
 )
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.site_file import set_key
+from p2pcodistill.core.config.strict import load_toml
+from p2pcodistill.core.runfolder import is_locked
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.runfolder import is_locked
 
 
 def show_members(options: argparse.Namespace) -> None:

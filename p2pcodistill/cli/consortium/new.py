@@ -12,6 +12,7 @@ from typing import Any
 
 import tomli_w
 
+from p2pcodistill.assembly.config import NodeConfig, identity_file_of
 from p2pcodistill.cli.consortium.accept import (
     OWN_FLAGS,
     agreement_with,
@@ -21,20 +22,19 @@ from p2pcodistill.cli.consortium.accept import (
 )
 from p2pcodistill.cli.consortium.signed_commit import commit_to_sign
 from p2pcodistill.cli.output import tell
-from p2pcodistill.config.site import NodeConfig, identity_file_of
-from p2pcodistill.config.strict import override, parse_model
-from p2pcodistill.config.sums import SumsConfig, is_of_use
-from p2pcodistill.config.tasks import TASKS
-from p2pcodistill.config.tasks.table import TableConfig
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import MemberList, fingerprint, short_digest
 from p2pcodistill.consortium.run_file import SUFFIX, RunFile
 from p2pcodistill.consortium.settings import check_settings, split_settings
 from p2pcodistill.consortium.site_file import write_site_file
 from p2pcodistill.consortium.sum_terms import among_whom
+from p2pcodistill.core.config.strict import override, parse_model
+from p2pcodistill.core.identity import Identity, check_site_name, is_site_name
+from p2pcodistill.core.topology.build import default_members
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.identity import Identity, check_site_name, is_site_name
-from p2pcodistill.topology.build import default_members
+from p2pcodistill.federated.sums.config import SumsConfig, is_of_use
+from p2pcodistill.training.config import TASKS
+from p2pcodistill.training.config.table import TableConfig
 
 _HEAD = """\
 # The site "{name}" of the run "{run}". In the folder of this file:

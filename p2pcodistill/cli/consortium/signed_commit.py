@@ -6,12 +6,12 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any
 
+from p2pcodistill.assembly.config import run_folder_of
 from p2pcodistill.cli.consortium.signing import Signing
 from p2pcodistill.cli.output import tell
-from p2pcodistill.config.site import run_folder_of
 from p2pcodistill.consortium.site_file import set_key
+from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.errors import ConfigError, UserError
-from p2pcodistill.files.atomic import write_durably
 
 
 def commit_to_sign(settings: Mapping[str, Any]) -> str | None:
@@ -27,7 +27,7 @@ def commit_to_sign(settings: Mapping[str, Any]) -> str | None:
     task = settings.get("task", {})
     if (name := task.get("pretrained")) is None:
         return None
-    from p2pcodistill.tasks.fine_tuning.hub import commit_of  # late: it loads the readers of data
+    from p2pcodistill.training.tasks.fine_tuning.hub import commit_of  # late: it loads the readers of data
 
     revision = task.get("revision", "main")
     try:

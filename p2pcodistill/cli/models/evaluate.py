@@ -14,7 +14,7 @@ from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.errors import escaped
 
 if TYPE_CHECKING:
-    from p2pcodistill.metrics.scores import Estimate, Scores
+    from p2pcodistill.training.metrics.scores import Estimate, Scores
 
 _MAX_MATRIX_CLASSES = 12
 _MAX_CONFUSIONS = 10
@@ -44,7 +44,7 @@ def add_evaluate(commands: Commands) -> None:
 
 
 def _evaluate(options: argparse.Namespace) -> int:
-    from p2pcodistill.tasks.data_summary import noted_warnings
+    from p2pcodistill.training.tasks.data_summary import noted_warnings
 
     data, model = data_of(options), load_model(options)
     threshold, told = apply_threshold(options, model)
@@ -60,7 +60,7 @@ def _evaluate(options: argparse.Namespace) -> int:
 
 def describe_scores(scores: Scores) -> Iterator[str]:
     """The lines that the command prints."""
-    from p2pcodistill.metrics.scores import few_rows_caveat, show
+    from p2pcodistill.training.metrics.scores import few_rows_caveat, show
 
     few = ": too few for reliable figures" if few_rows_caveat(scores.num_rows) else ""
     yield f"{scores.num_rows:,} row{'s' * (scores.num_rows != 1)}{few}. In brackets are 95 % confidence intervals."

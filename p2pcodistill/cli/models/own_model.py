@@ -17,9 +17,9 @@ from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
-    from p2pcodistill.config.site import GroupSpec
-    from p2pcodistill.config.tasks import TaskConfig
-    from p2pcodistill.telemetry.event import Event
+    from p2pcodistill.assembly.config import GroupSpec
+    from p2pcodistill.core.telemetry.event import Event
+    from p2pcodistill.training.config import TaskConfig
 
 _EPILOG = """\
 examples:
@@ -80,8 +80,8 @@ def add_own_model(commands: Commands) -> None:
 
 
 def _own_model(options: argparse.Namespace) -> int:
-    from p2pcodistill.runfolder import lock_folder
-    from p2pcodistill.tasks.model_folder import find_model
+    from p2pcodistill.core.runfolder import lock_folder
+    from p2pcodistill.training.tasks.model_folder import find_model
 
     if options.steps is not None and options.steps < 1:
         raise ConfigError("--steps has to be at least 1")
@@ -108,7 +108,7 @@ def _own_model(options: argparse.Namespace) -> int:
         report = partial(_show, spec, is_run=options.out is None)
         if not is_exact:
             return _codistil(options, spec, model, report)
-        from p2pcodistill.trainer.exact.later import pool_saved
+        from p2pcodistill.training.trainer.exact.later import pool_saved
 
         pool_saved(spec, model, report, is_run=options.out is None)
         return 0
@@ -116,11 +116,11 @@ def _own_model(options: argparse.Namespace) -> int:
 
 def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path, *, is_exact: bool) -> GroupSpec:
     """That of the run around `model`, or for other data, one with the defaults of its task."""
-    from p2pcodistill.config.privacy import PrivacySpec
-    from p2pcodistill.config.site import GroupSpec, NodeConfig
-    from p2pcodistill.config.strict import override, parse_model
-    from p2pcodistill.runfolder import CONFIG_FILE, RunPaths
-    from p2pcodistill.tasks.model_folder import read_json
+    from p2pcodistill.assembly.config import GroupSpec, NodeConfig
+    from p2pcodistill.core.config.strict import override, parse_model
+    from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
+    from p2pcodistill.federated.privacy.config import PrivacySpec
+    from p2pcodistill.training.tasks.model_folder import read_json
 
     paths = RunPaths(options.out or model.parent)
     places: dict[str, Any] = {
@@ -175,8 +175,8 @@ def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path, *, is_e
 def _own_files(task: TaskConfig, model: Path) -> dict[str, str]:
     """The keys by which `task` reads no more than `predict` would: the folder `model`, and for adapters, their base at the
     commit that they record."""
-    from p2pcodistill.config.tasks.common_keys import pretrained_of
-    from p2pcodistill.tasks.model_folder import read_json
+    from p2pcodistill.training.config.common_keys import pretrained_of
+    from p2pcodistill.training.tasks.model_folder import read_json
 
     if not pretrained_of(task):
         return {}
@@ -190,13 +190,13 @@ def _own_files(task: TaskConfig, model: Path) -> dict[str, str]:
 
 def _show(spec: GroupSpec, event: Event, *, is_run: bool) -> None:
     from p2pcodistill.assembly.events import from_record
-    from p2pcodistill.federation.advice import Advice
-    from p2pcodistill.federation.card import gain_of
-    from p2pcodistill.federation.overview import evidence_of, verdict_of
-    from p2pcodistill.runfolder import EVENTS_FILE
-    from p2pcodistill.strategies.global_model.events import ModelsCompared, OwnModelAdvanced
-    from p2pcodistill.telemetry.log import EventLog
-    from p2pcodistill.telemetry.records import to_record
+    from p2pcodistill.consortium.cards.advice import Advice
+    from p2pcodistill.consortium.cards.card import gain_of
+    from p2pcodistill.consortium.cards.overview import evidence_of, verdict_of
+    from p2pcodistill.core.runfolder import EVENTS_FILE
+    from p2pcodistill.core.telemetry.log import EventLog
+    from p2pcodistill.core.telemetry.records import to_record
+    from p2pcodistill.federated.global_model.events import ModelsCompared, OwnModelAdvanced
 
     folder = spec.model_path.parent
     if isinstance(event, OwnModelAdvanced) and sys.stderr.isatty():
@@ -216,13 +216,13 @@ def _show(spec: GroupSpec, event: Event, *, is_run: bool) -> None:
 def _codistil(
     options: argparse.Namespace, spec: GroupSpec, model: Path, report: Callable[[Event], None]
 ) -> int:
-    from p2pcodistill.codistill.own_training import own_steps
-    from p2pcodistill.codistill.recommendation import digest_in
-    from p2pcodistill.config.global_model import GlobalModelConfig
-    from p2pcodistill.metrics.choice import GLOBAL, LONE, OWN
-    from p2pcodistill.trainer.home.baseline import finished_baseline
-    from p2pcodistill.trainer.home.later import codistil_saved, has_open_length, with_its_length
-    from p2pcodistill.trainer.home.verdict import announce, choose, measure
+    from p2pcodistill.federated.global_model.config import GlobalModelConfig
+    from p2pcodistill.federated.own_model.own_training import own_steps
+    from p2pcodistill.federated.own_model.recommendation import digest_in
+    from p2pcodistill.training.metrics.choice import GLOBAL, LONE, OWN
+    from p2pcodistill.training.trainer.home.baseline import finished_baseline
+    from p2pcodistill.training.trainer.home.later import codistil_saved, has_open_length, with_its_length
+    from p2pcodistill.training.trainer.home.verdict import announce, choose, measure
 
     folder, is_run = spec.model_path.parent, options.out is None
     if is_run and not any(key.startswith("training.num_steps") for key in options.set):

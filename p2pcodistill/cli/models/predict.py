@@ -14,8 +14,8 @@ from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.errors import ConfigError, DataError, escaped
 
 if TYPE_CHECKING:
-    from p2pcodistill.data.writing import Part
-    from p2pcodistill.tasks.saved import Predicted
+    from p2pcodistill.training.data.writing import Part
+    from p2pcodistill.training.tasks.saved import Predicted
 
 _EPILOG = """\
 examples:
@@ -47,8 +47,8 @@ def add_predict(commands: Commands) -> None:
 
 
 def _predict(options: argparse.Namespace) -> int:
-    from p2pcodistill.data.writing import require_writable_table, write_table
-    from p2pcodistill.tasks.data_summary import noted_warnings
+    from p2pcodistill.training.data.writing import require_writable_table, write_table
+    from p2pcodistill.training.tasks.data_summary import noted_warnings
 
     data, out = data_of(options), options.out
     require_writable_table(out)

@@ -6,12 +6,12 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pcodistill.core.runfolder import OWN_MODEL_FILE, PREDICTIONS_FILE, RunPaths
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.runfolder import OWN_MODEL_FILE, PREDICTIONS_FILE, RunPaths
 
 if TYPE_CHECKING:
-    from p2pcodistill.metrics.intervals import Array
-    from p2pcodistill.tasks.saved import SavedModel
+    from p2pcodistill.training.metrics.intervals import Array
+    from p2pcodistill.training.tasks.saved import SavedModel
 
 
 def add_threshold(parser: argparse.ArgumentParser) -> None:
@@ -45,9 +45,9 @@ def apply_threshold(options: argparse.Namespace, model: SavedModel) -> tuple[flo
         raise ConfigError("--validation is for --sensitivity: add that, or leave it out")
     if options.threshold is None and options.sensitivity is None:
         return None, []
-    from p2pcodistill.metrics.thresholds import threshold_for
-    from p2pcodistill.tasks.data_summary import noted_warnings
-    from p2pcodistill.tasks.table.saved import SavedTableModel
+    from p2pcodistill.training.metrics.thresholds import threshold_for
+    from p2pcodistill.training.tasks.data_summary import noted_warnings
+    from p2pcodistill.training.tasks.table.saved import SavedTableModel
 
     if not isinstance(model, SavedTableModel) or len(model.classes) != 2:
         raise ConfigError(

@@ -13,9 +13,10 @@ from typing import Any
 from markupsafe import Markup
 from matplotlib.figure import Figure
 
-from p2pcodistill.federation.overview import Overview, metric_in_words
-from p2pcodistill.federation.page import render_sections
-from p2pcodistill.metrics.scores import few_rows_caveat, proportion
+from p2pcodistill.consortium.cards.overview import Overview, metric_in_words
+from p2pcodistill.consortium.cards.page import render_sections
+from p2pcodistill.core.telemetry.state.scores import LOSS, MAIN_METRICS
+from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.figure_words import (
     ABSENT,
@@ -41,8 +42,7 @@ from p2pcodistill.report.outgoing import Outgoing
 from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.table import has_pooled_read_less, headline
-from p2pcodistill.telemetry.state.scores import LOSS, MAIN_METRICS
-from p2pcodistill.topology.graph import Topology
+from p2pcodistill.training.metrics.scores import few_rows_caveat, proportion
 
 
 def write_report(

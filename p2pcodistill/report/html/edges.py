@@ -8,11 +8,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pcodistill.assembly.events import from_record
+from p2pcodistill.core.telemetry.node_events import NodeStarted, TrafficMeasured
+from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.core.telemetry.state.totals import TrafficTotals
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number
 from p2pcodistill.report.steps_behind import StepsBehindTracker
-from p2pcodistill.telemetry.node_events import NodeStarted, TrafficMeasured
-from p2pcodistill.telemetry.records import Record
-from p2pcodistill.telemetry.state.totals import TrafficTotals
 
 MAX_ROWS = 200
 """Edges in a report's table; of a larger run, those furthest behind."""

@@ -8,7 +8,7 @@ from typing import Any
 
 import jinja2
 
-from p2pcodistill import federation
+from p2pcodistill.consortium import cards
 
 
 def render(template: Path, **values: Any) -> str:
@@ -21,7 +21,7 @@ def render(template: Path, **values: Any) -> str:
 def _environment(folder: Path) -> jinja2.Environment:
     """It keeps the templates that it has compiled."""
     return jinja2.Environment(
-        loader=jinja2.FileSystemLoader([folder, Path(__file__).parent, *federation.__path__]),
+        loader=jinja2.FileSystemLoader([folder, Path(__file__).parent, *cards.__path__]),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,

@@ -8,11 +8,11 @@ from typing import Literal, TypeAlias
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
+from p2pcodistill.core.topology.drawing import MAX_NAMED_SITES, draw_topology
+from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.html import figures
-from p2pcodistill.topology.drawing import MAX_NAMED_SITES, draw_topology
-from p2pcodistill.topology.graph import Topology
 
 State: TypeAlias = Literal[
     "finished", "finished after faults", "killed", "left", "not finished", "never started"

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from p2pcodistill.telemetry.state.site import printable
-from p2pcodistill.telemetry.state.teachers import TeacherState
-from p2pcodistill.telemetry.training_events import FinalMeanAwaited, FinalMeanTried
+from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.telemetry.state.teachers import TeacherState
+from p2pcodistill.core.telemetry.training_events import FinalMeanAwaited, FinalMeanTried
 
 
 def averaging_in_words(teacher: str, about: TeacherState) -> str | None:

@@ -10,9 +10,9 @@ from rich.console import Console, ConsoleOptions, RenderResult
 from rich.live import Live
 
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.report.terminal.screen import Groups, screen
-from p2pcodistill.telemetry.records import Record
 
 REDRAW_INTERVAL_S = 0.25
 

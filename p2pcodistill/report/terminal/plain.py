@@ -12,24 +12,10 @@ from datetime import datetime
 from types import TracebackType
 from typing import Self, TextIO
 
+from p2pcodistill.assembly.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.privacy.events import PrivacySpent
-from p2pcodistill.report.regression import estimate_lines
-from p2pcodistill.report.terminal.averaging import final_mean_in_words, wait_in_words
-from p2pcodistill.report.terminal.progress import (
-    advice_in_words,
-    describe,
-    duration,
-    gain_in_words,
-    published_in_words,
-    refusals_in_words,
-    reload_in_words,
-    stall_in_words,
-)
-from p2pcodistill.report.terminal.run_progress import RunProgress
-from p2pcodistill.strategies.global_model.events import ModelsCompared, OwnModelAdvanced
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import (
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import (
     AdmissionAwaited,
     ConfigReloaded,
     ContributionSought,
@@ -49,20 +35,10 @@ from p2pcodistill.telemetry.node_events import (
     RelayStopped,
     TeacherRelayed,
 )
-from p2pcodistill.telemetry.records import Record
-from p2pcodistill.telemetry.simulation_events import FaultInjected, SyntheticMeasured
-from p2pcodistill.telemetry.state.global_model import GLOBAL_MODEL_EVENTS, event_in_words
-from p2pcodistill.telemetry.state.refusals import ABSENCES
-from p2pcodistill.telemetry.state.site import printable
-from p2pcodistill.telemetry.sum_events import (
-    LengthChosen,
-    RegressionFitted,
-    RowsLacking,
-    SumAwaited,
-    SumTaken,
-    sum_in_words,
-)
-from p2pcodistill.telemetry.training_events import (
+from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.core.telemetry.state.refusals import ABSENCES
+from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     EvaluatingStarted,
     FinalMeanAwaited,
@@ -75,7 +51,31 @@ from p2pcodistill.telemetry.training_events import (
     WeightsKept,
     WorkerWarned,
 )
-from p2pcodistill.trainer.events import BaselineAdvanced, BaselineCompared
+from p2pcodistill.federated.global_model.events import ModelsCompared, OwnModelAdvanced
+from p2pcodistill.federated.global_model.status import GLOBAL_MODEL_EVENTS, event_in_words
+from p2pcodistill.federated.privacy.events import PrivacySpent
+from p2pcodistill.federated.sums.events import (
+    LengthChosen,
+    RegressionFitted,
+    RowsLacking,
+    SumAwaited,
+    SumTaken,
+    sum_in_words,
+)
+from p2pcodistill.report.regression import estimate_lines
+from p2pcodistill.report.terminal.averaging import final_mean_in_words, wait_in_words
+from p2pcodistill.report.terminal.progress import (
+    advice_in_words,
+    describe,
+    duration,
+    gain_in_words,
+    published_in_words,
+    refusals_in_words,
+    reload_in_words,
+    stall_in_words,
+)
+from p2pcodistill.report.terminal.run_progress import RunProgress
+from p2pcodistill.training.trainer.events import BaselineAdvanced, BaselineCompared
 
 MAX_NEWS_CHARACTERS = 4000
 WARNING_LABEL = ": warning: "

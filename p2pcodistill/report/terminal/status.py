@@ -14,7 +14,12 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from p2pcodistill.assembly.state import SiteState, read_state
+from p2pcodistill.core.runfolder import EVENTS_FILE, is_locked
+from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.core.telemetry.state.site import ENDED, printable
+from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.errors import RunFolderError
+from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.figure_words import byte_count, number
 from p2pcodistill.report.link_words import link_sentence
@@ -32,11 +37,6 @@ from p2pcodistill.report.terminal.progress import (
     speed_in_words,
     stall_in_words,
 )
-from p2pcodistill.runfolder import EVENTS_FILE, is_locked
-from p2pcodistill.telemetry.state.ending import ending_of
-from p2pcodistill.telemetry.state.global_model import state_in_words
-from p2pcodistill.telemetry.state.site import ENDED, printable
-from p2pcodistill.telemetry.state.teachers import TeacherState
 
 _PARTS = ("store", "training")
 """Folders of a run folder whose sizes are told."""

@@ -10,10 +10,10 @@ import os
 from types import TracebackType
 from typing import Protocol, Self, TextIO
 
+from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.errors import escaped
 from p2pcodistill.report.terminal.plain import PlainView, time_stamp
 from p2pcodistill.report.terminal.run_progress import RunProgress
-from p2pcodistill.telemetry.records import Record
 
 
 class View(Protocol):

@@ -13,7 +13,9 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pcodistill.config.site import TrainingConfig
+from p2pcodistill.assembly.config import TrainingConfig
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import StepMeasured
 from p2pcodistill.simulation.arms.learner import Tell
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.steps import count_steps
@@ -27,8 +29,6 @@ from p2pcodistill.simulation.arms.weights import (
     weights_of,
 )
 from p2pcodistill.simulation.arms.workers import make_workers
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import StepMeasured
 
 
 def run(arm: ArmRun) -> None:

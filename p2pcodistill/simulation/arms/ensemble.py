@@ -10,12 +10,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.runfolder import PREDICTIONS_FILE
+from p2pcodistill.core.runfolder import PREDICTIONS_FILE
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
 from p2pcodistill.simulation.arms.learner import Learner, Tell
 from p2pcodistill.simulation.arms.run import ArmRun
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
-from p2pcodistill.trainer.predictions import save_predictions
+from p2pcodistill.training.trainer.predictions import save_predictions
 
 
 class MeanPrediction(nn.Module):

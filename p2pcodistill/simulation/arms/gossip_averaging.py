@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import torch
 
+from p2pcodistill.core.topology.graph import Topology
+from p2pcodistill.core.topology.statistics import mixing_matrix
 from p2pcodistill.simulation.arms.replica import Replica
 from p2pcodistill.simulation.arms.rounds import start_learners, train_in_rounds
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.weights import num_bytes, num_parameter_tensors, start_alike, weights_of
-from p2pcodistill.topology.graph import Topology
-from p2pcodistill.topology.statistics import mixing_matrix
 
 
 def run(arm: ArmRun) -> None:

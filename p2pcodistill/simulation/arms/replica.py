@@ -14,8 +14,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pcodistill.checkpoint.codec.entropy import compress_symbols
-from p2pcodistill.checkpoint.codec.quantize import ALPHABETS, SEGMENT_ELEMENTS, Quantizer
+from p2pcodistill.core.checkpoint.codec.entropy import compress_symbols
+from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, SEGMENT_ELEMENTS, Quantizer
 from p2pcodistill.simulation.arms.weights import num_bytes, put, rounded
 from p2pcodistill.simulation.scenario.arms import Precision
 

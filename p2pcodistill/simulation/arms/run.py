@@ -15,7 +15,11 @@ from typing import Any, Protocol
 
 import networkx as nx
 
-from p2pcodistill.config.site import CodistillationConfig, TrainingConfig
+from p2pcodistill.assembly.config import CodistillationConfig, TrainingConfig
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.core.topology.graph import Topology
+from p2pcodistill.core.transport.shaper import BYTES_PER_MBIT
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
 from p2pcodistill.simulation.arms.learner import Learner, Tell
 from p2pcodistill.simulation.board import MemoryBoard
@@ -28,10 +32,6 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.simulation.virtual.specs import spec_of_node
 from p2pcodistill.simulation.virtual.step_time import StepTimes
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.topology.build import build_topology
-from p2pcodistill.topology.graph import Topology
-from p2pcodistill.transport.shaper import BYTES_PER_MBIT
 
 
 class ArmModule(Protocol):

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any
 
-from p2pcodistill.telemetry.event import Event
+from p2pcodistill.core.telemetry.event import Event
 
 _STEPS = ("step", "start_step", "num_steps")
 

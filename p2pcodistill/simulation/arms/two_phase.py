@@ -6,16 +6,16 @@ it once. In the log, its steps continue from `teacher_steps`, so that they count
 
 from __future__ import annotations
 
-from p2pcodistill.checkpoint.snapshot import take_snapshot
-from p2pcodistill.config.site import CodistillationConfig
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.checkpoint.snapshot import take_snapshot
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import FramePublished
+from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
 from p2pcodistill.simulation.arms.ensemble import MeanPrediction, train_side_by_side
 from p2pcodistill.simulation.arms.learner import Learner, Tell, wait_for_each_other
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.steps import count_steps
 from p2pcodistill.simulation.board import MemoryBoard
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import FramePublished
-from p2pcodistill.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
 
 _STUDENT = "student+"  # no site can have this name, and with it the same seed
 

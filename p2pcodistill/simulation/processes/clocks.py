@@ -9,8 +9,8 @@ import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from p2pcodistill.telemetry.records import Record
-from p2pcodistill.telemetry.simulation_events import FaultInjected
+from p2pcodistill.assembly.simulation_events import FaultInjected
+from p2pcodistill.core.telemetry.records import Record
 
 _OFFSET_FILE = "offset_s"
 _SLACK_S = 1.0

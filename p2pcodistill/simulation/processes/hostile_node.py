@@ -14,18 +14,18 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import cast, get_args
 
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
-from p2pcodistill.checkpoint.store.store import FrameStore
-from p2pcodistill.config.site import NodeConfig
-from p2pcodistill.config.strict import load_toml, parse_model
+from p2pcodistill.core.checkpoint.store.store import FrameStore
+from p2pcodistill.core.config.strict import load_toml, parse_model
+from p2pcodistill.core.gossip.handshake import members_digest
+from p2pcodistill.core.gossip.messages import HELLO_VERSION, Hello
+from p2pcodistill.core.group.orphans import die_with_parent
+from p2pcodistill.core.transport.base import Closed, Opened, Received
+from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 from p2pcodistill.errors import ConfigError, UserError
-from p2pcodistill.gossip.handshake import members_digest
-from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
-from p2pcodistill.group.orphans import die_with_parent
 from p2pcodistill.simulation.hostile import TICK_S, Deed, HostileSite, Spoken
 from p2pcodistill.simulation.scenario.faults import Misdeed
-from p2pcodistill.transport.base import Closed, Opened, Received
-from p2pcodistill.transport.zeromq import ZeroMQTransport
 
 PUBLISH_INTERVAL_S = 2.0
 _MAX_DECODED_BYTES = 1 << 34
@@ -126,9 +126,9 @@ def ruin(store: FrameStore, site: str, step: int) -> tuple[bytes, str, bytes]:
     """
     import torch  # late: only this deed needs it
 
-    from p2pcodistill.checkpoint.codec.decoder import decode_frame
-    from p2pcodistill.checkpoint.codec.encoder import encode_reference_keyframe
-    from p2pcodistill.checkpoint.codec.reference import Reference, checksum_tensors
+    from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
+    from p2pcodistill.core.checkpoint.codec.encoder import encode_reference_keyframe
+    from p2pcodistill.core.checkpoint.codec.reference import Reference, checksum_tensors
 
     held: Reference | None = None
     for stored in store.chain(site):

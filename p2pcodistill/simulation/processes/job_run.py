@@ -16,8 +16,14 @@ from pathlib import Path
 from typing import TypeAlias
 
 from p2pcodistill.assembly.events import from_record
+from p2pcodistill.core.node.workers.group_process import log_tail
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.log import EventLog, EventTail
+from p2pcodistill.core.telemetry.node_events import NodeStopped
+from p2pcodistill.core.telemetry.records import Record, to_record
+from p2pcodistill.core.telemetry.training_events import StepMeasured, TrainingEnded, TrainingStarted
+from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import GroupError, UserError
-from p2pcodistill.node.workers.group_process import log_tail
 from p2pcodistill.simulation.faults import FaultSchedule, absentees, joiners, told
 from p2pcodistill.simulation.files import NodeFiles, free_ports, loopback, simulator_events, write_node_files
 from p2pcodistill.simulation.hostile import Deed
@@ -29,12 +35,6 @@ from p2pcodistill.simulation.processes.namespaces import SiteNetwork
 from p2pcodistill.simulation.processes.site_process import SiteProcess, describe_exit
 from p2pcodistill.simulation.scenario.faults import NEEDS_RUNNING, FaultConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.log import EventLog, EventTail
-from p2pcodistill.telemetry.node_events import NodeStopped
-from p2pcodistill.telemetry.records import Record, to_record
-from p2pcodistill.telemetry.training_events import StepMeasured, TrainingEnded, TrainingStarted
-from p2pcodistill.topology.build import build_topology
 
 POLL_INTERVAL_S = 0.25
 FAULT_POLL_INTERVAL_S = 0.05

@@ -8,14 +8,14 @@ import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 
+from p2pcodistill.assembly.simulation_events import LinkCarried
+from p2pcodistill.core.topology.graph import Topology
+from p2pcodistill.core.transport.shaper import BYTES_PER_MBIT, UploadCaps
 from p2pcodistill.simulation.faults import Partitions
 from p2pcodistill.simulation.processes.namespaces import Rates, SiteNetwork
 from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
 from p2pcodistill.simulation.scenario.faults import CUTS, FaultConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.telemetry.simulation_events import LinkCarried
-from p2pcodistill.topology.graph import Topology
-from p2pcodistill.transport.shaper import BYTES_PER_MBIT, UploadCaps
 
 PERFECT = LinkShape()
 

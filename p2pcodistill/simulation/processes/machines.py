@@ -6,7 +6,7 @@ import shutil
 
 import tomli_w
 
-from p2pcodistill.config.strict import load_toml
+from p2pcodistill.core.config.strict import load_toml
 from p2pcodistill.simulation.faults import impostor_of
 from p2pcodistill.simulation.files import NodeFiles, loopback
 

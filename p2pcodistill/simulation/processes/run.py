@@ -18,10 +18,10 @@ from datetime import datetime
 from pathlib import Path
 from typing import TextIO
 
+from p2pcodistill.core.runfolder import lock_folder
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.report.terminal.run_progress import JobProgress, RunProgress
 from p2pcodistill.report.terminal.view import View, make_view
-from p2pcodistill.runfolder import lock_folder
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import (
     SCENARIO_FILE,
@@ -46,7 +46,7 @@ from p2pcodistill.simulation.scenario.loading import find_scenario, load_scenari
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.search import SEARCH_FOLDER, choose, describe_choice, search_scenario
 from p2pcodistill.simulation.virtual.pool import VirtualJobs
-from p2pcodistill.tasks.preflight import refuse_own_files
+from p2pcodistill.training.tasks.preflight import refuse_own_files
 
 NODE_COMMAND = (sys.executable, "-m", "p2pcodistill", "node")
 # On top of the time that a node gives its workers to stop.

@@ -15,8 +15,8 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
+from p2pcodistill.core.transport.base import split_address
 from p2pcodistill.simulation.link_shape import PACKET_BYTES, LinkShape
-from p2pcodistill.transport.base import split_address
 
 __all__ = ["LinkShape", "ShapedLink"]
 

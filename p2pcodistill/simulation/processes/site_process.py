@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import psutil
 
-from p2pcodistill.config.site import MAY_DIVERGE_VARIABLE
+from p2pcodistill.assembly.config import MAY_DIVERGE_VARIABLE
 from p2pcodistill.errors import GroupError
 from p2pcodistill.simulation.files import NodeFiles
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 
+from p2pcodistill.assembly.simulation_events import SyntheticMeasured
+from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.core.telemetry.training_events import StepMeasured, TrainingEnded, TrainingStarted
 from p2pcodistill.report.terminal.run_progress import JobProgress, RunProgress
 from p2pcodistill.report.terminal.view import View
 from p2pcodistill.simulation.finished import FinishedJobs
 from p2pcodistill.simulation.jobs import Job
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.telemetry.records import Record
-from p2pcodistill.telemetry.simulation_events import SyntheticMeasured
-from p2pcodistill.telemetry.training_events import StepMeasured, TrainingEnded, TrainingStarted
 
 _STEP_EVENTS = frozenset(
     event.name for event in (TrainingStarted, StepMeasured, TrainingEnded, SyntheticMeasured)

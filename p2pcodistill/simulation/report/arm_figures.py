@@ -14,10 +14,10 @@ from pathlib import Path
 
 import numpy as np
 
+from p2pcodistill.core.runfolder import PREDICTIONS_FILE
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.reaching import Point, mean_curve
-from p2pcodistill.runfolder import PREDICTIONS_FILE
 from p2pcodistill.simulation.report.measures import Labels, Probabilities
 
 MAX_PREDICTIONS_BYTES = 1 << 30

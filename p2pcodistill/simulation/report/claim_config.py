@@ -8,7 +8,7 @@ from typing import Literal, TypeAlias
 
 from pydantic import FiniteFloat, model_validator
 
-from p2pcodistill.config.strict import StrictModel
+from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.errors import ConfigError
 
 MeasureName: TypeAlias = Literal[

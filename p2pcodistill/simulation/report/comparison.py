@@ -11,8 +11,8 @@ from rich import box
 from rich.table import Table
 from rich.text import Text
 
+from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.errors import escaped
-from p2pcodistill.federation.overview import metric_in_words
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number
 from p2pcodistill.report.main_metric import figure_in_words, main_metric_of
 from p2pcodistill.report.reaching import Point

@@ -11,6 +11,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, MaxNLocator, PercentFormatter
 
+from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, percent
 from p2pcodistill.report.html import figures
 from p2pcodistill.report.html.edges import edge_rows, table_rows
@@ -25,7 +26,6 @@ from p2pcodistill.simulation.report.synthetic import (
     states_of,
     synthetic_headline,
 )
-from p2pcodistill.topology.graph import Topology
 
 _MAX_BARS = 16
 """Up to this many links or sites have a bar each; of more, there is a histogram."""

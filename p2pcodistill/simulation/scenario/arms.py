@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from p2pcodistill.config.strict import NonNegativeInt, PositiveFloat, PositiveInt, StrictModel
+from p2pcodistill.core.config.strict import NonNegativeInt, PositiveFloat, PositiveInt, StrictModel
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.arms.kinds import KINDS, ArmKind
 from p2pcodistill.simulation.scenario.faults import FaultConfig

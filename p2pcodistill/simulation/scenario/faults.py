@@ -7,7 +7,13 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from p2pcodistill.config.strict import NonNegativeFloat, NonNegativeInt, PositiveFloat, SiteName, StrictModel
+from p2pcodistill.core.config.strict import (
+    NonNegativeFloat,
+    NonNegativeInt,
+    PositiveFloat,
+    SiteName,
+    StrictModel,
+)
 from p2pcodistill.errors import ConfigError
 
 FaultKind = Literal[

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.config.strict import load_toml, override
+from p2pcodistill.core.config.strict import load_toml, override
 from p2pcodistill.errors import ConfigError
 
 _KEY = "extends"

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from p2pcodistill.config.strict import NonNegativeFloat, PositiveFloat, SiteName, StrictModel
+from p2pcodistill.core.config.strict import NonNegativeFloat, PositiveFloat, SiteName, StrictModel
 from p2pcodistill.errors import ConfigError
 
 SitePair = Annotated[tuple[SiteName, ...], Field(min_length=2, max_length=2)]

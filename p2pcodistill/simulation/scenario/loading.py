@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.config.strict import override, parse_model
-from p2pcodistill.config.tasks import entry_in
+from p2pcodistill.core.config.strict import override, parse_model
+from p2pcodistill.core.topology.build import default_members
 from p2pcodistill.errors import ConfigError, DataError, TopologyError
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.checks import check_edges, refuse_overlaps, refuse_waiting
 from p2pcodistill.simulation.scenario.file import load_scenario_table
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import complete_table, numbered_sites
-from p2pcodistill.topology.build import default_members
+from p2pcodistill.training.config import entry_in
 
 INSTALLED_SCENARIOS = Path(__file__).parents[2] / "scenarios"
 

@@ -12,13 +12,13 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from p2pcodistill.config.global_model import GlobalModelConfig
-from p2pcodistill.config.length import choose_passes
-from p2pcodistill.config.site import CodistillationConfig, FramesConfig, GroupConfig, TrainingConfig
-from p2pcodistill.config.strict import NonNegativeInt, StrictModel, parse_model
-from p2pcodistill.config.sums import SumsConfig
-from p2pcodistill.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
+from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig, GroupConfig, TrainingConfig
+from p2pcodistill.assembly.length import choose_passes
+from p2pcodistill.core.config.strict import NonNegativeInt, StrictModel, parse_model
+from p2pcodistill.core.topology.build import map_files
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.simulation.arms.kinds import KINDS, OF_GROUPS, POOLED_SITE
 from p2pcodistill.simulation.report.claim_config import ClaimConfig, check_claims
 from p2pcodistill.simulation.scenario.arms import ArmConfig, Label
@@ -28,7 +28,7 @@ from p2pcodistill.simulation.scenario.links import LinkConfig, check_links
 from p2pcodistill.simulation.scenario.search import SearchConfig, trial_arms
 from p2pcodistill.simulation.scenario.synthetic import MAX_SITES, SyntheticConfig
 from p2pcodistill.simulation.scenario.tables import DataConfig, ReportConfig, SiteConfig, VirtualConfig
-from p2pcodistill.topology.build import map_files
+from p2pcodistill.training.config import LanguageModelConfig, TaskConfig, take_suggestions
 
 # Names that have another meaning in the run folder.
 _RESERVED_SITE_NAMES = {

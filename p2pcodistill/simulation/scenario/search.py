@@ -8,7 +8,7 @@ from typing import Annotated, Any, TypeAlias
 
 from pydantic import Field
 
-from p2pcodistill.config.strict import NonNegativeInt, StrictModel, parse_model
+from p2pcodistill.core.config.strict import NonNegativeInt, StrictModel, parse_model
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.scenario.arms import ArmConfig, Label
 

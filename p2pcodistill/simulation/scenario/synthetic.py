@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from p2pcodistill.config.strict import NonNegativeInt, PositiveFloat, PositiveInt, StrictModel
+from p2pcodistill.core.config.strict import NonNegativeInt, PositiveFloat, PositiveInt, StrictModel
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 

@@ -7,7 +7,13 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from p2pcodistill.config.strict import NonNegativeFloat, PositiveFloat, PositiveInt, SiteName, StrictModel
+from p2pcodistill.core.config.strict import (
+    NonNegativeFloat,
+    PositiveFloat,
+    PositiveInt,
+    SiteName,
+    StrictModel,
+)
 from p2pcodistill.simulation.scenario.arms import Sharing
 
 

@@ -9,6 +9,12 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from p2pcodistill.assembly.simulation_events import SyntheticMeasured
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import TrainingEnded
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.core.topology.graph import Topology
+from p2pcodistill.core.topology.statistics import diameter
 from p2pcodistill.report.html.edges import EdgeResult, sample_steps_behind
 from p2pcodistill.simulation.faults import told
 from p2pcodistill.simulation.files import node_files, simulator_events
@@ -23,12 +29,6 @@ from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSche
 from p2pcodistill.simulation.synthetic.spread import SpreadTracker
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.simulation.virtual.surroundings import TRAFFIC_INTERVAL_S, VirtualSettings
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.simulation_events import SyntheticMeasured
-from p2pcodistill.telemetry.training_events import TrainingEnded
-from p2pcodistill.topology.build import build_topology
-from p2pcodistill.topology.graph import Topology
-from p2pcodistill.topology.statistics import diameter
 
 MAX_SITES_IN_DETAIL = 40
 """With more sites, the result does not list when each site first learnt from each other one."""

@@ -7,9 +7,13 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES
-from p2pcodistill.gossip.protocol import DEFAULT_WINDOW_BYTES
-from p2pcodistill.node.link_meter import choose_chunk_bytes
+from p2pcodistill.assembly import simulation_events
+from p2pcodistill.core.checkpoint.manifest import DEFAULT_CHUNK_BYTES
+from p2pcodistill.core.gossip.protocol import DEFAULT_WINDOW_BYTES
+from p2pcodistill.core.node.link_meter import choose_chunk_bytes
+from p2pcodistill.core.telemetry import node_events, training_events
+from p2pcodistill.core.telemetry.event import Event as TelemetryEvent
+from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.report.steps_behind import StepsBehindTracker
 from p2pcodistill.simulation.faults import absentees
 from p2pcodistill.simulation.processes.links import shapes_in_file
@@ -18,9 +22,6 @@ from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticRank
 from p2pcodistill.simulation.synthetic.spread import SpreadTracker
 from p2pcodistill.simulation.virtual.run import Shapes, VirtualRun
 from p2pcodistill.simulation.virtual.surroundings import OnEvent, VirtualSettings
-from p2pcodistill.telemetry import node_events, simulation_events, training_events
-from p2pcodistill.telemetry.event import Event as TelemetryEvent
-from p2pcodistill.topology.graph import Topology
 
 _PATIENCE_INTERVALS = 20
 """How long a run continues after the last site has finished, for frames that are still on their way."""

@@ -10,16 +10,18 @@ import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pcodistill.checkpoint.chain import MAX_CHAIN_FRAMES
-from p2pcodistill.checkpoint.manifest import MIN_CHUNK_BYTES
-from p2pcodistill.checkpoint.offer import Offer
-from p2pcodistill.group.link_messages import (
+from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
+from p2pcodistill.core.checkpoint.manifest import MIN_CHUNK_BYTES
+from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.group.link_messages import (
     FrameOffered,
     FrameReady,
     KeyframeWanted,
     NodeOrder,
     ReferenceReady,
 )
+from p2pcodistill.core.telemetry import training_events
+from p2pcodistill.core.transport.rate_limit import publishing_rate_limit
 from p2pcodistill.simulation.synthetic.knowledge import (
     BYTES_PER_MEMBER,
     Knowledge,
@@ -32,8 +34,6 @@ from p2pcodistill.simulation.synthetic.knowledge import (
 )
 from p2pcodistill.simulation.virtual.clock import VirtualClock
 from p2pcodistill.simulation.virtual.node import VirtualNode
-from p2pcodistill.telemetry import training_events
-from p2pcodistill.transport.rate_limit import publishing_rate_limit
 
 _MAX_DELTAS = MAX_CHAIN_FRAMES // 2
 """After this many delta frames in a row, a teacher's chain is replaced by a keyframe, as real ranks do."""

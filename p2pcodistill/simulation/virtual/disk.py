@@ -9,11 +9,11 @@ import sys
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from p2pcodistill.checkpoint.manifest import SignedManifest
-from p2pcodistill.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.checkpoint.store.backend import Frame
-from p2pcodistill.checkpoint.store.site_record import SiteRecord
-from p2pcodistill.checkpoint.store.store import Store
+from p2pcodistill.core.checkpoint.manifest import SignedManifest
+from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.store.backend import Frame
+from p2pcodistill.core.checkpoint.store.site_record import SiteRecord
+from p2pcodistill.core.checkpoint.store.store import Store
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from p2pcodistill.config.site import GroupSpec
-from p2pcodistill.trainer.exact.fit import ExactFit
-from p2pcodistill.trainer.loop import Join, Training
+from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.training.trainer.exact.fit import ExactFit
+from p2pcodistill.training.trainer.loop import Join, Training
 
 
 class ExactStudent:

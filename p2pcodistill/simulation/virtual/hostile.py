@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from p2pcodistill.gossip.messages import Payload
+from p2pcodistill.core.gossip.messages import Payload
 from p2pcodistill.simulation.hostile import TICK_S, HostileSite, Spoken
 from p2pcodistill.simulation.virtual.clock import VirtualClock
 from p2pcodistill.simulation.virtual.wires import VirtualLink

@@ -6,8 +6,8 @@ import json
 import time
 from pathlib import Path
 
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.records import to_record
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.records import to_record
 
 _MAX_WAITING = 2000
 _MAX_WAITING_S = 1.0

@@ -12,11 +12,11 @@ from collections.abc import Callable, Coroutine, Generator
 from dataclasses import replace
 from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
 
-from p2pcodistill.config.roster import Status
-from p2pcodistill.gossip import events as gossip
-from p2pcodistill.gossip.messages import Payload
-from p2pcodistill.gossip.role import Role
-from p2pcodistill.group.link_messages import (
+from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.gossip import events as gossip
+from p2pcodistill.core.gossip.messages import Payload
+from p2pcodistill.core.gossip.role import Role
+from p2pcodistill.core.group.link_messages import (
     ChainBroken,
     CopyWanted,
     FrameReady,
@@ -25,19 +25,10 @@ from p2pcodistill.group.link_messages import (
     ReferenceReady,
     ServiceRequest,
 )
-from p2pcodistill.node.site import TICK_S, Site
-from p2pcodistill.node.world import World
-from p2pcodistill.services.sums import SumService
-from p2pcodistill.simulation.virtual.disk import empty_store
-from p2pcodistill.simulation.virtual.ranks import Ranks
-from p2pcodistill.simulation.virtual.surroundings import Surroundings
-from p2pcodistill.simulation.virtual.transport import VirtualTransport
-from p2pcodistill.simulation.virtual.wires import VirtualLink
-from p2pcodistill.sums.records import SumId
-from p2pcodistill.sums.rules import Rules
-from p2pcodistill.sums.store import Shelved
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.node_events import (
+from p2pcodistill.core.node.site import TICK_S, Site
+from p2pcodistill.core.node.world import World
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import (
     FrameFetched,
     FramePublished,
     FrameRelayed,
@@ -46,7 +37,16 @@ from p2pcodistill.telemetry.node_events import (
     NodeStopped,
     VersionAnnounced,
 )
-from p2pcodistill.transport.base import Closed, Opened, Rejected
+from p2pcodistill.core.transport.base import Closed, Opened, Rejected
+from p2pcodistill.federated.sums.records import SumId
+from p2pcodistill.federated.sums.rules import Rules
+from p2pcodistill.federated.sums.service import SumService
+from p2pcodistill.federated.sums.store import Shelved
+from p2pcodistill.simulation.virtual.disk import empty_store
+from p2pcodistill.simulation.virtual.ranks import Ranks
+from p2pcodistill.simulation.virtual.surroundings import Surroundings
+from p2pcodistill.simulation.virtual.transport import VirtualTransport
+from p2pcodistill.simulation.virtual.wires import VirtualLink
 
 P = ParamSpec("P")
 T = TypeVar("T")

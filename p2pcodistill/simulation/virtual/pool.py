@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
+from p2pcodistill.assembly.simulation_events import FaultInjected
+from p2pcodistill.core.node.workers.group_process import BRIEF_SPINNING, log_tail
+from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.errors import FolderInUseError, GroupError
-from p2pcodistill.node.workers.group_process import BRIEF_SPINNING, log_tail
 from p2pcodistill.simulation.files import node_files, remove_job, simulator_events
 from p2pcodistill.simulation.jobs import Job, make_jobs, startable
 from p2pcodistill.simulation.processes.watch import JobWatch
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.telemetry.log import EventTail
-from p2pcodistill.telemetry.simulation_events import FaultInjected
 
 WORKER_COMMAND = (sys.executable, "-m", "p2pcodistill.simulation.virtual.job")
 POLL_INTERVAL_S = 0.25

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from p2pcodistill.checkpoint.offer import Offer
-from p2pcodistill.group.link_messages import NodeOrder
+from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.group.link_messages import NodeOrder
 
 
 class Ranks(Protocol):

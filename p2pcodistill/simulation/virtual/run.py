@@ -10,12 +10,15 @@ import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
-from p2pcodistill.checkpoint.manifest import Manifest, SignedManifest, sign_manifest, verify_manifest
+from p2pcodistill.core.checkpoint.manifest import Manifest, SignedManifest, sign_manifest, verify_manifest
+from p2pcodistill.core.gossip.handshake import members_digest
+from p2pcodistill.core.gossip.messages import HELLO_VERSION, Hello
+from p2pcodistill.core.gossip.role import Role
+from p2pcodistill.core.identity import Identity, PublicIdentity
+from p2pcodistill.core.topology.flooded import flooded_neighbours
+from p2pcodistill.core.topology.graph import Topology
+from p2pcodistill.core.transport.shaper import UploadCaps
 from p2pcodistill.errors import GroupError
-from p2pcodistill.gossip.handshake import members_digest
-from p2pcodistill.gossip.messages import HELLO_VERSION, Hello
-from p2pcodistill.gossip.role import Role
-from p2pcodistill.identity import Identity, PublicIdentity
 from p2pcodistill.simulation.faults import FaultSchedule, Partitions, joiners
 from p2pcodistill.simulation.hostile import HostileSite
 from p2pcodistill.simulation.link_shape import LinkShape
@@ -26,9 +29,6 @@ from p2pcodistill.simulation.virtual.hostile import HostileEndpoint
 from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.simulation.virtual.surroundings import OnEvent, Surroundings, VirtualSettings
 from p2pcodistill.simulation.virtual.wires import VirtualLink
-from p2pcodistill.topology.flooded import flooded_neighbours
-from p2pcodistill.topology.graph import Topology
-from p2pcodistill.transport.shaper import UploadCaps
 
 _MAX_VERIFIED = 20_000
 

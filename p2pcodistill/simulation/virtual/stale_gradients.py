@@ -11,7 +11,7 @@ from collections import deque
 from torch import Tensor
 
 from p2pcodistill.simulation.arms.weights import gradients_of, set_gradients
-from p2pcodistill.trainer.loop import Training
+from p2pcodistill.training.trainer.loop import Training
 
 
 class StaleGradients:

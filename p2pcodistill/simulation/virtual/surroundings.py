@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from p2pcodistill.checkpoint.manifest import DEFAULT_CHUNK_BYTES, Manifest, SignedManifest
-from p2pcodistill.gossip.protocol import DEFAULT_WINDOW_BYTES
-from p2pcodistill.identity import Identity, PublicIdentity
-from p2pcodistill.node.world import MEASURE_INTERVAL_S
+from p2pcodistill.core.checkpoint.manifest import DEFAULT_CHUNK_BYTES, Manifest, SignedManifest
+from p2pcodistill.core.gossip.protocol import DEFAULT_WINDOW_BYTES
+from p2pcodistill.core.identity import Identity, PublicIdentity
+from p2pcodistill.core.node.world import MEASURE_INTERVAL_S
+from p2pcodistill.core.telemetry.event import Event as TelemetryEvent
+from p2pcodistill.core.transport.shaper import UploadCaps
 from p2pcodistill.simulation.virtual.clock import VirtualClock
-from p2pcodistill.telemetry.event import Event as TelemetryEvent
-from p2pcodistill.transport.shaper import UploadCaps
 
 TRAFFIC_INTERVAL_S = MEASURE_INTERVAL_S
 DEFAULT_FAULT_POLL_S = 0.1

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from p2pcodistill.config.site import GroupSpec
-from p2pcodistill.config.sums import is_exact
-from p2pcodistill.group.device import choose_device
-from p2pcodistill.node.attempts import Attempts
-from p2pcodistill.runfolder import RunPaths
+from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.core.node.attempts import Attempts
+from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.federated.global_model.events import ModelsCompared
+from p2pcodistill.federated.sums.config import is_exact
 from p2pcodistill.simulation.copies import Copies, Student
 from p2pcodistill.simulation.faults import told
 from p2pcodistill.simulation.files import NodeFiles, simulator_events
@@ -23,11 +25,9 @@ from p2pcodistill.simulation.virtual.specs import spec_of_node
 from p2pcodistill.simulation.virtual.stale_gradients import StaleGradients
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
-from p2pcodistill.strategies.global_model.events import ModelsCompared
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.topology.build import build_topology
-from p2pcodistill.trainer.loop import Join, Training
-from p2pcodistill.trainer.phases import AwaitingTeacher
+from p2pcodistill.training.tasks.device import choose_device
+from p2pcodistill.training.trainer.loop import Join, Training
+from p2pcodistill.training.trainer.phases import AwaitingTeacher
 
 
 class ReferenceStudent:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from p2pcodistill.core.transport.bandwidth import Lane
+from p2pcodistill.core.transport.base import Traffic
 from p2pcodistill.simulation.virtual.wires import VirtualLink
-from p2pcodistill.transport.bandwidth import Lane
-from p2pcodistill.transport.base import Traffic
 
 
 class VirtualTransport(Mapping[str, Traffic]):

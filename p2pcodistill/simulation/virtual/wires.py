@@ -17,13 +17,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
+from p2pcodistill.assembly.simulation_events import LinkCarried
+from p2pcodistill.core.gossip.messages import Lane, Payload
+from p2pcodistill.core.transport.bandwidth import LinkEstimate
+from p2pcodistill.core.transport.receipts import Deliveries
 from p2pcodistill.errors import ReplayedError
-from p2pcodistill.gossip.messages import Lane, Payload
 from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.virtual.clock import VirtualClock
-from p2pcodistill.telemetry.simulation_events import LinkCarried
-from p2pcodistill.transport.bandwidth import LinkEstimate
-from p2pcodistill.transport.receipts import Deliveries
 
 SILENCE_TIMEOUT_S = 10.0
 """How long a connection may be silent before the transport closes it."""

@@ -11,19 +11,25 @@ from typing import BinaryIO
 
 import torch
 
+from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.assembly.events import from_record
-from p2pcodistill.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.checkpoint.snapshot import Snapshot
-from p2pcodistill.config.site import FramesConfig
-from p2pcodistill.group.exchange import RankExchange
-from p2pcodistill.group.link_messages import ChainBroken, EventHappened, FrameReady, ReferenceReady, Welcome
-from p2pcodistill.group.machine import Machine
-from p2pcodistill.group.receiving import FrameReceiver
-from p2pcodistill.group.sending import FrameSender
+from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.group.exchange import RankExchange
+from p2pcodistill.core.group.link_messages import (
+    ChainBroken,
+    EventHappened,
+    FrameReady,
+    ReferenceReady,
+    Welcome,
+)
+from p2pcodistill.core.group.machine import Machine
+from p2pcodistill.core.group.receiving import FrameReceiver
+from p2pcodistill.core.group.sending import FrameSender
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
 from p2pcodistill.simulation.virtual.disk import MemoryFrame
 from p2pcodistill.simulation.virtual.node import VirtualNode
-from p2pcodistill.telemetry.event import Event
-from p2pcodistill.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
 
 MAX_DECODED_BYTES = 1 << 36
 """No protection is needed: all frames come from this process."""

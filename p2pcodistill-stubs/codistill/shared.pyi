@@ -1,0 +1,1 @@
+from p2pcodistill.core.strategies.shared_examples import *

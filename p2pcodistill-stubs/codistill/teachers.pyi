@@ -1,0 +1,1 @@
+from p2pcodistill.core.teachers.bank import *

@@ -1,0 +1,1 @@
+from p2pcodistill.simulation.scenario.file import *

@@ -1,0 +1,1 @@
+from p2pcodistill.core.strategies.base import *

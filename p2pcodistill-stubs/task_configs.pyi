@@ -1,0 +1,1 @@
+from p2pcodistill.training.config import *

@@ -1,0 +1,169 @@
+"""The codistiller that scripts get: the core's, with what the global model and sums add to a training loop."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from torch import Tensor, nn
+
+from p2pcodistill.core.codistill.codistiller import CoreCodistiller
+from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.collaboration import GlobalCollaboration
+from p2pcodistill.federated.global_model.events import GlobalModelFinished
+from p2pcodistill.federated.sums.summing import Sums, SumSetup
+
+
+class Codistiller(CoreCodistiller):
+    """One student's side of codistillation. Create it with `p2pcodistill.join(model)`.
+
+    Every rank of a group has one, and calls `step` after every update and `load_state_dict` at the same points.
+
+    Memory: one copy of the model per teacher, smaller with a lower `teacher_precision`; with `published_average_decay`, one
+    for the average on rank 0. On the host, the exchange also keeps the fp16 reference of each chain.
+
+    Args:
+        model: The student, or the part of it that travels.
+        config: When and how it learns from its teachers.
+        own_model_share: That key of `[global_model]`.
+        sums: What masked sums need; None without the table `[sums]`.
+        **options: The keywords of `CoreCodistiller`, of which `exchange` and `teachers` are required.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module | ModelPart,
+        config: CodistillationConfig,
+        *,
+        own_model_share: float = 0.0,
+        sums: SumSetup | None = None,
+        **options: Any,
+    ) -> None:
+        super().__init__(model, config, **options)
+        self._global = self._collaboration if isinstance(self._collaboration, GlobalCollaboration) else None
+        self._has_global_weights = False
+        self.sums = Sums(sums, self._agreement, self.hears_stop if self.is_connected else None, self._sleep)
+        """Masked sums across members, in the form that does not block; see `sum`."""
+        self.own_model_share = own_model_share
+        """That key of `[global_model]`; 0 without the table."""
+        self.own_logit_shift: Tensor | None = None
+        """A part of `logit_shift` that the other members are not told of."""
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether the ranks have agreed to stop after this step, because of SIGTERM or because the node asked them to."""
+        return self.sums.stop_requested or super().stop_requested
+
+    @property
+    def exchanging(self) -> GlobalCollaboration | None:
+        """The strategy of the global model, for integrations with libraries; None without one."""
+        return self._global
+
+    @property
+    def has_global_model(self) -> bool:
+        """Whether the site's file has the table `[global_model]`."""
+        return self._global is not None
+
+    @property
+    def global_model(self) -> GlobalModelFinished | None:
+        """On rank 0, after `finish`: the digest of the global model, and whose contributions went into it."""
+        return None if self._global is None else self._global.result
+
+    @property
+    def logit_shift(self) -> Tensor | None:
+        """What `correct` adds to the logits of each class; None if it adds nothing."""
+        shift_K = None if self._global is None else self._global.logit_shift
+        return shift_K if shift_K is None or self.own_logit_shift is None else shift_K + self.own_logit_shift
+
+    def correct(self, logits: Tensor) -> Tensor:
+        """The logits for the loss on labels, corrected for label shift if `join` was given `class_counts`.
+
+        The global model then predicts for the class frequencies of all members. Give `loss` the logits as they were.
+
+        Args:
+            logits: The student's outputs.
+
+        Returns:
+            Logits of the same shape; those given if there is nothing to correct.
+
+        Raises:
+            ConfigError: They have another number of classes than `class_counts`.
+        """
+        shift_K = self.logit_shift
+        if shift_K is None:
+            return logits
+        axis = self._gate.outputs.class_axis
+        if logits.shape[axis] != len(shift_K):
+            raise ConfigError(
+                f"class_counts= has {len(shift_K)} classes, and the logits have {logits.shape[axis]}: count every class, "
+                "also those that this site lacks"
+            )
+        return (logits.movedim(axis, -1) + shift_K.to(logits.device, non_blocking=True)).movedim(-1, axis)
+
+    @contextlib.contextmanager
+    def global_weights(self) -> Iterator[None]:
+        """Between two updates, on every rank: within this context, the model is the global model as far as its
+        contributions have arrived. Evaluate or save it there. Afterwards, it has exactly its own weights again.
+
+        Outside, the weights also hold what this site has learnt since its last exchange. Nothing waits for other sites, so
+        their copies may differ by the frames that are under way. Without a global model, the weights stay as they are.
+
+        Memory: on the host, each rank keeps its own weights, and rank 0 also the global model in float32.
+
+        Returns:
+            A context manager, within which `step`, `finish` and `state_dict` are refused.
+
+        Examples:
+            ```python
+            with codistiller.global_weights():
+                torch.save(model.state_dict(), f"global-{step}.pt")
+            ```
+        """
+        if self._global is None or self._has_global_weights:
+            yield
+            return
+        with self._global.global_weights():
+            self._has_global_weights = True
+            try:
+                yield
+            finally:
+                self._has_global_weights = False
+
+    def _check_call(self, method: str) -> None:
+        if self._has_global_weights:
+            raise ConfigError(
+                f"codistiller.{method} needs the site's own weights: call it outside of `with codistiller.global_weights()`"
+            )
+
+    def sum(self, name: str, tensor: Tensor, *, num_rows: float | None = None, **options: Any) -> Tensor:
+        """On every rank of every member: the sum of the members' tensors, each of which leaves its site masked.
+
+        Args:
+            name: The same at all members, as are the tensor's shape and type. Calls with one name are counted.
+            tensor: The site's part; that of rank 0 counts.
+            num_rows: The rows that it comes from, for `sums.min_rows`; by default, the `weight` given to `join`.
+            options: The other keywords of `sums.add`, which also tells whose parts are in the total.
+
+        Returns:
+            The total, as float64, float32 or int64, with the same bits everywhere. Without a node, that is `tensor`.
+
+        Raises:
+            ConfigError: Without the table `[sums]`, for numbers that do not fit, or if too few members may add anything.
+            SystemExit: If the node is stopped meanwhile.
+        """
+        total = self.sums.wait(self.sums.add(name, tensor, num_rows=num_rows, **options))
+        if not total.members:
+            raise ConfigError(
+                f"too few members may add to the sum {name!r}: those with [privacy], with fewer rows than sums.min_rows, or "
+                "with a sums.min_members that is not reached add nothing. Change that, and see `p2pcodistill continue`"
+            )
+        return total.tensor
+
+    def _further_entries(self) -> dict[str, Any]:
+        return {"masked_sums": self.sums.state_dict()}
+
+    def _load_further_entries(self, state: Mapping[str, Any]) -> None:
+        self.sums.load_state_dict(state.get("masked_sums", {}))

@@ -1,0 +1,22 @@
+"""The features that extend a node, each as a `node.service.Service`, and the list that joins them to it."""
+
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.consortium.cards.service import CardService
+from p2pcodistill.consortium.last_day_service import LastDayService
+from p2pcodistill.consortium.list_service import MemberListService
+from p2pcodistill.core.node.process import Features
+from p2pcodistill.core.node.service import ServiceFactory
+from p2pcodistill.federated.sums.service import SumService
+
+SERVICES: tuple[ServiceFactory[NodeConfig, SiteState], ...] = (
+    LastDayService.of,
+    MemberListService.of,
+    CardService.of,
+    SumService.of,
+)
+"""Each factory gets the configuration as the services before it have left it. So the lead's list comes before the services
+that need the members."""
+FEATURES = Features(SitePlan, SiteState, SERVICES)
+"""All that the commands add to a node."""

@@ -1,0 +1,63 @@
+"""The updates of a library's training loop, which resumes where its own checkpoints say and cannot be told to skip steps."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from p2pcodistill.assembly.codistiller import Codistiller
+
+_logger = logging.getLogger("p2pcodistill")
+
+
+def describe_site(codistiller: Codistiller, known: Mapping[str, Any], given: Mapping[str, Any]) -> None:
+    """Tell the global model the keywords of `join` that a library has `known`, unless the script has `given` them."""
+    assert codistiller.exchanging is not None, "the site has a global model"
+    codistiller.exchanging.describe_site(**{name: given.get(name, value) for name, value in known.items()})
+
+
+class Updates:
+    """Create it on every rank when training begins or has resumed. It waits for the other members of a global model.
+
+    A site may have contributed steps to that model after its last training checkpoint. The loop then makes these again,
+    which restores its optimizer and its place in the data, but what they do to the weights is dropped. The loop has made
+    `step` updates, of `num_steps` in all, if that is known. With a budget of tokens, it goes on at the present instead.
+    """
+
+    def __init__(self, codistiller: Codistiller, step: int, num_steps: int | None) -> None:
+        self._codistiller, self._step = codistiller, step
+        codistiller.wait()
+        published = codistiller.skip_published_steps() if codistiller.has_global_model else 0
+        if codistiller.has_budget:
+            published = 0
+        self._repeats_until: float = math.inf if num_steps and published >= num_steps else published
+        self._is_repeating = self._step < self._repeats_until
+        if published > self._step:
+            _logger.warning(
+                "steps %d to %d are in the global model already: they are made again, and do not count twice",
+                *(self._step + 1, published),
+            )
+
+    def step(self, *, is_last: bool, num_tokens: int | None = None) -> None:
+        """In place of `Codistiller.step`."""
+        self._step += 1
+        if not self._is_repeating:
+            self._codistiller.step(is_last=is_last, num_tokens=num_tokens)
+        elif self._step >= self._repeats_until:
+            self._drop_progress()
+        elif (exchanging := self._codistiller.exchanging) is not None:
+            exchanging.poll()  # shows the node that training goes on, and hears a request to stop
+
+    def finish(self, evaluate: Callable[[], float] | None) -> None:
+        """In place of `Codistiller.finish`. `evaluate` is None without validation data."""
+        if self._is_repeating:
+            self._drop_progress()
+        self._codistiller.finish(*(() if evaluate is None else (evaluate,)))
+
+    def _drop_progress(self) -> None:
+        """As after any restart, the global model replaces the weights."""
+        self._is_repeating = False
+        self._codistiller.load_state_dict(self._codistiller.state_dict())
+        self._codistiller.wait()

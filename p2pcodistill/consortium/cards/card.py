@@ -1,0 +1,221 @@
+"""A card: what a member tells all others about itself. It travels as a signed statement, whose body is JSON.
+
+A card is its signer's own claim. Its texts and numbers are bounded here, and made printable where they are shown.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from typing import Annotated, Any, TypeAlias
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.consortium.cards.config import FIELDS, FIGURES, CardsConfig
+from p2pcodistill.core.gossip.messages import Statement
+from p2pcodistill.core.gossip.statements import Topic
+from p2pcodistill.core.telemetry.state.scores import LOSS, MAX_CURVE_POINTS, figures_of
+from p2pcodistill.errors import MalformedError
+from p2pcodistill.federated.global_model.events import ModelsCompared
+from p2pcodistill.training.metrics.scores import paired_difference
+from p2pcodistill.training.trainer.status import ComparedScores
+
+TOPIC_NAME = "card"
+MAX_CARD_BYTES = 16 << 10
+MAX_NAMES = 64
+
+Word: TypeAlias = Annotated[str, Field(max_length=64)]
+Names: TypeAlias = Annotated[tuple[Word, ...], Field(max_length=MAX_NAMES)]
+Count: TypeAlias = Annotated[int, Field(ge=0, le=2**53)]
+Rows: TypeAlias = Annotated[int, Field(ge=1, le=2**53)]
+Number: TypeAlias = Annotated[float, Field(ge=-1e30, le=1e30, allow_inf_nan=False)]
+
+
+class _Part(BaseModel):
+    # Unknown keys are ignored, so that a later release can add some.
+    model_config = ConfigDict(frozen=True, strict=True, extra="ignore", defer_build=True)
+
+
+class Progress(_Part):
+    """How far a site is. `digest` is that of the global model with which it has ended."""
+
+    state: Word
+    step: Count
+    num_steps: Count | None = None
+    digest: Word | None = None
+
+
+class Waiting(_Part):
+    """For whom a site waits. `reason` is as in `MembersAwaited`, or `sum`."""
+
+    members: Names
+    reason: Word
+
+
+class Scores(_Part):
+    """The task's main `metric` on a site's validation data: its `value`, and that of the site's `own` model."""
+
+    num_rows: Rows | None = None
+    metric: Word
+    value: Number
+    loss: Number | None = None
+    own: Number | None = None
+
+
+class Curve(_Part):
+    """A metric at some steps."""
+
+    metric: Word
+    points: Annotated[tuple[tuple[Count, Number], ...], Field(min_length=1, max_length=MAX_CURVE_POINTS)]
+
+
+class Gain(_Part):
+    """The `metric` of the model that a site has trained `alone`, and the `difference` from that of the better one of its own
+    and the global model, with its 95 % confidence `interval` if the rows allow one. The metric is the loss, which the field
+    calls `loss_name`; earlier releases told the task's main metric."""
+
+    num_rows: Rows | None = None
+    metric: Word
+    loss_name: Word | None = None
+    alone: Number
+    difference: Number
+    interval: tuple[Number, Number] | None = None
+
+
+class Card(_Part):
+    """A field is None if the site does not tell it, or has nothing to tell. An empty card withdraws earlier ones."""
+
+    made_unix_s: Count | None = None
+    progress: Progress | None = None
+    links: Names | None = None
+    waiting: Waiting | None = None
+    scores: Scores | None = None
+    curve: Curve | None = None
+    gain: Gain | None = None
+
+    def encode(self) -> bytes:
+        """The body of its statement."""
+        return self.model_dump_json(exclude_none=True).encode()
+
+
+def read_card(statement: Statement) -> Card:
+    """The card in a statement. Raises MalformedError."""
+    try:
+        return Card.model_validate_json(statement.body)
+    except ValidationError as error:
+        first = error.errors(include_input=False)[0]
+        where = ".".join(map(str, first["loc"])) or "its body"
+        raise MalformedError(f"{where} is not valid: {first['msg']}") from None
+
+
+TOPIC = Topic("card", max_bytes=MAX_CARD_BYTES, check=read_card, follows_frames=True)
+
+
+def read_cards(statements: Mapping[str, Statement]) -> dict[str, Card]:
+    """The cards in these statements by their signers, without those that are withdrawn or corrupted."""
+    cards = {}
+    for signer, statement in statements.items():
+        with contextlib.suppress(MalformedError):
+            if (card := read_card(statement)) != Card():
+                cards[signer] = card
+    return cards
+
+
+def full_card(state: SiteState, now_unix_s: float) -> Card:
+    """All that a card could say of a site. Only `allowed_card` may leave the site."""
+    model = state.global_model
+    finished, awaited = (model.finished, model.awaited) if model else (None, None)
+    scores = state.scores
+    left = state.finished_peers & state.known_peers  # or a finished run would seem to have had no links
+    is_over = state.has_finished and state.state in ("serving", "stopping", "stopped")
+    waiting = None
+    if awaited is not None:
+        waiting = {"members": tuple(awaited.members[:MAX_NAMES]), "reason": awaited.reason}
+    elif state.mean_awaited is not None and state.mean_awaited.teachers:
+        waiting = {"members": tuple(state.mean_awaited.teachers[:MAX_NAMES]), "reason": "end"}
+    elif state.awaited_sum is not None:
+        waiting = {"members": tuple(state.awaited_sum.members[:MAX_NAMES]), "reason": "sum"}
+    parts: dict[str, Any] = {
+        "progress": {
+            "state": "finished" if is_over else state.state,
+            "step": state.step,
+            "num_steps": state.num_steps,
+            "digest": finished and finished.digest,
+        },
+        "links": tuple(sorted(state.connected_peers | state.last_peers | left)[:MAX_NAMES]),
+        "waiting": waiting if state.state in ("starting", "joining", "training", "averaging") else None,
+    }
+    if (metric := scores.metric) is not None:
+        parts["scores"] = {
+            "num_rows": scores.num_rows,
+            "metric": metric,
+            "value": _rounded(scores.figures[metric]),
+            "loss": _rounded(scores.figures.get(LOSS)),
+            "own": _rounded(_own_figures(state).get(metric)),
+        }
+        parts["curve"] = {"metric": metric, "points": tuple((at, _rounded(y)) for at, y in scores.curve)}
+        parts["gain"] = _earlier_gain_of(scores, metric)
+    if scores.compared is not None:
+        parts["gain"] = gain_of(scores.compared)
+    valid = {}
+    for name, part in parts.items():
+        with contextlib.suppress(ValidationError):  # a script may log any numbers
+            valid[name] = getattr(Card.model_validate({name: part}), name)
+    return Card(made_unix_s=int(now_unix_s), **valid)
+
+
+def _own_figures(state: SiteState) -> dict[str, float]:
+    """On the same rows as the site's scores."""
+    if (compared := state.scores.compared) is not None:
+        return figures_of(compared.losses.get("own"), compared.metrics.get("own", {}))
+    earlier = state.global_model and state.global_model.own_model
+    return figures_of(earlier.loss, earlier.metrics) if earlier else {}
+
+
+def gain_of(compared: ModelsCompared) -> Gain | None:
+    """How the better one of the own and the global model differs from the lone one; None without usable figures of both."""
+    if not (difference := compared.differences.get(f"{compared.joint}-lone")):
+        return None
+    value, *interval = map(_rounded, difference)
+    told = {
+        "num_rows": None if compared.num_folds else compared.num_rows,  # only `scores` tells of all rows
+        "metric": LOSS,
+        "loss_name": compared.loss_name,
+        "alone": _rounded(compared.losses.get("lone")),
+        "difference": value,
+        "interval": tuple(interval) or None,
+    }
+    try:
+        return Gain.model_validate(told)
+    except ValidationError:
+        return None
+
+
+def _earlier_gain_of(scores: ComparedScores, metric: str) -> dict[str, Any] | None:
+    """From the log of an earlier release."""
+    baseline = scores.baseline
+    alone = baseline and figures_of(baseline.loss, baseline.metrics).get(metric)
+    if baseline is None or not isinstance(alone, int | float):
+        return None
+    gain = {"num_rows": scores.num_rows, "metric": metric, "alone": _rounded(alone)}
+    if metric != "accuracy" or not baseline.num_paired:
+        return gain | {"difference": _rounded(scores.figures[metric] - alone)}
+    paired = paired_difference(baseline.num_won, baseline.num_lost, baseline.num_paired)
+    interval = _rounded(paired.low), _rounded(paired.high)
+    return gain | {"difference": _rounded(paired.value), "interval": interval}
+
+
+def _rounded(number: float | None) -> float | None:
+    """Four digits are all that is shown, and further ones would only tell more about single rows."""
+    return None if number is None else float(f"{number:.4g}")
+
+
+def allowed_card(card: Card, config: CardsConfig | None, *, is_private: bool) -> Card:
+    """What a site with this table `[cards]` publishes of its full `card`. `is_private`: it has `[privacy]`."""
+    if config is None or not config.fields:
+        return Card()
+    num_rows = (card.scores and card.scores.num_rows) or 0
+    withheld = FIGURES if is_private or num_rows < config.min_rows else ()
+    told = {name: getattr(card, name) for name in FIELDS if name in config.fields and name not in withheld}
+    return Card(made_unix_s=card.made_unix_s, **told)

@@ -1,0 +1,311 @@
+"""All members as one of them sees them, in words: what `status --all`, the node's page and the report show."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.consortium.cards.advice import Advice, difference_in_words
+from p2pcodistill.consortium.cards.card import Card, Gain, Scores, full_card
+from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
+from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.federated.global_model.status import wait_in_words
+from p2pcodistill.training.metrics.scores import Estimate, few_rows_caveat, proportion, show
+from p2pcodistill.training.trainer.events import BaselineAdvanced
+
+OLD_CARD_S = 180.0
+"""A site that runs renews its card more often than this, so that its age is only shown from then on."""
+GAINED, LOST, UNCLEAR, UNTESTED = "gained", "lost", "no clear difference", "cannot tell"
+_AT_REST = ("finished", "stopped", "failed", "killed")
+
+
+def metric_in_words(metric: str) -> str:
+    """The name of a metric for people."""
+    return printable({"auc": "AUC", "f1": "F1", "rmse": "RMSE"}.get(metric, metric.replace("_", " ")))
+
+
+def estimate_in_words(metric: str, value: float, num_rows: int | None) -> str:
+    """A figure with the caveat for few rows, and with its interval if it is a share of rows."""
+    if num_rows is None:
+        return show(value)
+    if metric == "accuracy" and 0 <= value <= 1:
+        return str(proportion(value * num_rows, num_rows))
+    return str(Estimate(value, None, None, num_rows))
+
+
+def verdict_of(gain: Gain) -> str:
+    """Whether the site has gained. Without an interval, chance cannot be ruled out, and the words say less."""
+    sign = 1 if MAIN_METRICS.get(gain.metric, True) else -1
+    if gain.interval is None and gain.loss_name is not None:
+        return UNTESTED
+    if gain.interval is None:
+        return (
+            UNCLEAR
+            if not gain.difference
+            else "seems to have " + (GAINED if sign * gain.difference > 0 else LOST)
+        )
+    low, high = sorted(sign * end for end in gain.interval)
+    return GAINED if low > 0 else LOST if high < 0 else UNCLEAR
+
+
+def evidence_of(gain: Gain) -> str:
+    """As in `log loss 0.410 against 0.500 alone, a difference of -0.090 (-0.120 to -0.050)`."""
+    caveat = few_rows_caveat(gain.num_rows) if gain.num_rows else None
+    difference = difference_in_words([gain.difference, *(gain.interval or ())], caveat=caveat)
+    name, alone = metric_in_words(gain.loss_name or gain.metric), show(gain.alone)
+    if gain.loss_name is None:  # of an earlier release, whose difference may be of other rows
+        return f"{name} {difference} against {alone} alone"
+    return f"{name} {show(gain.alone + gain.difference)} against {alone} alone, a difference of {difference}"
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """One member. Without a `card`, or without progress on it, there is only what this site has `seen` of it."""
+
+    name: str
+    is_here: bool
+    card: Card | None
+    seen: str
+    age_s: float
+    """Of the card, by the clocks of two machines."""
+
+    @property
+    def state(self) -> str:
+        """What it is doing."""
+        if self.card is None or self.card.progress is None:
+            return self.seen
+        state = printable(self.card.progress.state)
+        is_old = self.age_s >= OLD_CARD_S and state not in _AT_REST
+        return f"{state}, {self.age_s / 60:,.0f} min ago" if is_old else state
+
+    @property
+    def share_done(self) -> float | None:
+        """Of its steps, from 0 to 1."""
+        progress = self.card and self.card.progress
+        if progress and progress.state == "finished":
+            return 1.0
+        return min(1.0, progress.step / progress.num_steps) if progress and progress.num_steps else None
+
+    @property
+    def step(self) -> str:
+        """As in `120/500`; empty if it is not told."""
+        if not (progress := self.card and self.card.progress):
+            return ""
+        return f"{progress.step}/{progress.num_steps}" if progress.num_steps else str(progress.step or "")
+
+    @property
+    def waiting(self) -> str:
+        """For whom it waits and why; empty if it does not, or does not tell."""
+        waiting = self.card and self.card.waiting
+        return (
+            printable(wait_in_words(waiting.members, waiting.reason)) if waiting and waiting.members else ""
+        )
+
+    @property
+    def scores(self) -> Scores | None:
+        """Those on its card."""
+        return self.card.scores if self.card else None
+
+    @property
+    def score(self) -> str:
+        """How good the model is there; empty if it is not told."""
+        if (scores := self.scores) is None:
+            return ""
+        return f"{metric_in_words(scores.metric)} {estimate_in_words(scores.metric, scores.value, scores.num_rows)}"
+
+    @property
+    def own_score(self) -> str:
+        """The same metric of its own model; empty if it is not told."""
+        scores = self.scores
+        return (
+            ""
+            if scores is None or scores.own is None
+            else f"{metric_in_words(scores.metric)} {show(scores.own)}"
+        )
+
+    @property
+    def verdict(self) -> str:
+        """See `verdict_of`; empty if it is not told."""
+        return verdict_of(self.card.gain) if self.card and self.card.gain else ""
+
+    @property
+    def evidence(self) -> str:
+        """What the verdict rests on."""
+        return evidence_of(self.card.gain) if self.card and self.card.gain else ""
+
+
+@dataclass(frozen=True, slots=True)
+class Contribution:
+    """What a member has put into the global model: its steps, and its share of the weight of all."""
+
+    name: str
+    num_steps: int
+    share: float
+
+
+@dataclass(frozen=True, slots=True)
+class Overview:
+    """The run as `site` sees it."""
+
+    run: str
+    site: str
+    members: tuple[Member, ...]
+    contributions: tuple[Contribution, ...]
+    """Empty until the site has ended with a global model."""
+    problems: tuple[str, ...]
+    advice: Advice | None = None
+    """On this site's models, once it has compared them."""
+    has_global_model: bool = False
+    lacks_baseline: bool = False
+    """Whether this site has ended without one, and could have one."""
+    is_exact: bool = False
+    """Whether the model is an exact regression. The steps on cards then count sums, and are not shown."""
+    lacking: str = ""
+    """Whose rows the result lacks, as a sentence."""
+
+    @classmethod
+    def of(
+        cls, run: str, names: Iterable[str], state: SiteState, cards: Mapping[str, Card], now_unix_s: float
+    ) -> Overview:
+        """Of the members with these `names`, at the site that has this `state`, of which all is shown."""
+        cards = {**cards, state.site: full_card(state, now_unix_s)}
+        members = tuple(
+            Member(name, name == state.site, card, _seen(state, name), now_unix_s - (made_s or now_unix_s))
+            for name in dict.fromkeys([*names, state.site])
+            for card in (cards.get(name),)
+            for made_s in (card and card.made_unix_s,)
+            if name
+        )
+        end = state.global_model.finished if state.global_model else None
+        steps, weights = (end.steps, end.weights) if end else ({}, {})
+        total = sum(weights.values()) or 1.0
+        contributions = [Contribution(name, steps[name], weights.get(name, 0.0) / total) for name in weights]
+        return cls(
+            run,
+            state.site,
+            members,
+            tuple(contributions),
+            tuple(_problems(state, members)),
+            Advice.of(state),
+            state.has_global_model,
+            _lacks_baseline(state),
+            state.is_exact,
+            state.lacking_in_words,
+        )
+
+    @property
+    def links(self) -> list[tuple[str, str]]:
+        """The pairs of members of which at least one says that they are connected."""
+        names = {member.name for member in self.members}
+        told = [(of.name, peer) for of in self.members if of.card for peer in of.card.links or ()]
+        return sorted({(min(pair), max(pair)) for pair in told if pair[1] in names and pair[0] != pair[1]})
+
+    @property
+    def gains(self) -> str:
+        """Which sites have gained against training alone, in a sentence; empty while it is too early to tell."""
+        by_verdict: dict[str, list[str]] = {}
+        for member in self.members:
+            unknown = "still training alone" if member.state.startswith("baseline") else "not known"
+            by_verdict.setdefault(member.verdict or unknown, []).append(member.name)
+        if by_verdict.keys() == {"not known"}:
+            if not self.lacks_baseline:
+                return ""
+            return (
+                "No site has told how the model compares with training alone. With `trains_baseline = true`, a site "
+                "measures that after the run, unless it runs a script."
+            )
+        parts = [f"{verdict}: {', '.join(names)}" for verdict, names in sorted(by_verdict.items())]
+        return f"Against training alone, {'; '.join(parts)}."
+
+    @property
+    def common_model(self) -> str:
+        """Which members have ended with one global model, in a sentence; empty unless several have, and none differs."""
+        by_digest = _by_digest(self.members)
+        if len(by_digest) != 1:
+            return ""
+        ((digest, names),) = by_digest.items()
+        return f"Ended with the same global model, {digest}: {', '.join(names)}." if len(names) > 1 else ""
+
+    @property
+    def outcome(self) -> str:
+        """Whether this site has gained, and which model it should use; empty if it has compared none."""
+        here = [member for member in self.members if member.is_here and member.verdict]
+        if self.advice is None:  # the log of an earlier release
+            return "".join(f"Against training alone: {of.verdict}, with {of.evidence}." for of in here)
+        gain = "".join(f"Against training alone: {of.verdict}. " for of in here)
+        return f"{gain}Use the {self.advice.name_of(self.advice.compared.recommended)} at {self.site}."
+
+    def as_json(self) -> dict[str, Any]:
+        """For programs. What is not told is null."""
+        return {
+            "run": self.run,
+            "site": self.site,
+            "members": {
+                member.name: {
+                    "state": member.state,
+                    "verdict": member.verdict or None,
+                    "card": member.card and member.card.model_dump(mode="json"),
+                }
+                for member in self.members
+            },
+            "links": [list(pair) for pair in self.links],
+            "contributions": {
+                of.name: {"num_steps": of.num_steps, "share": of.share} for of in self.contributions
+            },
+            "problems": list(self.problems),
+            "models": self.advice and asdict(self.advice.compared),
+        }
+
+
+def _seen(state: SiteState, name: str) -> str:
+    if name in state.finished_peers:
+        return "finished"
+    if name in state.relays:
+        return f"through {state.relays[name]}"
+    if name in state.last_peers:
+        return "was connected"
+    return "connected" if name in state.connected_peers else "not connected"
+
+
+def _lacks_baseline(state: SiteState) -> bool:
+    if not state.has_finished or state.privacy is not None:
+        return False
+    if (compared := state.scores.compared) is not None:
+        return "lone" not in compared.losses
+    # A site with a global model serves for a moment before it begins its own.
+    return state.later_progress is None and (state.state in _AT_REST or not state.has_global_model)
+
+
+def _by_digest(members: Iterable[Member]) -> dict[str, list[str]]:
+    names: dict[str, list[str]] = {}
+    for member in members:
+        if member.card and member.card.progress and member.card.progress.digest:
+            names.setdefault(printable(member.card.progress.digest), []).append(member.name)
+    return names
+
+
+def _problems(state: SiteState, members: Sequence[Member]) -> Iterable[str]:
+    site = state.site
+    yield from (f"{site} has finished, but {shortfall}" for shortfall in ending_of(state).shortfalls)
+    yield from (f"{site} warns: {warning}" for warning in state.warnings)
+    if state.state in ("stopped", "killed") and state.later_progress and state.scores.compared is None:
+        what = "baseline" if isinstance(state.later_progress, BaselineAdvanced) else "own model"
+        yield f"{site} was stopped before its {what} was done: run its node again"
+    if state.last_crash is not None:
+        yield printable(f"the workers of {site} {state.last_crash.how}{state.last_crash.last_words}")
+    if state.unpublished is not None:
+        yield f"{site} could not publish {state.unpublished}"
+    yield from (f"{site} has not reached a peer; {absence}" for absence in state.refusals.open_absences[-1:])
+    if state.refusals.last_open:
+        yield f"the last refusal at {site}: {state.refusals.last_open}"
+    for member in members:
+        progress = member.card and member.card.progress
+        if progress and progress.state in ("failed", "killed", "stopping", "stopped"):
+            step = "" if state.is_exact else f" at step {progress.step}"
+            yield f"{member.name} has not finished: {progress.state}{step}"
+    if len(digests := _by_digest(members)) > 1:
+        models = "; ".join(f"{digest} at {', '.join(names)}" for digest, names in digests.items())
+        yield f"members have ended with different global models: {models}"

@@ -1,0 +1,440 @@
+"""Snapshots to frames: a keyframe first, then delta frames against what the receivers hold.
+
+Buffers, integers, booleans, complex numbers, and tensors of at most one dimension with fewer elements than a block (biases,
+norms) always travel exactly. The other parameters travel in the keyframe's precision; one that exceeds the range of fp16
+(65504) travels in fp32, and one that exceeds that of fp32, as it is. Delta frames then update them with few-bit codes. A
+tensor that travels exactly is sent as a lossless difference if it is small, and otherwise as a whole. Small tensors are
+joined.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import BinaryIO
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
+from p2pcodistill.core.checkpoint.codec.entries import (
+    CODABLE_DTYPES,
+    EXACT,
+    INT8,
+    LOSSLESS,
+    SAME,
+    Bundle,
+    TensorEntry,
+    is_small,
+    join_entries,
+)
+from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION, RAW_CODES_VERSION, FrameWriter
+from p2pcodistill.core.checkpoint.codec.pieces import (
+    PieceJob,
+    code_jobs,
+    exact_jobs,
+    int8_jobs,
+    join_flat,
+    lossless_jobs,
+    write_entries,
+)
+from p2pcodistill.core.checkpoint.codec.quantize import BLOCK_ELEMENTS, SEGMENT_ELEMENTS, Quantizers
+from p2pcodistill.core.checkpoint.codec.rate import (
+    MIN_SAMPLES,
+    NUM_SAMPLES,
+    Plan,
+    RateControl,
+    Sample,
+    sample_difference,
+    sample_places,
+)
+from p2pcodistill.core.checkpoint.codec.reference import (
+    Reference,
+    checksum_tensors,
+    combine_checksums,
+    raw_bytes,
+)
+from p2pcodistill.core.checkpoint.codec.scan import (
+    check_finite,
+    checksum_each,
+    empty_tensor,
+    largest_magnitude,
+    largest_of_each,
+    scan_each,
+)
+from p2pcodistill.core.checkpoint.codec.threads import Threads
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
+
+_KEYFRAME_DTYPES = {
+    "fp16": torch.float16,
+    "bf16": torch.bfloat16,
+    "fp32": torch.float32,
+    "int8": torch.float16,
+}
+_LARGEST_CODED = 1e15  # squares of larger numbers exceed the range of fp32
+_LARGEST = {dtype: float(torch.finfo(dtype).max) for dtype in CODABLE_DTYPES}
+
+
+@dataclass(frozen=True, slots=True)
+class EncodedFrame:
+    """What was written. `base_step` is None for a keyframe; `codec` is the name that the manifest gives."""
+
+    num_bytes: int
+    step: int
+    base_step: int | None
+    codec: str
+    schema_hash: bytes
+    num_fp16_bytes: int
+
+
+class FrameEncoder:
+    """One chain of frames, with the reference that its receivers hold, on the snapshots' device.
+
+    Snapshots on an accelerator are quantised there, and only codes cross the bus; all snapshots must be on the same device
+    as the first. If an error occurs after something has been written for a frame, the chain starts again with a keyframe.
+    """
+
+    def __init__(self, config: FramesConfig, quantizers: Quantizers | None = None) -> None:
+        """Encoders that take turns may share their `quantizers`."""
+        self._config = config
+        self._reference: Reference | None = None
+        self._rate = RateControl(config) if config.delta not in ("lossless", "off") else None
+        self._quantizers = quantizers or Quantizers()
+        self._num_keyframe_bytes = 0
+        self._num_delta_bytes = 0
+        self.num_deltas = 0
+        """Delta frames since the last keyframe."""
+
+    @property
+    def reference(self) -> Reference | None:
+        """What the receivers of the newest frame hold. The next frame moves it in place."""
+        return self._reference
+
+    @property
+    def wants_final_keyframe(self) -> bool:
+        """Whether the delta frames since the last keyframe are too many, or larger than it: then a new keyframe serves
+        newcomers better."""
+        return self.num_deltas >= MAX_CHAIN_FRAMES or self._num_delta_bytes > self._num_keyframe_bytes
+
+    @property
+    def chain_size_ratio(self) -> float:
+        """The size of the delta frames since the last keyframe, divided by that of the model in fp16."""
+        return (
+            0.0 if self._reference is None else self._num_delta_bytes / max(1, self._reference.num_fp16_bytes)
+        )
+
+    def limit(self, num_bytes: int) -> None:
+        """Keep later delta frames to about this size where possible, even if their quality suffers.
+
+        The limit is applied to an estimate, in which exact tensors count uncompressed, and the footer not at all.
+        """
+        if self._rate is not None:
+            self._rate.limit_bytes = num_bytes
+
+    def restart(self) -> None:
+        """Start a new chain: the next frame will be a keyframe."""
+        self._reference = None
+        self.num_deltas = 0
+
+    def encode(self, snapshot: Snapshot, sink: BinaryIO) -> EncodedFrame:
+        """Write the next frame of the chain, and update the reference.
+
+        Raises NonFiniteError, naming the tensor, if a value is NaN or infinite; MalformedError or OversizedError if a frame
+        cannot hold the snapshot (its dtypes, or the number or names of its tensors); OSError of the sink.
+        """
+        snapshot.wait()
+        reference = self._reference
+        if reference is None or self._config.delta == "off" or not _is_same_model(snapshot, reference):
+            reference = self._reference = None  # frees its memory before there is a new one
+            frame, self._reference = self._encode_keyframe(snapshot, sink)
+            self._begin_chain(frame)
+        else:
+            # Values that are not finite are found here, before anything has changed.
+            threads = _threads_for(snapshot.tensors)
+            found = _largest_by_name(snapshot.tensors, threads)
+            largest = {name: check_finite(name, magnitude) for name, magnitude in found.items()}
+            self._reference = None
+            frame = self._encode_delta(snapshot, largest, reference, sink, threads)
+            self._reference = reference
+            self._num_delta_bytes += frame.num_bytes
+            self.num_deltas += 1
+        return frame
+
+    def encode_keyframe_of_reference(self, sink: BinaryIO, step: int | None = None) -> EncodedFrame | None:
+        """Write what the receivers hold as a keyframe, for students without the frames before it. None before the first
+        frame. With a `step`, the keyframe has that number, and the next frame builds on it."""
+        if self._reference is None:
+            return None
+        if step is not None:
+            self._reference.step = step
+        frame = encode_reference_keyframe(self._reference, sink)
+        self._begin_chain(frame)
+        return frame
+
+    def _begin_chain(self, keyframe: EncodedFrame) -> None:
+        self._num_keyframe_bytes, self._num_delta_bytes, self.num_deltas = keyframe.num_bytes, 0, 0
+
+    def _encode_keyframe(self, snapshot: Snapshot, sink: BinaryIO) -> tuple[EncodedFrame, Reference]:
+        threads, sources = _threads_for(snapshot.tensors), snapshot.tensors
+        # Cast all before writing anything, as one may not be finite.
+        tensors = {
+            name: empty_tensor(source.shape, self._choose_wire_dtype(snapshot, name, 0.0), source.device)
+            for name, source in sources.items()
+        }
+        coded = self._find_int8(snapshot, tensors, threads)
+        checksums = self._cast(snapshot, tensors, [name for name in tensors if name not in coded], threads)
+        dtypes = {name: source.dtype for name, source in sources.items()}
+        entries = [
+            _entry(name, dtypes[name], tensors[name], INT8 if name in coded else EXACT) for name in dtypes
+        ]
+        jobs = [
+            int8_jobs(sources[name], wire) if name in coded else exact_jobs(wire)
+            for name, wire in tensors.items()
+        ]
+        writer = FrameWriter(sink)
+        write_entries(writer, entries, jobs, threads)
+        checksums |= zip(coded, checksum_each(coded.values(), threads), strict=True)
+        checksum = combine_checksums(checksums[name] for name in tensors)
+        reference = Reference(snapshot.step, tensors, dtypes, snapshot.aliases, checksum)
+        writer.finish(reference.step, None, reference.checksum, reference.aliases)
+        return _describe(writer, reference, None, f"{self._config.keyframe}+blosc2"), reference
+
+    def _encode_delta(
+        self,
+        snapshot: Snapshot,
+        largest: dict[str, float],
+        reference: Reference,
+        sink: BinaryIO,
+        threads: Threads,
+    ) -> EncodedFrame:
+        base = reference.step, reference.checksum
+        coded = _find_coded(snapshot, reference, largest, threads)
+        kinds = {
+            name: self._choose_whole(snapshot, name, reference, largest[name])
+            for name in snapshot.tensors.keys() - coded
+        }
+        num_whole_bytes = sum(
+            reference.tensors[name].nbytes for name, (encoding, _) in kinds.items() if encoding != SAME
+        )
+        plan, rms = self._plan(snapshot, reference, coded, num_whole_bytes)
+        encoding = plan.alphabet.name if plan else LOSSLESS
+        kinds |= {name: (encoding, reference.tensors[name].dtype) for name in coded}
+        entries = [
+            TensorEntry(name, tensor.dtype, kinds[name][1], tuple(tensor.shape), kinds[name][0], ())
+            for name, tensor in snapshot.tensors.items()
+        ]
+        bundles = {bundle.members[-1].name: bundle for bundle in join_entries(entries, is_joining=True)}
+        jobs = [
+            self._jobs(bundles[name], snapshot, largest, reference, plan, rms) if name in bundles else ()
+            for name in snapshot.tensors
+        ]
+        writer = FrameWriter(sink, self._version_for(snapshot) if plan else FORMAT_VERSION)
+        sizes_bytes = zip(entries, write_entries(writer, entries, jobs, threads), strict=True)
+        if plan is not None and self._rate is not None:
+            self._rate.learn(plan, sum(size for entry, size in sizes_bytes if entry.encoding == encoding))
+        reference.step = snapshot.step
+        reference.checksum = checksum_tensors(reference.tensors.values(), threads)
+        writer.finish(reference.step, base, reference.checksum, reference.aliases)
+        codec = f"{plan.alphabet.name}+pco" if plan else "lossless+pco"
+        return _describe(writer, reference, base[0], codec)
+
+    def _version_for(self, snapshot: Snapshot) -> int:
+        chosen = self._config.format_version
+        return (snapshot.format_version or FORMAT_VERSION) if chosen == "auto" else chosen
+
+    def _plan(
+        self, snapshot: Snapshot, reference: Reference, coded: list[str], num_whole_bytes: int
+    ) -> tuple[Plan | None, dict[str, float]]:
+        """Plan how coarse the codes are. Also returns the rms of each coded tensor's difference. Without codes, there is no
+        plan."""
+        if self._rate is None or not coded:
+            return None, {}
+        sizes = {name: snapshot.tensors[name].numel() for name in coded}
+        num_elements = sum(sizes.values())
+        samples: dict[str, Sample] = {}
+        for name in coded:
+            num_samples = math.ceil(NUM_SAMPLES * sizes[name] / num_elements)
+            weights, held = snapshot.tensors[name].view(-1), reference.tensors[name].view(-1)
+            samples[name] = sample_difference(weights, held, num_samples, snapshot.tolerances.get(name))
+        plan = self._rate.plan(list(samples.values()), num_whole_bytes)
+        return plan, {name: sample.rms for name, sample in samples.items()}
+
+    def _choose_whole(
+        self, snapshot: Snapshot, name: str, reference: Reference, largest: float
+    ) -> tuple[str, torch.dtype]:
+        """The encoding and wire dtype, in a delta frame, of a tensor without codes."""
+        tensor, held = snapshot.tensors[name], reference.tensors[name]
+        wire_dtype = self._choose_wire_dtype(snapshot, name, largest)
+        if held.dtype == wire_dtype and _is_unchanged(held, tensor):
+            return SAME, wire_dtype
+        entry = TensorEntry(name, tensor.dtype, wire_dtype, tuple(tensor.shape), LOSSLESS, ())
+        is_moved = held.dtype == wire_dtype and wire_dtype in CODABLE_DTYPES and is_small(entry)
+        return LOSSLESS if is_moved else EXACT, wire_dtype
+
+    def _jobs(
+        self,
+        bundle: Bundle,
+        snapshot: Snapshot,
+        largest: dict[str, float],
+        reference: Reference,
+        plan: Plan | None,
+        rms: dict[str, float],
+    ) -> Iterable[PieceJob]:
+        """The jobs that make the pieces of one tensor, or of joined ones, and update the reference."""
+        names = [entry.name for entry in bundle.members]
+        if bundle.encoding == SAME:
+            return ()
+        tensors = [snapshot.tensors[name] for name in names]
+        for name, tensor in zip(names, tensors, strict=True):
+            if reference.tensors[name].dtype != bundle.whole.wire_dtype:  # only an exact tensor can change it
+                reference.tensors[name] = empty_tensor(tensor.shape, bundle.whole.wire_dtype, tensor.device)
+        held = [reference.tensors[name] for name in names]
+        if bundle.encoding == LOSSLESS:
+            return lossless_jobs(tensors, held)
+        if bundle.encoding == EXACT:
+            if len(names) == 1:
+                return exact_jobs(tensors[0], held[0])
+            return exact_jobs(join_flat([*map(Tensor.copy_, held, tensors)]))
+        assert plan is not None, "codes have a plan"
+        differences = [
+            (weights.view(-1), moved.view(-1), plan.step * rms[name], largest[name])
+            for name, weights, moved in zip(names, tensors, held, strict=True)
+        ]
+        may_be_raw = self._version_for(snapshot) >= RAW_CODES_VERSION
+        return code_jobs(differences, plan.alphabet, self._quantizers, may_be_raw=may_be_raw)
+
+    def _find_int8(self, snapshot: Snapshot, wires: dict[str, Tensor], threads: Threads) -> dict[str, Tensor]:
+        """Those of a keyframe's `wires` that travel as 8-bit codes. Raises NonFiniteError if such a tensor is not finite."""
+        if self._config.keyframe != "int8":
+            return {}
+        narrow = {
+            name: snapshot.tensors[name]
+            for name, wire in wires.items()
+            if is_codable(snapshot, name) and wire.numel() and wire.dtype == torch.float16
+        }
+        return {
+            name: wires[name]
+            for name, largest in _largest_by_name(narrow, threads).items()
+            if self._choose_wire_dtype(snapshot, name, check_finite(name, largest)) == torch.float16
+        }
+
+    def _cast(
+        self, snapshot: Snapshot, wires: dict[str, Tensor], names: list[str], threads: Threads
+    ) -> dict[str, int]:
+        """Fill these of a keyframe's `wires`, or wider ones in their place, and return their checksums. Raises
+        NonFiniteError.
+
+        Values are compared with the dtype's range only if the result reaches its edge, as only then can any have exceeded
+        it.
+        """
+        checksums = {}
+        scans = scan_each([(wires[name], snapshot.tensors[name]) for name in names], threads)
+        for name, scan in zip(names, scans, strict=True):
+            tensor, dtype = snapshot.tensors[name], wires[name].dtype
+            if not scan.largest < _LARGEST.get(dtype, math.inf):
+                wider = self._choose_wire_dtype(snapshot, name, largest_magnitude(name, tensor))
+                if wider != dtype:
+                    wires[name] = empty_tensor(tensor.shape, wider, tensor.device)
+                    (scan,) = scan_each([(wires[name], tensor)], threads)
+            checksums[name] = scan.checksum
+        return checksums
+
+    def _choose_wire_dtype(self, snapshot: Snapshot, name: str, largest: float) -> torch.dtype:
+        dtype = snapshot.tensors[name].dtype
+        if not is_codable(snapshot, name) or dtype.itemsize <= 2:
+            return dtype
+        for candidate in (_KEYFRAME_DTYPES[self._config.keyframe], torch.float32):
+            if largest <= _LARGEST[candidate] and not _is_too_coarse(snapshot, name, candidate):
+                return candidate
+        return dtype
+
+
+def _threads_for(tensors: Mapping[str, Tensor]) -> Threads:
+    return Threads(sum(map(torch.numel, tensors.values())), {tensor.device for tensor in tensors.values()})
+
+
+def _largest_by_name(tensors: Mapping[str, Tensor], threads: Threads) -> dict[str, float]:
+    return dict(zip(tensors, largest_of_each(tensors.values(), threads), strict=True))
+
+
+def _entry(name: str, dtype: torch.dtype, wire: Tensor, encoding: str) -> TensorEntry:
+    return TensorEntry(name, dtype, wire.dtype, tuple(wire.shape), encoding, ())
+
+
+def _find_coded(
+    snapshot: Snapshot, reference: Reference, largest: dict[str, float], threads: Threads
+) -> list[str]:
+    """The tensors that a delta frame moves by codes, or by lossless differences if it has no codes."""
+    held = {
+        name: tensor
+        for name, tensor in reference.tensors.items()
+        if is_codable(snapshot, name)
+        and tensor.dtype in CODABLE_DTYPES
+        and tensor.numel()
+        and largest[name] <= min(_LARGEST[tensor.dtype], _LARGEST_CODED)
+    }
+    # Nor can the difference be measured if the reference holds numbers that are too large to be squared.
+    wide = {name: tensor for name, tensor in held.items() if _LARGEST[tensor.dtype] > _LARGEST_CODED}
+    largest_held = _largest_by_name(wide, threads)
+    return [name for name in held if largest_held.get(name, 0.0) <= _LARGEST_CODED]
+
+
+def _is_too_coarse(snapshot: Snapshot, name: str, dtype: torch.dtype) -> bool:
+    """Whether rounding to `dtype` alone takes up the error that receivers may have."""
+    tolerance = snapshot.tolerances.get(name)
+    if not tolerance or dtype == torch.float32:
+        return False
+    flat = snapshot.tensors[name].view(-1)
+    weights = flat[sample_places(len(flat), MIN_SAMPLES).to(flat.device)].float()
+    rounding_rms = float((weights - weights.to(dtype).float()).square().mean().sqrt())
+    return rounding_rms > tolerance
+
+
+def encode_reference_keyframe(reference: Reference, sink: BinaryIO) -> EncodedFrame:
+    """Write a reference as a keyframe, bit for bit."""
+    writer = FrameWriter(sink)
+    entries = [_entry(name, reference.dtypes[name], wire, EXACT) for name, wire in reference.tensors.items()]
+    write_entries(
+        writer, entries, [*map(exact_jobs, reference.tensors.values())], _threads_for(reference.tensors)
+    )
+    writer.finish(reference.step, None, reference.checksum, reference.aliases)
+    return _describe(writer, reference, None, "reference+blosc2")
+
+
+def is_codable(snapshot: Snapshot, name: str) -> bool:
+    """Whether a tensor may travel with less than its own precision."""
+    tensor = snapshot.tensors[name]
+    is_small = tensor.ndim <= 1 and tensor.numel() < BLOCK_ELEMENTS
+    return (
+        tensor.is_floating_point()
+        and tensor.dtype.itemsize >= 2
+        and not is_small
+        and name not in snapshot.buffers
+    )
+
+
+def _is_unchanged(held: Tensor, tensor: Tensor) -> bool:
+    """Whether `tensor` has the bits of `held` when it is cast to that one's dtype."""
+    parts = (torch.split(one.view(-1), SEGMENT_ELEMENTS) for one in (held, tensor))
+    for old, new in zip(*parts, strict=True):
+        pair = [raw_bytes(old), raw_bytes(new.to(old.dtype))]
+        if not any(len(raw) % 8 or raw.storage_offset() % 8 for raw in pair):  # eight times as fast
+            pair = [raw.view(torch.int64) for raw in pair]
+        if not torch.equal(*pair):
+            return False
+    return True
+
+
+def _is_same_model(snapshot: Snapshot, reference: Reference) -> bool:
+    """Whether a delta frame can lead from `reference` to `snapshot`. Frames and checksums depend on the order of tensors."""
+    return snapshot.aliases == reference.aliases and [
+        (name, tensor.dtype, tensor.shape) for name, tensor in snapshot.tensors.items()
+    ] == [(name, reference.dtypes[name], tensor.shape) for name, tensor in reference.tensors.items()]
+
+
+def _describe(writer: FrameWriter, reference: Reference, base_step: int | None, codec: str) -> EncodedFrame:
+    return EncodedFrame(
+        writer.num_bytes, reference.step, base_step, codec, reference.schema.hash, reference.num_fp16_bytes
+    )

@@ -1,0 +1,150 @@
+"""How a frame describes each of its tensors, and which tensors share pieces. Implements part of FORMAT.md.
+
+Small tensors of a delta frame are *joined*: an entropy coder's tables and a chunk's header cost as much for a few hundred
+numbers as for a million, so tensors with the same encoding and wire dtype travel as if they were one. Which ones are joined
+follows from the entries alone, and both sides compute it with the same function.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import torch
+
+from p2pcodistill.core.checkpoint.codec.entropy import MAX_RAW_BYTES
+from p2pcodistill.core.checkpoint.codec.quantize import (
+    ALPHABETS,
+    BLOCK_ELEMENTS,
+    SEGMENT_ELEMENTS,
+    num_blocks,
+)
+
+EXACT = "exact"
+"""All bytes of the tensor in its wire dtype."""
+INT8 = "int8"
+"""In keyframes: 8-bit codes and block scales."""
+LOSSLESS = "lossless"
+"""In delta frames: by how many representable numbers each element has moved."""
+SAME = "same"
+"""In delta frames: no data, as the tensor has not changed."""
+KEYFRAME_ENCODINGS = frozenset({EXACT, INT8})
+DELTA_ENCODINGS = frozenset({EXACT, LOSSLESS, SAME, *ALPHABETS})
+CODABLE_DTYPES = frozenset({torch.float16, torch.bfloat16, torch.float32})
+"""Wire dtypes of tensors that may travel as codes or as lossless differences."""
+CODE_PIECES = 3
+"""Pieces of a segment of few-bit codes: the scales, a mask of the symbols that are not zero, and those symbols."""
+_PIECES_OF_SEGMENT = {LOSSLESS: 1, INT8: 2}
+
+# Found by trial: larger tensors differ so much in their statistics that sharing tables no longer pays.
+SMALL_SIZE = 1 << 18
+_FULL_SIZE = 1 << 20
+
+
+class TensorEntry(NamedTuple):
+    """How one tensor travels: its dtype at the origin and on the wire, and the size in bytes of each of its pieces in the
+    body."""
+
+    name: str
+    dtype: torch.dtype
+    wire_dtype: torch.dtype
+    shape: tuple[int, ...]
+    encoding: str
+    pieces: tuple[int, ...]
+
+    @property
+    def num_elements(self) -> int:
+        """Elements of the tensor."""
+        return math.prod(self.shape)
+
+    @property
+    def num_bytes(self) -> int:
+        """Size of the decoded tensor."""
+        return self.num_elements * self.wire_dtype.itemsize
+
+    @property
+    def num_wire_bytes(self) -> int:
+        """Size in the frame's body."""
+        return sum(self.pieces)
+
+    @property
+    def num_pieces(self) -> int:
+        """The number of pieces that a tensor of this encoding and size needs."""
+        if self.encoding == SAME:
+            return 0
+        if self.encoding == EXACT:
+            return -(-self.num_bytes // MAX_RAW_BYTES)
+        num_segments = -(-self.num_elements // SEGMENT_ELEMENTS)
+        return _PIECES_OF_SEGMENT.get(self.encoding, CODE_PIECES) * num_segments
+
+
+@dataclass(frozen=True)
+class Bundle:
+    """Tensors that share pieces, in the footer's order: several small ones, or a single one."""
+
+    members: tuple[TensorEntry, ...]
+
+    @property
+    def encoding(self) -> str:
+        """The encoding of all members."""
+        return self.members[0].encoding
+
+    @functools.cached_property
+    def whole(self) -> TensorEntry:
+        """The flat tensor that the members make together. For few-bit codes, each is padded to whole blocks."""
+        if len(self.members) == 1:
+            return self.members[0]
+        first, last = self.members[0], self.members[-1]
+        num_elements = sum(map(padded_elements, self.members))
+        name = f"{first.name} to {last.name}"
+        return TensorEntry(name, last.dtype, last.wire_dtype, (num_elements,), last.encoding, last.pieces)
+
+
+@dataclass(slots=True)
+class _Open:
+    members: list[TensorEntry] = field(default_factory=list)
+    size: int = 0
+    last: int = 0
+
+
+def join_entries(entries: Sequence[TensorEntry], *, is_joining: bool) -> tuple[Bundle, ...]:
+    """Group a frame's entries into bundles, in the order of their last members, which list the pieces.
+
+    A small tensor joins the open bundle of its encoding and wire dtype, and closes it if that makes it full. All other
+    tensors are on their own, and so is every tensor unless `is_joining`. A bundle never exceeds a segment or a raw piece.
+    """
+    bundles: dict[int, list[TensorEntry]] = {}
+    open_bundles: dict[tuple[str, torch.dtype], _Open] = defaultdict(_Open)
+    for index, entry in enumerate(entries):
+        if not (is_joining and is_small(entry)):
+            bundles[index] = [entry]
+            continue
+        key = entry.encoding, entry.wire_dtype
+        bundle = open_bundles[key]
+        bundle.members.append(entry)
+        bundle.size += _size(entry)
+        bundle.last = index
+        if bundle.size >= _FULL_SIZE:
+            bundles[index] = open_bundles.pop(key).members
+    bundles |= {bundle.last: bundle.members for bundle in open_bundles.values()}
+    return tuple(Bundle(tuple(members)) for _, members in sorted(bundles.items()))
+
+
+def is_small(entry: TensorEntry) -> bool:
+    """Whether a tensor of a delta frame is joined with others like it."""
+    return entry.encoding != SAME and 0 < _size(entry) < SMALL_SIZE
+
+
+def padded_elements(entry: TensorEntry) -> int:
+    """The number of elements that a tensor takes up in a bundle."""
+    is_coded = entry.encoding in ALPHABETS
+    return num_blocks(entry.num_elements) * BLOCK_ELEMENTS if is_coded else entry.num_elements
+
+
+def _size(entry: TensorEntry) -> int:
+    """What a bundle's size is measured in: bytes for raw tensors, elements otherwise."""
+    return entry.num_bytes if entry.encoding == EXACT else padded_elements(entry)

@@ -1,0 +1,157 @@
+"""The jobs that turn tensors into the pieces of a frame, one function for each encoding. Those that send differences also
+update the reference."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from typing import TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.codec.entries import TensorEntry
+from p2pcodistill.core.checkpoint.codec.entropy import (
+    MAX_RAW_BYTES,
+    compress_codes,
+    compress_raw,
+    compress_symbols,
+)
+from p2pcodistill.core.checkpoint.codec.frames import FrameWriter
+from p2pcodistill.core.checkpoint.codec.quantize import (
+    SEGMENT_ELEMENTS,
+    Alphabet,
+    Quantizers,
+    decode_int8,
+    encode_int8,
+    encode_lossless,
+)
+from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
+from p2pcodistill.core.checkpoint.codec.threads import Job, Threads
+
+PieceJob: TypeAlias = Job[list[bytes]]
+"""Its result is the next pieces of the frame."""
+Difference: TypeAlias = tuple[Tensor, Tensor, float, float]
+"""Flat weights, their reference, the step of the codes, and the largest magnitude of the weights."""
+
+
+def write_entries(
+    writer: FrameWriter, entries: Sequence[TensorEntry], jobs: Sequence[Iterable[PieceJob]], threads: Threads
+) -> list[int]:
+    """Write each entry with the pieces of its jobs, while later ones are being made. Returns the bytes of each."""
+    groups, sizes_bytes = [list(group) for group in jobs], []
+    with threads.in_order(itertools.chain.from_iterable(groups)) as results:
+        for entry, group in zip(entries, groups, strict=True):
+            before = writer.num_bytes
+            for piece in itertools.chain.from_iterable(itertools.islice(results, len(group))):
+                writer.add_piece(piece)
+            writer.end_tensor(entry.name, entry.dtype, entry.wire_dtype, entry.shape, entry.encoding)
+            sizes_bytes.append(writer.num_bytes - before)
+    return sizes_bytes
+
+
+def exact_jobs(tensor: Tensor, wire: Tensor | None = None) -> Iterator[PieceJob]:
+    """For the bytes of a tensor as they are; or as they are in `wire` (same shape), which is filled with it."""
+    filled = tensor if wire is None else wire
+    for source, part in _parts(MAX_RAW_BYTES // filled.element_size(), tensor, filled):
+        yield part.numel(), partial(_encode_exact, part, None if wire is None else source)
+
+
+def _encode_exact(wire: Tensor, source: Tensor | None) -> list[bytes]:
+    if source is not None:
+        wire.copy_(source)
+    return [compress_raw(raw_bytes(wire).cpu().numpy(), wire.dtype.itemsize)]
+
+
+def int8_jobs(tensor: Tensor, wire: Tensor) -> Iterator[PieceJob]:
+    """For `tensor` as codes. They fill `wire` (fp16, same shape) with what receivers decode from them."""
+    for weights, decoded in _parts(SEGMENT_ELEMENTS, tensor, wire):
+        yield weights.numel(), partial(_encode_int8, weights, decoded)
+
+
+def _encode_int8(weights: Tensor, decoded: Tensor) -> list[bytes]:
+    codes, scales = encode_int8(weights)
+    decode_int8(codes, scales, decoded)
+    return [compress_symbols(_unsigned(scales)), compress_raw(codes.cpu().numpy().view(np.uint8), 1)]
+
+
+def lossless_jobs(tensors: Sequence[Tensor], references: Sequence[Tensor]) -> Iterator[PieceJob]:
+    """For how far each element of one tensor, or of joined ones, has moved. Each reference becomes its tensor, rounded to
+    its own dtype."""
+    if len(tensors) > 1:
+        yield sum(map(torch.numel, tensors)), partial(_encode_lossless_joined, tensors, references)
+        return
+    for weights, held in _parts(SEGMENT_ELEMENTS, tensors[0], references[0]):
+        yield weights.numel(), partial(_encode_lossless, weights, held)
+
+
+def _encode_lossless(weights: Tensor, held: Tensor) -> list[bytes]:
+    target = weights.to(held.dtype)
+    piece = compress_symbols(_unsigned(encode_lossless(target, held)))
+    held.copy_(target)
+    return [piece]
+
+
+def _encode_lossless_joined(tensors: Sequence[Tensor], references: Sequence[Tensor]) -> list[bytes]:
+    joined = join_flat(references)
+    pieces = _encode_lossless(join_flat([tensor.to(joined.dtype) for tensor in tensors]), joined)
+    for held, part in zip(references, joined.split_with_sizes([*map(torch.numel, references)]), strict=True):
+        held.view(-1).copy_(part)
+    return pieces
+
+
+def code_jobs(
+    differences: Sequence[Difference], alphabet: Alphabet, quantizers: Quantizers, *, may_be_raw: bool
+) -> Iterator[PieceJob]:
+    """For few-bit codes, computed on the device of each tensor. A single tensor is split into segments; joined ones make up
+    one segment. For `may_be_raw`, see `compress_codes`."""
+    segments = [differences]
+    if len(differences) == 1:
+        ((tensor, reference, step, largest),) = differences
+        segments = [
+            [(weights, held, step, largest)] for weights, held in _parts(SEGMENT_ELEMENTS, tensor, reference)
+        ]
+    for parts in segments:
+        yield (
+            sum(part[0].numel() for part in parts),
+            partial(_encode_codes, parts, alphabet, quantizers, may_be_raw),
+        )
+
+
+def _encode_codes(
+    parts: Sequence[Difference], alphabet: Alphabet, quantizers: Quantizers, may_be_raw: bool
+) -> list[bytes]:
+    if len(parts) > 1 and all(weights.device.type == "cpu" for weights, _, _, _ in parts):
+        coded = [quantizers.on(parts[0][0].device).encode_joined(parts, alphabet)]
+    else:
+        coded = [
+            quantizers.on(weights.device).encode(weights, held, alphabet, step, largest=largest)
+            for weights, held, step, largest in parts
+        ]
+    scales, symbols = (join_flat(arrays) for arrays in zip(*coded, strict=True))
+    mask, others = compress_codes(symbols.cpu().numpy(), alphabet.zero_symbol, may_be_raw=may_be_raw)
+    return [compress_symbols(_unsigned(scales)), mask, others]
+
+
+def join_flat(tensors: Sequence[Tensor]) -> Tensor:
+    """Join tensors into one flat tensor on the first one's device. A single tensor is not copied."""
+    flat = [tensor.view(-1).to(tensors[0].device) for tensor in tensors]
+    return flat[0] if len(flat) == 1 else torch.cat(flat)
+
+
+def _parts(num_elements: int, first: Tensor, second: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    """Flat views of two tensors of one shape, `num_elements` at a time."""
+    first, second = first.view(-1), second.view(-1)
+    if 0 < first.numel() <= num_elements:
+        yield first, second
+    elif first.numel():
+        yield from zip(torch.split(first, num_elements), torch.split(second, num_elements), strict=True)
+
+
+def _unsigned(tensor: Tensor) -> np.ndarray[tuple[int, ...], np.dtype[np.unsignedinteger[np._NBit]]]:
+    """The bits of a tensor with 2- or 4-byte elements, as unsigned integers."""
+    if tensor.dtype == torch.bfloat16:
+        tensor = tensor.view(torch.int16)
+    return tensor.cpu().numpy().view(np.uint16 if tensor.element_size() == 2 else np.uint32)

@@ -1,0 +1,159 @@
+"""What a model started from: a few values of each tensor.
+
+They answer two questions without a copy of the weights. Have two sites started from the same weights, so that a mean of
+theirs is a model, too? And how far has a tensor moved since, so that a frame can keep most of that change? Weights that are
+fine-tuned hardly move in comparison to their size.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.codec.rate import MIN_SAMPLES, sample_places
+from p2pcodistill.core.checkpoint.shards import whole
+from p2pcodistill.core.checkpoint.snapshot import MAX_TOLD_SAMPLES, START, Snapshot
+
+MAX_HIDDEN_SHARE = 0.25
+"""The error (rms) that students' copies may have, relative to the change since the start. The target for frames, which is
+relative to the weights, is lower unless weights hardly move."""
+MAX_AVERAGED_HIDDEN_SHARE = 0.035
+"""The same if weights are averaged: what copies lack would pull all sites back to their start. With as much rounding on top,
+they hold 95%."""
+_TOLERANCE = 1e-4
+"""Processors differ in the last bits of random numbers, and frames round."""
+_LAST_MARK = 0xA5
+"""The lowest byte of the last value of `START`, far below the tolerance, if a site has finished training. Earlier releases
+would refuse a tensor of its own. Their byte never changes: with one start in 256, all their versions count as the last."""
+
+
+class Start:
+    """The start of the parameters in `state`, which is a snapshot or has a model's own tensors."""
+
+    def __init__(self, state: Snapshot) -> None:
+        self._samples = _sample(state)
+        self._adopted: Tensor | None = None
+
+    def take_over(self, repeat: Callable[[Tensor], None]) -> None:
+        """Take over the start of rank 0, whose numbers `repeat` puts in the place of a rank's own: only that model's weights
+        are sure to be the ones that all ranks begin with."""
+        if self._samples:
+            together = torch.cat([*self._samples.values()])
+            repeat(together)
+            parts = torch.split(together, [len(samples) for samples in self._samples.values()])
+            self._samples = {name: part.clone() for name, part in zip(self._samples, parts, strict=True)}
+
+    def adopt(self, told: Tensor | None) -> None:
+        """The model now has the weights of a site that tells this of its start."""
+        self._adopted = told
+
+    def limit_error(self, snapshot: Snapshot) -> Snapshot:
+        """`snapshot`, of which students' copies will hold most of the change since the start."""
+        tolerances = _Tolerances(snapshot, self._samples, MAX_HIDDEN_SHARE)
+        return replace(snapshot if snapshot.note is None else self.mark(snapshot), tolerances=tolerances)
+
+    def mark(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
+        """`snapshot`, which also tells what it started from, and whether training has ended. Students' copies will hold
+        nearly all of the change since the start, because their weights may be averaged."""
+        told = _telling_last(self.describe(), is_last)
+        return replace(
+            snapshot,
+            tensors=snapshot.tensors
+            | {START: told if snapshot.note is None else snapshot.note.write_into(told)},
+            buffers=snapshot.buffers | {START},
+            tolerances=_Tolerances(snapshot, self._samples, MAX_AVERAGED_HIDDEN_SHARE),
+        )
+
+    def describe(self) -> Tensor:
+        """The tensor called `START` of this model's snapshots."""
+        if self._adopted is not None:
+            return self._adopted
+        told = [samples[:MAX_TOLD_SAMPLES] for samples in self._samples.values()]
+        return torch.cat([*told, torch.zeros(0, device="cpu")])
+
+    def is_same(self, told: Tensor | None) -> bool:
+        """Whether a checkpoint with this tensor called `START` comes from a site that started from the same weights."""
+        own = self.describe()
+        return (
+            told is not None
+            and told.dtype == own.dtype
+            and told.shape == own.shape
+            and torch.allclose(told.cpu(), own, rtol=_TOLERANCE, atol=_TOLERANCE * float(own.abs().mean()))
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Plain tensors, for a training checkpoint."""
+        return {"samples": dict(self._samples), "adopted": self._adopted}
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        """Take over the start of the run that is resumed."""
+        if saved["samples"].keys() == self._samples.keys():
+            self._samples = {name: saved["samples"][name].cpu() for name in self._samples}
+            self._adopted = saved["adopted"]
+
+
+def tells_last(told: Tensor | None) -> bool:
+    """Whether a checkpoint with this tensor called `START` has the weights with which its site has ended training."""
+    if told is None or told.dtype != torch.float32 or told.ndim != 1 or not len(told):
+        return False
+    return int(told[-1:].view(torch.int32)) & 0xFF == _LAST_MARK
+
+
+def _telling_last(told: Tensor, is_last: bool) -> Tensor:
+    if (
+        tells_last(told) == is_last or told.dtype != torch.float32 or not told.any()
+    ):  # zeros have no tolerance
+        return told
+    bits = told.clone().view(torch.int32)
+    bits[-1] = bits[-1] & ~0xFF | (_LAST_MARK if is_last else _LAST_MARK - 1)
+    return bits.view(torch.float32)
+
+
+class _Tolerances(Mapping[str, float]):
+    """A `share` of how far each parameter has moved since `start`.
+
+    It is measured when somebody first asks: while a snapshot is taken, its tensors may still be on their way from a GPU.
+    """
+
+    def __init__(self, snapshot: Snapshot, start: Mapping[str, Tensor], share: float) -> None:
+        self._snapshot, self._start, self._share = snapshot, start, share
+
+    @functools.cached_property
+    def _measured(self) -> dict[str, float]:
+        return {
+            name: self._share * float((samples - self._start[name]).square().mean().sqrt())
+            for name, samples in _sample(self._snapshot).items()
+        }
+
+    def __getitem__(self, name: str) -> float:
+        return self._measured[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._measured)
+
+    def __len__(self) -> int:
+        return len(self._measured)
+
+
+def _some_of(tensor: Tensor) -> Tensor:
+    return tensor.reshape(-1)[sample_places(tensor.numel(), MIN_SAMPLES).to(tensor.device)].float()
+
+
+def _sample(state: Snapshot) -> dict[str, Tensor]:
+    chosen = {
+        name: _some_of(whole(tensor))
+        for name, tensor in state.tensors.items()
+        if name not in state.buffers and name != START and tensor.is_floating_point() and tensor.numel()
+    }
+    if not chosen:
+        return {}
+    # One transfer from an accelerator, also if the model is spread over several.
+    device = next(iter(chosen.values())).device
+    together = torch.cat([samples.detach().to(device) for samples in chosen.values()]).cpu()
+    parts = torch.split(together, [len(samples) for samples in chosen.values()])
+    return {name: part.clone() for name, part in zip(chosen, parts, strict=True)}

@@ -1,0 +1,58 @@
+"""A teacher's checkpoint on offer: the node makes the offer, rank 0 passes it on, and every rank reads the files."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from p2pcodistill.core.checkpoint.manifest import Version
+
+
+class ChainFile(NamedTuple):
+    """One frame of a chain: the version it leads to, and the name of its file."""
+
+    incarnation: int
+    step: int
+    file_name: str
+
+    @property
+    def version(self) -> Version:
+        """The version it leads to."""
+        return Version(self.incarnation, self.step)
+
+
+@dataclass(frozen=True, slots=True)
+class Offer:
+    """A teacher's checkpoint that is ready to be read: a chain of verified frames, keyframe first, the last of which leads
+    to it.
+
+    The files are in `folder`, which every rank can read. They never change, and stay at least until two newer offers of the
+    same teacher have been made.
+    """
+
+    teacher: str
+    incarnation: int
+    step: int
+    folder: str
+    frames: tuple[ChainFile, ...]
+    num_repairs: int = 0
+    """How often this version has been offered again because its files were damaged and had to be fetched again."""
+
+    @property
+    def version(self) -> Version:
+        """Orders the offers of one teacher: the highest is the newest."""
+        return Version(self.incarnation, self.step)
+
+
+def read_offer(
+    teacher: str,
+    incarnation: int,
+    step: int,
+    folder: str,
+    frames: Sequence[tuple[int, int, str]],
+    num_repairs: int,
+) -> Offer:
+    """The offer with these fields, as they arrive in a message. Raises ValueError or TypeError for frames that are none."""
+    chain = tuple(ChainFile(int(number), int(frame_step), str(name)) for number, frame_step, name in frames)
+    return Offer(teacher, incarnation, step, folder, chain, num_repairs)

@@ -1,0 +1,407 @@
+"""Snapshots: the named tensors of a model after one step, copied to the CPU. Every published checkpoint starts as one.
+
+Names are those of the user's own module, without the prefixes that DDP (`module.`) or `torch.compile` (`_orig_mod.`) add, so
+that sites may wrap the same model differently. Persistent buffers are included, because a teacher runs in eval mode, with
+the statistics it was trained with. Tied tensors are recognised by identity and travel once.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal, TypeAlias
+from urllib.parse import unquote
+
+import msgpack
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from p2pcodistill.core.checkpoint.base_note import BaseNote
+from p2pcodistill.core.checkpoint.shards import is_sharded, own_part, whole
+from p2pcodistill.errors import ConfigError, OtherColumnsError, SchemaMismatchError
+
+START = "p2pcodistill.start"
+"""Name of the tensor that tells what the model started from (see `checkpoint.initial_weights`). It is no part of the
+schema."""
+MAX_TOLD_SAMPLES = 4
+"""Values of each tensor that travel in it."""
+NOTE = "p2pcodistill.note"
+"""Name of the bytes that describe a contribution to a global model. They are no part of the schema either."""
+MAX_NOTE_BYTES = 1 << 18
+FROZEN = "p2pcodistill.frozen."
+"""Begins the name of an empty tensor. The rest is the digest of the frozen weights, which do not travel."""
+PREDICTIONS = "shared_predictions_"
+"""Begins the name of a table of predictions. The rest is the digest of the examples that they are for."""
+_DIGESTS = {
+    PREDICTIONS: "exchange predictions on the same shared examples, in the same order and with the same classes",
+    "classes_": "use the same classes, in the same order",
+    "columns_": "have the same columns, and the same task.categories and task.scales",
+    FROZEN: "freeze the same weights of the same pretrained model, in the same revision and quantisation, "
+    "and publish the same part of it",
+    "tokenizer_": "use the same tokenizer",
+    "vocabulary_": "use the same vocabulary",
+}
+"""What sites must have in common if a tensor is missing whose name holds a digest of it. If several are, the first is the
+cause: a model for other classes also has other frozen weights, and another model often another tokenizer."""
+_COLUMN_MARK = re.compile(r"column:(numbers|categories):(.*)", re.DOTALL)
+_MAX_SHOWN_CHARS = 60
+_RECOMPUTED = "_checkpoint_wrapped_module."
+"""What activation checkpointing adds to the names of parameters, though not to those in a state dict."""
+_SCHEMA_DOMAIN = b"p2pcodistill schema 1\0"
+
+
+@dataclass(frozen=True, slots=True)
+class Schema:
+    """What two models must have in common so that one can load the weights of the other."""
+
+    tensors: Mapping[str, tuple[str, tuple[int, ...]]]
+    """The dtype (as in `dtype_name`) and shape of each tensor, by name."""
+    aliases: Mapping[str, str]
+    """As in `Snapshot`."""
+    note: BaseNote | None = field(default=None, compare=False)
+    """As in `Snapshot`. It is no part of the hash, and a frame's header does not show it."""
+
+    @classmethod
+    def of(
+        cls,
+        specs: Iterable[tuple[str, str, tuple[int, ...]]],
+        aliases: Mapping[str, str],
+        note: BaseNote | None = None,
+    ) -> Schema:
+        """The schema of tensors with these names, dtypes and shapes. Raises SchemaMismatchError for a `START` or `NOTE`
+        that no site could have."""
+        tensors = {name: (dtype, shape) for name, dtype, shape in specs}
+        said = tensors.pop(NOTE, None)
+        if said is not None and (said[0] != "uint8" or math.prod(said[1]) > MAX_NOTE_BYTES):
+            raise SchemaMismatchError(f"the tensor {NOTE!r} is no note of a contribution")
+        told = tensors.pop(START, None)
+        if told is not None and (
+            told[0] != "float32" or math.prod(told[1]) > MAX_TOLD_SAMPLES * len(tensors)
+        ):
+            raise SchemaMismatchError(f"the tensor {START!r} is not one that tells the start of this model")
+        return cls(tensors, aliases, note)
+
+    @property
+    def hash(self) -> bytes:
+        """SHA-256 of the schema; the order of the tensors does not matter."""
+        specs = sorted((name, dtype, shape) for name, (dtype, shape) in self.tensors.items())
+        canonical: bytes = msgpack.packb((specs, sorted(self.aliases.items())))
+        return hashlib.sha256(_SCHEMA_DOMAIN + canonical).digest()
+
+    def check(self, theirs: Schema, *, is_header: bool = False) -> None:
+        """Raise SchemaMismatchError unless `theirs` is the same, naming the first tensor that differs.
+
+        If it `is_header`, its note is not known yet, so frozen weights have to be checked again once it is.
+        """
+        notes = (self.note, theirs.note) if self.note and theirs.note else None
+        if (is_header and self.note) or (notes and BaseNote.has_base_of(*notes)):
+            theirs = theirs._with_base_of(self)
+        self._check_tensors(theirs)
+        if notes and notes[0].settings != notes[1].settings:
+            raise SchemaMismatchError(
+                "the same adapters compute something else there: all sites must give them the same scaling (lora_alpha, "
+                "use_rslora, alpha_pattern) and the same other settings"
+            )
+
+    def _with_base_of(self, other: Schema) -> Schema:
+        """This schema with the digest of the frozen weights that `other` has, if both have one."""
+        own, theirs = (
+            [name for name in schema.tensors if name.startswith(FROZEN)] for schema in (self, other)
+        )
+        if len(own) != 1 or len(theirs) != 1:
+            return self
+        return replace(
+            self, tensors={theirs[0] if name == own[0] else name: spec for name, spec in self.tensors.items()}
+        )
+
+    def _check_tensors(self, theirs: Schema) -> None:
+        if theirs == self:
+            return
+        _check_columns(self, theirs)
+        theirs_and_own = theirs.tensors.keys() | self.tensors.keys()
+        for name in sorted(theirs_and_own, key=lambda name: (_rank_of(name), name)):
+            there: tuple[Any, ...] | None = theirs.tensors.get(name)
+            here: tuple[Any, ...] | None = self.tensors.get(name)
+            if there == here:
+                continue
+            if (rank := _rank_of(name)) < len(_DIGESTS):
+                raise SchemaMismatchError(f"all sites must {[*_DIGESTS.values()][rank]}")
+            needed = "train the same architecture"
+            if there is not None and here is not None and there[1] == here[1]:
+                there, here, needed = (there[0],), (here[0],), "keep their weights in the same dtype"
+            raise SchemaMismatchError(
+                f"the tensor {name!r} is {_describe(there)} there and {_describe(here)} here: all sites must {needed}"
+            )
+        raise SchemaMismatchError(
+            "the tensors' ties differ from this site's model: all sites must train the same architecture"
+        )
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """A model after `step` updates.
+
+    `tensors` are contiguous copies, on the CPU unless asked otherwise, in the order of the model's state dict. `aliases`
+    maps the name of a tied tensor to the name under which its values travel. `buffers` are the names in `tensors` that are
+    not parameters. `tolerances` has the rms error that students' copies of a parameter may have, where that is limited.
+    `copied` are the events that end copying from GPUs, which goes on in the background: see `wait`. `note` travels in the
+    tensor `START`, if that is added. `format_version` is one of frames that all its receivers are known to read.
+    """
+
+    step: int
+    tensors: dict[str, Tensor]
+    aliases: dict[str, str]
+    buffers: frozenset[str] = frozenset()
+    tolerances: Mapping[str, float] = field(default_factory=dict)
+    copied: tuple[torch.cuda.Event, ...] = ()
+    note: BaseNote | None = None
+    format_version: int | None = None
+
+    def wait(self) -> None:
+        """Wait until the tensors have their values."""
+        for event in self.copied:
+            event.synchronize()
+
+    @property
+    def schema(self) -> Schema:
+        """The model's schema."""
+        return Schema.of(
+            ((name, dtype_name(tensor.dtype), tuple(tensor.shape)) for name, tensor in self.tensors.items()),
+            self.aliases,
+            self.note,
+        )
+
+
+def unwrap(model: nn.Module) -> nn.Module:
+    """The user's own module inside DDP and `torch.compile`."""
+    while (wrapped := _wrapped_by(model)) is not None:
+        _, model = wrapped
+    return model
+
+
+def own_state(model: nn.Module, *, keep_vars: bool = False) -> dict[str, Any]:
+    """The state dict of the user's own module, by its own names, even if it or parts of it are wrapped."""
+    # `get_model_state_dict` of PyTorch does the same, but imports as much as PyTorch itself.
+    model = unwrap(model)
+    own_name = own_names(model)
+    state = model.state_dict(keep_vars=True) if keep_vars else model.state_dict()
+    return {own_name(name): value for name, value in state.items()}
+
+
+def own_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
+    """The parameters and persistent buffers of the unwrapped `model`, by their own names, tied ones under each name."""
+    # The modules are searched only once, because that takes longer than copying adapters.
+    parts = [*model.named_modules(remove_duplicate=False)]
+    own_name = _own_names_among(parts)
+    for path, part in parts:
+        for name, parameter in part._parameters.items():
+            if parameter is not None:
+                yield own_name(f"{path}.{name}".lstrip(".")), parameter
+    for path, part in parts:
+        for name, buffer in part._buffers.items():
+            if buffer is not None and name not in part._non_persistent_buffers_set:
+                yield own_name(f"{path}.{name}".lstrip(".")), buffer
+
+
+def own_names(model: nn.Module) -> Callable[[str], str]:
+    """The function that takes the prefixes of wrappers within the unwrapped `model` out of a tensor's name."""
+    return _own_names_among(model.named_modules(remove_duplicate=False))
+
+
+def _own_names_among(parts: Iterable[tuple[str, nn.Module]]) -> Callable[[str], str]:
+    added = {
+        f"{path}.{wrapped[0]}".replace(_RECOMPUTED, "")
+        for path, part in parts
+        if (wrapped := _wrapped_by(part)) is not None
+    }
+
+    def own_name(name: str) -> str:
+        parts = name.replace(_RECOMPUTED, "").split(".")
+        return ".".join(part for end, part in enumerate(parts, 1) if ".".join(parts[:end]) not in added)
+
+    return own_name if added else lambda name: name.replace(_RECOMPUTED, "")
+
+
+def _wrapped_by(model: nn.Module) -> tuple[str, nn.Module] | None:
+    """What DDP or `torch.compile` has wrapped, and the name under which it has it; None for any other module."""
+    # The first test is only there for speed: this is asked of every module, at every exchange.
+    if "module" in model._modules and isinstance(model, DistributedDataParallel):
+        return "module", model.module
+    # Not `getattr`: some modules, such as those of `peft`, pass on what the module inside of them has.
+    inner = model._modules["_orig_mod"] if "_orig_mod" in model._modules else vars(model).get("_orig_mod")
+    return ("_orig_mod", inner) if isinstance(inner, nn.Module) else None
+
+
+def take_snapshot(model: nn.Module, step: int, *, on_device: bool = False) -> Snapshot:
+    """Copy each of `model`'s parameters and persistent buffers once, after `step` updates.
+
+    `model` may be plain, wrapped in DDP, compiled, or on an accelerator. With `on_device`, the copies stay on that device,
+    and may still be in progress on its current stream. Later updates do not alter the snapshot. Raises ConfigError if
+    the model's state holds anything but plain parameters and buffers, such as `get_extra_state`, which would be a pickle.
+    """
+    snapshot = copy_state(read_state(own_state(model), model, step), on_device=on_device)
+    if not on_device:
+        snapshot.wait()
+    return snapshot
+
+
+def copy_state(state: Snapshot, *, on_device: bool = False) -> Snapshot:
+    """A snapshot with copies of the tensors of `state`, which are a model's own. From a GPU, they may still be in progress:
+    `wait` before reading them. Sharded tensors are gathered, in which all ranks have to take part."""
+    # To the host, only copies into pinned memory go on in the background. Updates that are queued later wait for them.
+    tensors: dict[str, Tensor] = {}
+    gpus: set[torch.device] = set()
+    for name, own in state.tensors.items():
+        tensor = whole(own)  # one at a time: all of them may not fit on one device
+        tensors[name] = tensor.to(
+            tensor.device if on_device else "cpu",
+            copy=True,
+            memory_format=torch.contiguous_format,
+            non_blocking=tensor.is_cuda and not on_device,
+        )
+        if tensor.is_cuda:
+            gpus.add(tensor.device)
+    copied = [
+        # Blocking: the thread that waits leaves its core to training.
+        torch.cuda.current_stream(gpu).record_event(torch.cuda.Event(blocking=True))  # type: ignore[no-untyped-call]
+        for gpu in gpus
+    ]
+    return replace(state, tensors=tensors, copied=tuple(copied))
+
+
+def schema_of(model: nn.Module) -> Schema:
+    """The schema of `model`'s snapshots, without taking one. Raises ConfigError like `take_snapshot`."""
+    return read_state(own_state(model), model, 0).schema
+
+
+def read_state(state: Mapping[str, Any], model: nn.Module, step: int) -> Snapshot:
+    """A snapshot with the tensors of `state`, the model's own, instead of copies."""
+    model = unwrap(model)
+    for name, value in state.items():
+        _require_plain(name, value)
+    own_name = own_names(model)
+    travelling = [
+        (own_name(name), parameter) for name, parameter in model.named_parameters() if own_name(name) in state
+    ]
+    parameters = {_identity(parameter): name for name, parameter in travelling}
+    for name, parameter in travelling:
+        if parameter.numel() and parameters[_identity(parameter)] != name:
+            raise ConfigError(
+                f"the parameters {name!r} and {parameters[_identity(parameter)]!r} share their memory, but are not one: tie "
+                "them again, for example after loading with assign=True"
+            )
+        if _identity(state[name]) != _identity(parameter):
+            raise ConfigError(
+                f"the model's state_dict has a copy of {name!r} instead of the parameter itself, and no checkpoint could be "
+                "loaded into that: leave state_dict as it is, and convert what you save elsewhere"
+            )
+    tensors: dict[str, Tensor] = {}
+    aliases: dict[str, str] = {}
+    buffers: set[str] = set()
+    first_name: dict[_Identity, str] = {}
+    for name, value in state.items():
+        identity = _identity(value)
+        if identity not in parameters:
+            buffers.add(name)  # even shared ones travel on their own: moving a model to a GPU separates them
+        elif value.numel() and identity in first_name:
+            aliases[name] = first_name[identity]
+            continue
+        else:
+            first_name[identity] = name
+        tensors[name] = value.detach()
+    return Snapshot(step, tensors, aliases, frozenset(buffers))
+
+
+def _require_plain(name: str, value: Any) -> None:
+    """Raise ConfigError unless `value`, the model's state `name`, can travel and be loaded in place."""
+    if name.rpartition(".")[2] == "_extra_state" or not isinstance(value, Tensor):
+        why = "is neither a parameter nor a buffer, and only these can be published: keep it out of the state_dict"
+    elif value.is_meta:
+        why = "is not in memory, but offloaded: load the model without device_map or offloading"
+    elif value.layout != torch.strided:
+        why = "is sparse, and only dense tensors can be published: register it with persistent=False"
+    elif hasattr(own_part(value), "fsdp_pre_all_gather") and "Float8" in type(own_part(value)).__name__:
+        why = "is gathered in FP8, and only plain tensors can be published: set enable_fsdp_float8_all_gather=False"
+    elif type(own_part(value).data) is not Tensor:
+        why = (
+            f"is packed as {type(own_part(value).data).__name__}, and only plain tensors can be published: freeze it, "
+            'and call p2pcodistill.join with published="trained"'
+        )
+    elif any(size > 1 and stride == 0 for size, stride in zip(value.shape, value.stride(), strict=True)):
+        why = "is an expanded view, into which no checkpoint can be loaded: register its .clone()"
+    else:
+        return
+    raise ConfigError(f"the model's {name!r} {why}")
+
+
+def column_mark(column: str, kind: Literal["numbers", "categories"]) -> str:
+    """The name of an empty buffer which says that a model reads this column of a table, so that sites are told if theirs
+    differ."""
+    return f"column:{kind}:{column[:_MAX_SHOWN_CHARS].replace('%', '%25').replace('.', '%2E')}"
+
+
+def _check_columns(own: Schema, theirs: Schema) -> None:
+    """Raise OtherColumnsError, naming the column, if both models have marks of their columns, and one differs."""
+    here, there = (
+        {found[2]: found[1] for found in map(_COLUMN_MARK.fullmatch, schema.tensors) if found}
+        for schema in (own, theirs)
+    )
+    if here and there and (differing := sorted({*here.items()} ^ {*there.items()})):
+        name = differing[0][0]
+        is_there, is_here = (
+            f"has {kinds[name]}" if name in kinds else "is not used" for kinds in (there, here)
+        )
+        fix = (
+            "task.categories or task.scales, or map its values in task.format.values"
+            if name in here and name in there
+            else "task.ignored_columns, or add it"
+        )
+        raise OtherColumnsError(
+            f"the column {unquote(name)[:_MAX_SHOWN_CHARS]!r} {is_there} there, but {is_here} here: all sites must have the "
+            f"same columns, so list it in {fix}"
+        )
+
+
+def _rank_of(name: str) -> int:
+    """The place of `name` in `_DIGESTS`, if it holds a digest."""
+    matches = (re.search(rf"(^|\.){re.escape(part)}([0-9]+_)?[0-9a-f]{{16,}}$", name) for part in _DIGESTS)
+    return next((rank for rank, match in enumerate(matches) if match), len(_DIGESTS))
+
+
+def _describe(spec: tuple[Any, ...] | None) -> str:
+    """What of a tensor's (dtype, shape) matters: the last part."""
+    return "missing" if spec is None else str(spec[-1])
+
+
+def dtype_name(dtype: torch.dtype) -> str:
+    """The name of a dtype in schemas and frames: `float32` for `torch.float32`."""
+    return str(dtype).removeprefix("torch.")
+
+
+_Identity: TypeAlias = tuple[int, int, torch.dtype, torch.Size, tuple[int, ...]]
+
+
+def _identity(tensor: Tensor) -> _Identity:
+    """Equal for tensors that view the same memory in the same way; `state_dict` makes new tensor objects."""
+    if is_sharded(tensor):  # an empty part has no address
+        part = own_part(tensor)
+        return (
+            part.untyped_storage()._cdata,
+            int(part.storage_offset()),
+            part.dtype,
+            tensor.shape,
+            part.stride(),
+        )
+    storage = tensor.untyped_storage().data_ptr()
+    return storage, int(tensor.storage_offset()), tensor.dtype, tensor.shape, tensor.stride()
+
+
+def num_fp16_bytes(tensor: Tensor) -> int:
+    """The size of a tensor with floating-point numbers as raw fp16: the baseline for compression."""
+    if tensor.is_complex():
+        return 4 * tensor.numel()
+    return tensor.numel() * (2 if tensor.is_floating_point() else tensor.element_size())

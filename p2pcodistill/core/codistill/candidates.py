@@ -1,0 +1,107 @@
+"""Candidates: offered checkpoints on their way to becoming teachers. They are decoded, voted on, then loaded or refused."""
+
+from __future__ import annotations
+
+import concurrent.futures
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass
+
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
+from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.codistill.consensus import Vote
+from p2pcodistill.core.codistill.exchange import Exchange
+
+
+@dataclass(slots=True)
+class Candidate:
+    """A checkpoint that is being decoded or has been. `refusal` is the reason why this rank voted against it."""
+
+    offer: Offer
+    reference: Future[Reference]
+    refusal: Exception | None = None
+
+
+class Candidates:
+    """At most one candidate per teacher, the same on every rank. `check(teacher, reference)` raises an exception for an
+    unacceptable reference."""
+
+    def __init__(self, check: Callable[[str, Reference], None]) -> None:
+        self._check = check
+        self._candidates: dict[str, Candidate] = {}
+        # The newest version of each teacher that was loaded or refused: only newer ones become candidates.
+        self._settled: dict[str, Version] = {}
+        self._refused: dict[
+            str, Offer
+        ] = {}  # those settled versions that may come again, with repaired files
+
+    def version(self, teacher: str) -> Version | None:
+        """The version of the candidate for `teacher`; None if there is none."""
+        candidate = self._candidates.get(teacher)
+        return candidate.offer.version if candidate else None
+
+    @property
+    def is_any_decoded(self) -> bool:
+        """Whether a candidate may soon be loaded."""
+        return any(candidate.reference.done() for candidate in self._candidates.values())
+
+    @property
+    def refused(self) -> frozenset[str]:
+        """The teachers whose last candidate was refused, and who have no other."""
+        return frozenset(self._refused.keys() - self._candidates.keys())
+
+    def vote(self, teacher: str) -> Vote:
+        """This rank's vote on the candidate for `teacher`."""
+        candidate = self._candidates.get(teacher)
+        if candidate is None or not candidate.reference.done():
+            return Vote.WAIT
+        try:
+            self._check(teacher, candidate.reference.result())
+        except FileNotFoundError:
+            return Vote.GONE
+        except Exception as error:  # whatever a foreign checkpoint causes, training goes on
+            candidate.refusal = error
+            return Vote.REFUSE
+        return Vote.READY
+
+    def conclude(self, votes: Mapping[str, Vote]) -> Iterator[tuple[Candidate, Vote]]:
+        """Settle and yield the candidates that the ranks' lowest votes have decided on."""
+        for teacher, vote in votes.items():
+            if vote is not Vote.WAIT:
+                candidate = self._candidates.pop(teacher)
+                if vote is not Vote.GONE:  # otherwise, its replacement may have the same version
+                    self._settled[teacher] = candidate.offer.version
+                    self._refused.pop(teacher, None)
+                if vote is Vote.REFUSE:
+                    self._refused[teacher] = candidate.offer
+                yield candidate, vote
+
+    def has_settled(self, teacher: str, version: Version) -> bool:
+        """Whether this version of `teacher`, or a newer one, has been loaded or refused, and there is no candidate."""
+        settled = self._settled.get(teacher)
+        return settled is not None and not is_overtaken(settled, version) and teacher not in self._candidates
+
+    def wants(self, offers: Mapping[str, Offer]) -> bool:
+        """Whether `take_up` would start to decode any of these."""
+        return any(map(self._is_wanted, offers.values()))
+
+    def _is_wanted(self, offer: Offer) -> bool:
+        settled, refused = self._settled.get(offer.teacher), self._refused.get(offer.teacher)
+        is_new = settled is None or is_overtaken(settled, offer.version)
+        is_repaired = (
+            refused is not None
+            and offer.version == refused.version
+            and offer.num_repairs > refused.num_repairs
+        )
+        return offer.teacher not in self._candidates and (is_new or is_repaired)
+
+    def take_up(self, offers: Mapping[str, Offer], exchange: Exchange) -> None:
+        """Start to decode offers that are newer than anything before, for teachers without a candidate."""
+        for teacher, offer in offers.items():
+            if self._is_wanted(offer):
+                self._candidates[teacher] = Candidate(offer, exchange.prepare(offer))
+
+    def wait(self) -> None:
+        """Wait until all candidates have been decoded, or have failed."""
+        concurrent.futures.wait([candidate.reference for candidate in self._candidates.values()])

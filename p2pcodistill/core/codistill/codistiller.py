@@ -1,0 +1,765 @@
+"""Codistillation as a training loop sees it: one loss term, and one call after each update.
+
+    loss = criterion(logits, targets) + codistiller.loss(logits, inputs, targets)
+    loss.backward(); optimizer.step()
+    codistiller.step()
+
+This is Algorithm 1 of Anil et al. 2018: after burn-in, the student also learns to agree with the mean prediction of its
+neighbours' last checkpoints. Nothing here waits for a neighbour: snapshots are copied and decoded checkpoints are swapped
+in, by every rank of the group at the same step.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from types import MappingProxyType
+from typing import Any, Self, cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from p2pcodistill.core.checkpoint.ages import AgeClock
+from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.codistill import preemption
+from p2pcodistill.core.codistill.calling import needs_targets
+from p2pcodistill.core.codistill.checks import (
+    check_for_shards,
+    check_resumed_steps,
+    check_schedule,
+    check_teacher_models,
+)
+from p2pcodistill.core.codistill.consensus import Agreement
+from p2pcodistill.core.codistill.exchange import Exchange
+from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.schedule import Schedule, follower_of
+from p2pcodistill.core.codistill.selection import Predictions, select_strategies
+from p2pcodistill.core.codistill.setup_checks import SetupChecks
+from p2pcodistill.core.codistill.training_log import Number, TrainingLog, to_float
+from p2pcodistill.core.codistill.with_teachers import WithTeachers
+from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.strategies.base import Batch, Context, Evaluate, Strategy, Teaching, unmeasured
+from p2pcodistill.core.strategies.checks.opacus import refuse_opacus
+from p2pcodistill.core.strategies.collaboration import CollaboratingStrategy, Collaboration
+from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
+from p2pcodistill.core.teachers.bank import Forward, TeacherBank, forward_stateless
+from p2pcodistill.core.teachers.criterion import Criterion
+from p2pcodistill.core.teachers.gate import Gate
+from p2pcodistill.core.teachers.gate_stats import NUM_COLUMNS
+from p2pcodistill.core.teachers.head_logits import HeadLogits, gather_logits
+from p2pcodistill.core.teachers.outputs import OutputKind, Outputs
+from p2pcodistill.core.teachers.part import ModelPart, Published
+from p2pcodistill.core.teachers.sharding import has_shards
+from p2pcodistill.core.teachers.staleness import Limits
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.errors import ConfigError
+
+COLLECTIVE_TIMEOUT = timedelta(hours=3)
+"""How long the other ranks wait while rank 0 evaluates. If a rank dies, torchrun notices immediately."""
+POLL_S = 0.01
+"""How often a site that waits for other members looks for their contributions."""
+
+
+class CoreCodistiller:
+    """One student's side of codistillation. `p2pcodistill.Codistiller` adds the methods of the features.
+
+    Every rank of a group has one, and calls `step` after every update and `load_state_dict` at the same points.
+
+    Memory: one copy of the model per teacher, smaller with a lower `teacher_precision`; with `published_average_decay`, one
+    for the average on rank 0. On the host, the exchange also keeps the fp16 reference of each chain.
+
+    Args:
+        model: The student, or the part of it that travels.
+        config: When and how it learns from its teachers.
+        exchange: The connection to the node; None for a student on its own.
+        teachers: A table for each exchange interval, used in turn, that maps each neighbour that teaches then to its
+            positive weight. There is a single table if the graph never changes, and none without teachers.
+        num_students: The neighbours that learn from this student. If there are none, it publishes nothing.
+        forward: As for `join`.
+        criterion: As for `join`.
+        outputs: As for `join`.
+        class_axis: As for `join`.
+        clock: Monotonic seconds, for the age of teachers and the time of steps.
+        process_group: A gloo group of all ranks. By default, one is created if there is more than one rank.
+        snapshots_on_device: Whether what is published stays on the model's device, as with `frames.device`.
+        run: The name of the run that the teachers' versions belong to.
+        published: As for `join`.
+        shared: The predictions on shared examples, if these travel in place of weights.
+        teacher_models: As for `join`.
+        make_teacher: As for `join`.
+        strategies: Called after those that `config` and `shared` select.
+        sleep: None if nothing here may wait, as in virtual time: the caller has to `poll` while the student `is_held`.
+        collaboration: A strategy that replaces the exchange with teachers; by default, the student learns from `teachers`.
+        progress: Knows the length of the site's own training; by default, none is known.
+        optimizer: As for `join`.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module | ModelPart,
+        config: CodistillationConfig,
+        *,
+        exchange: Exchange | None,
+        teachers: Sequence[Mapping[str, float]],
+        num_students: int = 1,
+        forward: Forward | None = None,
+        criterion: Criterion | None = None,
+        outputs: OutputKind | None = None,
+        class_axis: int = -1,
+        clock: Callable[[], float] = time.monotonic,
+        process_group: dist.ProcessGroup | None = None,
+        snapshots_on_device: bool = False,
+        run: str = "",
+        published: Published = "all",
+        shared: Predictions | None = None,
+        teacher_models: Mapping[str, nn.Module | ModelPart] = MappingProxyType({}),
+        make_teacher: Callable[[], nn.Module] | None = None,
+        strategies: Sequence[Strategy] = (),
+        sleep: Callable[[float], None] | None = time.sleep,
+        collaboration: CollaboratingStrategy | None = None,
+        progress: Progress | None = None,
+        optimizer: GivenOptimizers | None = None,
+    ) -> None:
+        self._progress, self._optimizers = progress or Progress(), Optimizers.of(optimizer)
+        has_ranks = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+        if process_group is None and has_ranks and (exchange is not None or self._progress.budget_tokens):
+            process_group = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT)
+        added, strategies = strategies, select_strategies(config, shared, strategies, collaboration)
+        self._strategies = strategies
+        self._has_own_strategies = bool(added)
+        self._teaching = next((each for each in strategies if isinstance(each, Teaching)), Teaching())
+        stand_in = next((each.stand_in for each in strategies if each.stand_in is not None), None)
+        self._exchanges_weights = stand_in is None
+        self._are_logits_left_as_given = stand_in is None and all(
+            each.gathers_logits or type(each).loss is Strategy.loss for each in strategies
+        )
+        mixes_weights = any(each.tries_weights for each in strategies)
+        self._sleep = sleep
+        self._finishing: Evaluate | None = None
+        schedule = [dict(table) for table in teachers] if exchange and collaboration is None else []
+        check_schedule(schedule)
+        names = list(dict.fromkeys(name for table in schedule for name in table))
+        if exchange is not None:
+            check_teacher_models(teacher_models, names, has_predictions=stand_in is not None)
+        tries_means = bool(names) and mixes_weights
+        self._agreement = Agreement(
+            names, process_group, num_columns=NUM_COLUMNS, num_rows=len(names) + tries_means
+        )
+        part = ModelPart.of(model, published) if stand_in is None else stand_in.part
+        if stand_in is None and make_teacher is not None:
+            part = replace(part, make_copy=make_teacher)
+        # Ranks may join before DDP has given them all the same weights.
+        part = part.with_digest_of(self._agreement.repeat)
+        self._model = part.module if stand_in is None else stand_in.student
+        if exchange is not None and has_shards(self._model):
+            check_for_shards(config, has_predictions=stand_in is not None)
+        self._setup_checks = None
+        if exchange is not None and stand_in is None:
+            takes_weights = mixes_weights or collaboration is not None
+            self._setup_checks = SetupChecks(
+                part, self._agreement, self._optimizers if takes_weights else None
+            )
+        self._config = config
+        self._run, self._clock = run, clock
+        self._exchange = exchange
+        self._bank = TeacherBank(
+            part,
+            names,
+            forward_stateless if stand_in is not None or forward is None else forward,
+            precision=config.teacher_precision,
+            tries_means=tries_means,
+            models={name: ModelPart.of(other, published) for name, other in teacher_models.items()},
+        )
+        self._gate = Gate(
+            names,
+            config.gate_margin,
+            self._bank.device,
+            criterion=criterion,
+            loss=config.loss,
+            tries_means=tries_means,
+        )
+        self.set_outputs(outputs, class_axis=class_axis)
+        self._ages = AgeClock(clock)
+        self._limits = Limits(config)
+        with_teachers = None
+        if exchange is not None and collaboration is None:
+            with_teachers = WithTeachers(
+                exchange,
+                *(config, strategies, self._agreement, self._bank, self._gate, self._ages, self._limits),
+                has_students=num_students > 0,
+                snapshots_on_device=snapshots_on_device,
+                tells_start=stand_in is None and (published == "trained" or mixes_weights),
+            )
+        self._collaboration = collaboration or with_teachers or Collaboration()
+        self._num_steps, self._has_stepped = 0, False
+        self._passes_targets = None if forward is None and stand_in is None else False
+        self._stop_vote = preemption.StopVote(
+            process_group, config.agreement_interval_steps, clock, self.hears_stop
+        )
+        self._log = TrainingLog(self._model, self.report, clock=clock)
+        self.exchange_s = 0.0
+        """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
+        teachers."""
+        self.context = context = Context(
+            model=self._model,
+            config=config,
+            schedule=schedule,
+            teachers=self._bank,
+            gate=self._gate,
+            limits=self._limits,
+            ranks=self._agreement,
+            link=with_teachers,
+            clock=clock,
+            report=self.report,
+            forward=forward or forward_stateless,
+            exchange=None if collaboration is None else exchange,
+        )
+        """What the strategies work with."""
+        for strategy in strategies:
+            strategy.setup(context)
+        self._unfinished = [strategy for strategy in strategies if strategy.has_ending]
+        self._has_ending_changed = False
+
+    def __deepcopy__(self, memo: Any) -> Self:
+        """A module may hold its codistiller and be copied: a copy is not trained, and an exchange cannot be copied."""
+        return self
+
+    def set_outputs(
+        self, outputs: OutputKind | None, *, class_axis: int = -1, criterion: Criterion | None = None
+    ) -> None:
+        """Say what `join` takes under these names, if that is only known at the first batch. Call it before `loss`.
+
+        Args:
+            outputs: What the model predicts.
+            class_axis: The axis of the logits that has the classes.
+            criterion: The gate's loss; None keeps the present one.
+
+        Raises:
+            ConfigError: No way of learning is left with such outputs.
+        """
+        said = Outputs.of(outputs, class_axis)
+        if not self._exchanges_weights:
+            if not said.are_classes or class_axis not in (-1, 1):
+                raise ConfigError(
+                    "shared= is for classifiers, with one class for each example: exchange weights instead"
+                )
+            said = Outputs("classes")
+        only_distils = self.has_teachers and self._config.weight > 0 and len(self._strategies) == 1
+        if said.kind == "none" and only_distils:
+            raise ConfigError(
+                'with outputs="none", no predictions are compared, so this site would learn nothing from its teachers: set '
+                "averaging_share under [codistillation], or add the table [global_model]"
+            )
+        self._gate.outputs, self._gate.criterion = said, criterion or self._gate.criterion
+
+    @property
+    def distils(self) -> bool:
+        """Whether the site's file has this student learn from the predictions of its teachers."""
+        return self._collaboration.distils
+
+    @property
+    def num_steps(self) -> int:
+        """The number of completed updates."""
+        return self._num_steps
+
+    @property
+    def progress(self) -> float:
+        """How much of the run is done, from 0 to 1; the same on every rank. Derive the learning rate from it, and train
+        until it is 1.
+
+        In a global model with `num_tokens`, it counts the tokens of all members, so it jumps when a site joins late or comes
+        back. Otherwise, it is the site's own share of the `num_tokens` or `num_steps` that `join` was given.
+
+        Raises:
+            ConfigError: The length of the run is not known.
+        """
+        if (of_all := self._collaboration.progress) is not None:
+            return of_all
+        return self._progress.done_share(self._num_steps)
+
+    @property
+    def has_budget(self) -> bool:
+        """Whether a number of tokens ends the training, instead of a number of steps."""
+        return self._collaboration.progress is not None or bool(self._progress.budget_tokens)
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the student belongs to a site, and does not train on its own."""
+        return self._exchange is not None
+
+    @property
+    def has_teachers(self) -> bool:
+        """Whether this student is meant to have teachers at any time."""
+        return bool(self._bank.teachers)
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether the ranks have agreed to stop after this step, because of SIGTERM or because the node asked them to."""
+        return self._collaboration.stop_requested
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the site has to wait for other members of the global model. `step` and `finish` do that by themselves."""
+        return (self._collaboration.is_held or self._finishing is not None) and not self.stop_requested
+
+    @property
+    def teacher_versions(self) -> dict[str, Version]:
+        """(incarnation, step) of each teacher whose checkpoint has been loaded; the same on every rank."""
+        return self._bank.versions
+
+    @property
+    def finished_teachers(self) -> frozenset[str]:
+        """On rank 0: the teachers that have finished, and whose last checkpoint has been loaded or refused."""
+        return self._collaboration.finished
+
+    @property
+    def teacher_staleness_steps(self) -> dict[str, int]:
+        """How many steps each teacher in use is behind the newest version that it has announced; the same on every rank."""
+        return dict(self._limits.staleness_steps)
+
+    @property
+    def teacher_models(self) -> dict[str, nn.Module]:
+        """The teachers whose checkpoint has been loaded, as models in eval mode. You may call them, but not change them.
+
+        With shared examples, there are none: only their predictions are here."""
+        if not self._exchanges_weights:
+            return {}
+        return {name: self._bank.teachers[name].module for name in self._bank.versions}
+
+    @property
+    def teacher_weights(self) -> dict[str, float]:
+        """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank.
+
+        This leaves aside burn-in, the ramp, and teachers that the gate keeps out of a single batch.
+        """
+        return self._teaching.teacher_weights(self._num_steps)
+
+    @property
+    def num_running_teachers(self) -> int:
+        """How many teachers' forward passes the next update computes; hardly any during burn-in. The same on every rank."""
+        return len(self._teaching.running(self._num_steps))
+
+    @property
+    def num_tokens(self) -> int:
+        """The tokens of this site's completed updates, as `step` counts them; or else their examples."""
+        return self._progress.num_tokens
+
+    @property
+    def counts_tokens(self) -> bool:
+        """Whether `step` has been told of tokens, or `loss` has been given the logits of sequences."""
+        return self._progress.counts_sequences
+
+    @property
+    def last_distillation_loss(self) -> Tensor | None:
+        """The psi of the last batch, unweighted and detached; None during burn-in and without teachers."""
+        return self._teaching.last_loss
+
+    def loss(
+        self,
+        logits: Tensor | HeadLogits | None,
+        inputs: Any,
+        targets: Any = None,
+        *,
+        mask: Tensor | None = None,
+    ) -> Tensor:
+        """The term to add to the loss of this batch: weight * psi (Anil et al. 2018, Algorithm 1), a float32 scalar.
+
+        The teachers run here, under the current autocast. The first call also tries one out on the batch. With shared
+        examples, the student runs on some of these here, and is compared with its teachers there instead.
+
+        A global model can do without this call. The site then does not distil from members that have left.
+
+        Args:
+            logits: The student's outputs, as `join` was told of them. In a global model, they may be None: the call then
+                only counts the `targets` as tokens. Beside a fused loss, pass `HeadLogits`.
+            inputs: What `forward` takes.
+            targets: What the criterion takes. With them, the gate compares each teacher's loss on this batch with the
+                student's. Without them, a teacher is only kept out if its predictions are not finite.
+            mask: True or 1 at the positions that count, in the shape of `logits` without the classes: use it to leave out
+                padding. Labels and numbers may also be masked one by one. Without it, all count equally.
+
+        Returns:
+            The term, to which those of the `strategies` of `join` are added. The teachers' part is 0 during burn-in and
+            while there is no teacher. While gradients are disabled, as in an evaluation, nothing runs, and all of it is 0.
+
+        Raises:
+            ConfigError: `logits` is no tensor, or a teacher cannot be run on the batch or compared with the student.
+            ValueError: The mask has the wrong shape.
+        """
+        needs_logits = self.has_teachers or self._has_own_strategies
+        if logits is None and needs_logits:
+            raise ConfigError(
+                "loss got None instead of logits, but this site learns from the predictions of others: let the model "
+                "return its logits, or add the table [global_model] to the files of all sites"
+            )
+        if not isinstance(logits, Tensor | HeadLogits | None):
+            raise ConfigError(
+                f"loss got a {type(logits).__name__} instead of logits: pass the tensor alone, such as output.logits"
+            )
+        logits = cast("Tensor | None", logits)  # from here on, `HeadLogits` pass for a tensor
+        terms: list[Tensor | None] = []
+        if torch.is_grad_enabled():
+            self._progress.note_batch(logits, targets, self._gate.outputs.class_axis)
+            is_compared = needs_logits or self.distils
+            if logits is not None and (needs_logits or self._collaboration.takes_batches):
+                if self._passes_targets is None:
+                    self._passes_targets = is_compared and needs_targets(self._model, logits, inputs, targets)
+                if self._passes_targets:
+                    inputs = (inputs, targets)
+                given = logits if self._are_logits_left_as_given else gather_logits(logits, keeps_head=False)
+                batch = Batch(given, inputs, targets, mask)
+                terms = [strategy.loss(batch, self._num_steps) for strategy in self._strategies]
+        if found := [term for term in terms if term is not None]:
+            return sum(found[1:], found[0])
+        return torch.zeros(
+            (), dtype=torch.float32, device=self._bank.device if logits is None else logits.device
+        )
+
+    def step(self, *, is_last: bool = False, num_tokens: int | None = None) -> None:
+        """Call this after every update, on every rank. When it is time, it publishes a snapshot, votes, and swaps
+        teachers.
+
+        Args:
+            is_last: Whether this update was the last. With an `averaging_share`, that saves `publish` a checkpoint that
+                only tells so.
+            num_tokens: The tokens (or examples) of this update, at all ranks of the site together; the same on every rank.
+                They count for `progress`, and for the site's share under an outer optimizer. By default, they are the
+                predictions that `loss` was given on this rank, times the number of ranks.
+
+        Raises:
+            ConfigError: The model has been wrapped with Opacus, or the run has a budget of tokens that cannot be counted.
+        """
+        self._check_call("step")
+        if not self._has_stepped:  # a script may wrap its model after it has joined
+            refuse_opacus(self._model)
+        self._num_steps, self._has_stepped = self._num_steps + 1, True
+        if self._setup_checks is not None:
+            self._setup_checks.after_update()
+        start_s = time.perf_counter()
+        num_tokens = self._progress.end_update(num_tokens, self._agreement)
+        self._collaboration.count_tokens(num_tokens)
+        for strategy in self._strategies:
+            strategy.after_update(self._num_steps)
+        took_s = self._collaboration.exchange(self._num_steps, is_last=is_last)
+        self.wait()
+        self.exchange_s += time.perf_counter() - start_s if took_s is None else took_s
+        if self.is_connected and self._stop_vote.is_carried(self._num_steps):
+            self._collaboration.stop()
+        if self._setup_checks is not None:
+            self._setup_checks.before_update()
+
+    def updates(
+        self, schedule: Schedule | None = None, *, schedule_steps: int | None = None
+    ) -> Iterator[int]:
+        """The loop over updates, on every rank: it runs until `progress` is 1 or `stop_requested`, and sets the learning
+        rates for the progress before each update. Its body makes one update, and calls `step`.
+
+        After a restart, it goes on at the present of the run (see `skip_published_steps`).
+
+        Args:
+            schedule: A function that takes the progress, from 0 to 1, and returns the factor for the initial learning rates
+                of the optimizers that `join` was given. Or a scheduler of PyTorch, or a list of schedulers, which the
+                script then must not step itself.
+            schedule_steps: The steps that the schedulers were made for; by default, the `num_steps` of `join`. They are
+                spread over the run, however many updates this site makes.
+
+        Returns:
+            The numbers of this site's updates, from `num_steps` on.
+
+        Raises:
+            ConfigError: The length of the run is not known, or the schedule cannot follow the progress.
+
+        Examples:
+            ```python
+            for step in codistiller.updates(lambda progress: min(20 * progress, 1 - progress)):
+                model(inputs, targets).loss.backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                codistiller.step(num_tokens=targets.numel())
+            ```
+        """
+        length_steps = self._progress.planned_steps if schedule_steps is None else schedule_steps
+        follow = follower_of(schedule, self._optimizers, length_steps)
+        while True:
+            step = self.skip_published_steps()
+            if self.stop_requested or (progress := self.progress) >= 1:
+                return
+            follow(progress)
+            yield step
+
+    def _check_call(self, method: str) -> None:
+        """A subclass raises ConfigError here if `method`, which reads or changes the weights, must not be called now."""
+
+    def poll(self) -> None:
+        """While the site `is_held`, on every rank: look for what it waits for, once."""
+        if self._finishing is not None:
+            if self.try_final_mean(self._finishing) is not None:
+                self._finishing = None
+        elif self._collaboration.is_held:
+            self._collaboration.poll()
+
+    def wait(self) -> None:
+        """On every rank: return when the site is no longer held. Before the first update, this is optional: it gives the
+        model the others' contributions, which `step` otherwise does at the cost of that update."""
+        self.poll()
+        while self.is_held and self._sleep is not None:
+            self._sleep(POLL_S)
+            self.poll()
+
+    def skip_published_steps(self) -> int:
+        """After a restart, on every rank: `wait`, and count on from the last step that this site has contributed to the
+        global model, if that is later than its training checkpoint.
+
+        Returns:
+            `num_steps`, from which the loop should go on.
+        """
+        if self.is_held:
+            self.wait()
+        if self._collaboration.published_steps > self._num_steps:
+            self._count_from(self._collaboration.published_steps)
+        return self._num_steps
+
+    def finish(self, evaluate: Evaluate = unmeasured) -> None:
+        """After the last update, on every rank: publish, wait for the other members, and leave the global model in the
+        model. Save it afterwards. Does not wait if training was stopped early.
+
+        Without `[global_model]`, this publishes and, given `evaluate`, does `try_final_mean`.
+
+        Args:
+            evaluate: Returns the validation loss of the model as it is then. With it, members that make the global model
+                much worse at this site are named.
+        """
+        self._check_call("finish")
+        self.publish()
+        if self._collaboration.needs_ending or evaluate is not unmeasured:
+            self._finishing = evaluate
+            self.wait()
+
+    def start_from_teacher(self, *, last_step: int) -> int | None:
+        """Before the first update, on every rank: give the student the weights of a teacher's newest checkpoint; of several
+        teachers, the one in the middle by steps.
+
+        It does not wait. The caller has to take care of the optimizer, and of anything else that depends on the weights.
+
+        Args:
+            last_step: The latest step to count on from.
+
+        Returns:
+            The checkpoint's step, at most `last_step`, from which this student's steps count on. None if no checkpoint has
+            arrived yet: then try again, unless `stop_requested`.
+
+        Raises:
+            ConfigError: The sites exchange predictions on shared examples, and no weights.
+        """
+        if not self._exchanges_weights:
+            raise ConfigError(
+                "a student with shared examples has no neighbour's weights to start from: train it from its own"
+            )
+        step = self._collaboration.start_from_teacher(self._num_steps, last_step=last_step)
+        if step is not None:
+            self._count_from(step)
+        return step
+
+    def _count_from(self, step: int) -> None:
+        self._num_steps = step
+        self._log = TrainingLog(
+            self._model,
+            self.report,
+            step,
+            self.exchange_s,
+            num_tokens=self._progress.num_tokens,
+            clock=self._clock,
+        )
+
+    def note_held_out_loss(self, loss: Number) -> None:
+        """Tell the gate how good the student is on data that it does not train on, in the unit of the gate's criterion.
+
+        It counts on rank 0. Without it, teachers of classes only have to be better than guessing, because the student may
+        know its own batches by heart.
+
+        Args:
+            loss: A number or a scalar tensor. One that is not finite is passed over.
+        """
+        if self.is_connected and math.isfinite(number := to_float(loss)):
+            self._collaboration.note_held_out_loss(number)
+
+    def reset_state(self) -> None:
+        """Let every teacher start its next batch without a carried state, as the student does after a document or an
+        epoch."""
+        for name in self._bank.teachers:
+            self._bank.forget_state(name)
+
+    def publish(self, *, has_changed: bool = False) -> None:
+        """At the end of training, publish the student as it is now (or its average), unless `step` has just done so.
+
+        Does nothing if training was stopped during burn-in: what the student has learned by then would harm its own
+        students. If the model is sharded, every rank has to call it.
+
+        Args:
+            has_changed: Publish in any case, because the model has other weights since then, such as the best ones.
+        """
+        self.exchange_s += self._collaboration.publish_last(self._num_steps, has_changed=has_changed)
+
+    @property
+    def may_take_final_mean(self) -> bool:
+        """Whether `try_final_mean` may still change the student."""
+        return bool(self._unfinished) and not self.stop_requested
+
+    def try_final_mean(self, evaluate: Callable[[], float]) -> bool | None:
+        """After the last update and `publish`, on every rank: give the student the mean of its own and its teachers' last
+        weights, if it is better on held-out data.
+
+        Does nothing without an `averaging_share` or a strategy with an ending, or if training was stopped early.
+
+        Args:
+            evaluate: Returns the held-out loss of the model as it is then; the value on rank 0 counts.
+
+        Returns:
+            None while the teachers' last weights may still come: then call it again a moment later. Otherwise, whether the
+            student has changed: it has the mean, a harmful mean of the last steps was undone, or a strategy of your own has
+            changed it.
+        """
+        while self.may_take_final_mean:
+            has_changed = self._unfinished[0].finish(evaluate, self._num_steps)
+            if has_changed is None:
+                return None
+            del self._unfinished[0]
+            self._has_ending_changed |= has_changed
+        has_changed, self._has_ending_changed = self._has_ending_changed, False
+        return has_changed
+
+    def hears_stop(self) -> bool:
+        """Once training is over: look for the node's request to stop. This also counts as a sign of life.
+
+        Returns:
+            Whether the node or SIGTERM has asked this rank to stop.
+        """
+        if self._exchange is None:
+            return False
+        return self._exchange.inbox().stop_requested or preemption.is_signalled()
+
+    def report(self, event: Event) -> None:
+        """Add an event to the site's log. Does nothing on ranks other than 0 and without a node.
+
+        Args:
+            event: One of `telemetry.training_events`.
+        """
+        if self._exchange is not None:
+            self._exchange.report(event)
+
+    def log(self, *, loss: Number | None = None, val_loss: Number | None = None, **metrics: Number) -> None:
+        """Show the losses of your own training loop in the node's live view and in reports. Call it after any update, as
+        often as you like.
+
+        Only the values on rank 0 count, and only if there is a node.
+
+        Args:
+            loss: The training loss since the last call that had one.
+            val_loss: The loss on held-out data. Unless `join` was given a criterion, the gate takes it into account, too
+                (see `note_held_out_loss`): it should be the mean cross-entropy per prediction in nats, or for numbers the
+                mean squared error.
+            **metrics: Other measurements on the same held-out data, by name.
+
+        Raises:
+            ValueError: There are metrics without `val_loss`.
+        """
+        if metrics and val_loss is None:
+            raise ValueError(
+                f"{', '.join(metrics)} can only be logged together with the val_loss measured on the same data"
+            )
+        if val_loss is not None and self._gate.criterion is None:
+            self.note_held_out_loss(val_loss)
+        if self._exchange is not None and self._agreement.place[0] == 0:
+            self._log.add(
+                self._num_steps,
+                loss=loss,
+                distillation_loss=self._teaching.last_loss,
+                exchange_s=self.exchange_s,
+                val_loss=val_loss,
+                metrics=metrics,
+                num_tokens=self.num_tokens if self.counts_tokens else None,
+            )
+
+    def state_dict(self) -> dict[str, Any]:
+        """This rank's part of a training checkpoint: the steps, the teachers' versions, carried states and ages, which of
+        them are gated, the average, and the states of the strategies.
+
+        Returns:
+            Plain data and tensors, some of which are still in use. The teachers' weights are not included: the node's store
+            has them.
+        """
+        self._check_call("state_dict")
+        return {
+            "run": self._run,
+            "num_steps": self._num_steps,
+            "num_tokens": self._progress.num_tokens,
+            "exchange_s": self.exchange_s,
+            "teachers": self._bank.state_dict(),
+            "counters": self._bank.counters(),
+            "ages": self._ages.state_dict(),
+            "teacher_batch_share": self._config.teacher_batch_share,
+            "gate": self._gate.state_dict(),
+            "held_out_loss": self._gate.held_out_loss,
+            **self._collaboration.saved_entries(),
+            **self._further_entries(),
+            **{each.name: state for each in self._strategies if (state := each.state_dict()) is not None},
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from `state`. Call it on every rank at the same time; it waits until the checkpoints that the node holds
+        are loaded.
+
+        Args:
+            state: What `state_dict` returned on this rank.
+
+        Raises:
+            GroupError: The ranks' states are from different steps: at the end, some would wait for the others for ever.
+            ValueError: A later step has already been published: students accept nothing older than what they have.
+        """
+        published_step = self._collaboration.earliest_resumed_step
+        check_resumed_steps(*self._agreement.range_of(state["num_steps"]), published_step=published_step)
+        self.exchange_s, self._progress.num_tokens = state["exchange_s"], state.get("num_tokens", 0)
+        self._count_from(state["num_steps"])
+        # In another run, the versions of other sites start again.
+        is_same_run = state.get("run", self._run) == self._run
+        teachers, ages = (state["teachers"], state["ages"]) if is_same_run else ({}, {})
+        self._bank.load_state_dict(teachers)
+        self._load_further_entries(state if is_same_run else {})
+        if state.get("teacher_batch_share", 1.0) != self._config.teacher_batch_share:
+            self.reset_state()  # carried states are for as many rows as teachers ran on
+        self._bank.note_counters(state.get("counters", ()))
+        self._ages.load_state_dict(ages)
+        self._gate.load_state_dict(state["gate"])
+        self._gate.held_out_loss = state["held_out_loss"]
+        for strategy in self._strategies:
+            if (saved := state.get(strategy.name)) is not None and (
+                is_same_run or not strategy.is_tied_to_run
+            ):
+                strategy.load_state_dict(saved)
+        self._collaboration.resume(state, had_teachers=bool(teachers))
+        for strategy in self._strategies:
+            strategy.restart(self._num_steps, teacher=None)
+
+    def _further_entries(self) -> dict[str, Any]:
+        """What a subclass adds to `state_dict`."""
+        return {}
+
+    def _load_further_entries(self, state: Mapping[str, Any]) -> None:
+        """The inverse of `_further_entries`. `state` is empty if it is from another run."""
+
+    def close(self) -> None:
+        """Deliver what was published and end the exchange. Safe to call twice.
+
+        If an exception is being handled, it reports that training has not finished.
+        """
+        self._collaboration.close()
+        if self._exchange is not None:
+            is_finished = not self.stop_requested and sys.exception() is None
+            self._log.end(self._num_steps, is_finished=is_finished, exchange_s=self.exchange_s)
+            self._exchange.close()
+            preemption.stop_listening()

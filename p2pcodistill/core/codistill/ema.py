@@ -1,0 +1,150 @@
+"""An exponential moving average of the student, which can be published, or evaluated and kept, instead of its last weights.
+
+Averaging over many steps removes the noise of the last few.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.core.checkpoint.snapshot import Snapshot, own_names
+from p2pcodistill.core.teachers.part import ModelPart
+
+
+class MovingAverage:
+    """The average of `model`'s parameters and persistent buffers (such as the statistics of batch norm), with `decay` per
+    step; of a `ModelPart`, only what travels is averaged and copied.
+
+    Anything that is not a floating-point number, such as a counter, and buffers that are not persistent are the model's own.
+    The first 1 / (1 - decay) steps count equally, so that the first model in the average weighs no more than the others.
+    Memory: one more copy of what is averaged, plus one in float32 for tensors in half precision.
+    """
+
+    def __init__(self, model: nn.Module | ModelPart, decay: float) -> None:
+        self._decay = decay
+        self._num_steps = 0
+        self._copy = ModelPart.of(model).copy()
+        self._module = self._copy.module
+        self._model = model = ModelPart.of(model).module
+        pairs = [
+            ((name, theirs), own)
+            for (name, theirs), own in zip(model.named_parameters(), self._module.parameters(), strict=True)
+            if own is not theirs  # frozen, and shared
+        ]
+        self._averaged = [name for (name, _), own in pairs if own.is_floating_point()]
+        self._published = [own for _, own in pairs if own.is_floating_point()]
+        self._exact = {name: own for (name, _), own in pairs if not own.is_floating_point()}
+        # In half precision, small steps would be lost to rounding.
+        self._averages = [own.to(torch.promote_types(own.dtype, torch.float32)) for own in self._published]
+        self._modules = list(zip(self._module.modules(), model.modules(), strict=True))
+        self._buffers = {
+            f"{prefix}.{name}".lstrip("."): _AveragedBuffer(own, others, name, _in_full(buffer))
+            for (prefix, others), own in zip(model.named_modules(), self._module.modules(), strict=True)
+            for name, buffer in others._buffers.items()
+            if buffer is not None
+            and buffer is not own._buffers[name]
+            and buffer.is_floating_point()
+            and name not in others._non_persistent_buffers_set
+        }
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the average contains any step yet."""
+        return self._num_steps > 0
+
+    @torch.no_grad()
+    def update(self) -> None:
+        """Add the model as it is now to the average. Call this after every step, starting with the first that should
+        count."""
+        pairs = zip(self._averaged, self._averages, strict=True)
+        # Looked up at each step, because `load_state_dict(assign=True)` replaces the parameters of a model.
+        sources = [self._model.get_parameter(name).to(average.dtype) for name, average in pairs]
+        self._num_steps += 1
+        weight = max(1 - self._decay, 1 / self._num_steps)
+        torch._foreach_lerp_(self._averages, sources, weight)
+        for buffer in self._buffers.values():
+            buffer.update(weight)
+
+    @torch.no_grad()
+    def shift(self, moved: Mapping[str, Tensor]) -> None:
+        """The model has moved by this much, which was no step of its training: so do the steps in the average."""
+        own_name = own_names(self._model)
+        for name, average in zip(self._averaged, self._averages, strict=True):
+            if own_name(name) in moved:
+                average += moved[own_name(name)].to(average)
+
+    def restart(self) -> None:
+        """Begin anew with the next update: the model has been replaced, and earlier steps belong to another."""
+        self._num_steps = 0
+
+    @torch.no_grad()
+    def take_snapshot(self, step: int, *, on_device: bool = False) -> Snapshot:
+        """Like `ModelPart.take_snapshot` of the model, but with the averaged values."""
+        self.model()
+        return self._copy.take_snapshot(step, on_device=on_device)
+
+    @torch.no_grad()
+    def model(self) -> nn.Module:
+        """The model with the averaged values as they are now. Every call returns the same module.
+
+        Before the first update, it is the model that the average was created with.
+        """
+        for published, average in zip(self._published, self._averages, strict=True):
+            published.copy_(average)
+        for name, own in self._exact.items():
+            own.copy_(self._model.get_parameter(name))
+        averaged = {(buffer.own, buffer.name) for buffer in self._buffers.values()}
+        for own_module, others in self._modules:
+            for name, other in others._buffers.items():
+                if (own_module, name) not in averaged:
+                    own_module._buffers[name] = other
+        for buffer in self._buffers.values():
+            getattr(buffer.own, buffer.name).copy_(buffer.average)
+        return self._module
+
+    def state_dict(self) -> dict[str, Any]:
+        """Plain data and tensors: the average, and the number of steps in it."""
+        tensors: dict[str, Tensor] = {}
+        if self.has_begun:
+            tensors = dict(zip(self._averaged, self._averages, strict=True))
+            tensors |= {name: buffer.average for name, buffer in self._buffers.items()}
+        return {"num_steps": self._num_steps, "tensors": tensors}
+
+    @torch.no_grad()
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from `state`."""
+        self._num_steps = state["num_steps"]
+        tensors: Mapping[str, Tensor] = state["tensors"]
+        for name, average in zip(self._averaged, self._averages, strict=True):
+            if name in tensors:
+                average.copy_(tensors[name])
+        for name, buffer in self._buffers.items():
+            if name in tensors:
+                buffer.average.copy_(tensors[name])
+
+
+@dataclass(frozen=True, slots=True)
+class _AveragedBuffer:
+    """A buffer of the published module (`own`) and of the model (`others`), and the average of its values."""
+
+    own: nn.Module
+    others: nn.Module
+    name: str
+    average: Tensor
+
+    def update(self, weight: float) -> None:
+        # Looked up at each step, because a module may have replaced the tensor.
+        source: Tensor = getattr(self.others, self.name).to(self.average.dtype)
+        # Values that have not changed stay exactly the same, so that a mask of infinities does not become NaN.
+        moved = self.average.lerp(source, weight)
+        self.average.copy_(torch.where(self.average == source, source, moved))
+
+
+def _in_full(tensor: Tensor) -> Tensor:
+    """A separate copy, in float32 if the tensor is in half precision."""
+    return tensor.detach().to(torch.promote_types(tensor.dtype, torch.float32), copy=True)

@@ -1,0 +1,95 @@
+"""What codistillation needs from the outside world, as one small Protocol. `group.exchange` implements it on a node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Protocol
+
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.series import Follower, Series
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.telemetry.event import Event
+
+NO_VERSION = Version(2**63 - 1, 2**63 - 1)
+"""Higher than any real version. Used in `Inbox.trusted_from` while no version is trusted."""
+
+
+@dataclass(frozen=True, slots=True)
+class Inbox:
+    """What has arrived: the newest offer of each teacher, and whether training should stop early.
+
+    `announced` is the newest version that each teacher is known to have. It may be newer than the one on offer, and still be
+    on its way. `known_ages_s` tells how many seconds ago versions were announced, if that was before this launch.
+    `trusted_from` lists teachers whose key was revoked: versions before this one no longer teach. `finished` teachers
+    will announce nothing more. If the node `has_recovered` this site's own lost frames, it publishes nothing more of this
+    launch.
+    """
+
+    offers: Mapping[str, Offer] = field(default_factory=dict)
+    stop_requested: bool = False
+    announced: Mapping[str, Version] = field(default_factory=dict)
+    trusted_from: Mapping[str, Version] = field(default_factory=dict)
+    known_ages_s: Mapping[str, Mapping[Version, float]] = field(default_factory=dict)
+    finished: frozenset[str] = frozenset()
+    has_recovered: bool = False
+
+    @property
+    def newest(self) -> dict[str, Version]:
+        """The newest known version of each teacher."""
+        offered = {teacher: offer.version for teacher, offer in self.offers.items()}
+        return offered | {
+            teacher: max(version, offered.get(teacher, version))
+            for teacher, version in self.announced.items()
+        }
+
+
+class Exchange(Protocol):
+    """A group's connection to its neighbours. Nothing here waits for the network."""
+
+    def publish(self, snapshot: Snapshot) -> None:
+        """Rank 0: hand over a snapshot to be encoded and sent. Never blocks."""
+
+    def inbox(self) -> Inbox:
+        """Rank 0: what has arrived so far. Empty on other ranks."""
+
+    def prepare(self, offer: Offer) -> Future[Reference]:
+        """Every rank: read and decode a checkpoint without blocking the training thread.
+
+        The reference does not change until the same teacher's next offer is prepared. The future raises RefusedError if a
+        frame is not acceptable, and OSError if one cannot be read.
+        """
+
+    def forget(self, teacher: str) -> None:
+        """Free what the frames of `teacher` have decoded to."""
+
+    def report(self, event: Event) -> None:
+        """Rank 0: pass an event on. Other ranks drop it. Never blocks."""
+
+    def close(self) -> None:
+        """Deliver everything published and reported, then end. Safe to call twice."""
+
+
+class MemberExchange(Exchange, Protocol):
+    """That of a member of a global model, who is also offered its own frames."""
+
+    @property
+    def folder(self) -> Path | None:
+        """Where rank 0 may keep temporary files. None in a simulation, which has neither files nor threads."""
+
+    def last_sent(self) -> Reference | None:
+        """Rank 0: what this site's newest frame decodes to. Only call this once the last snapshot that was published has
+        been offered; the next one moves the result in place."""
+
+    def publish_series(self, series: Series) -> None:
+        """Rank 0: like `publish`, for a checkpoint with many fragments."""
+
+    def follow_with(self, make_follower: Callable[..., Follower]) -> None:
+        """Rank 0, before anything is prepared: decode each member's chains with `make_follower(max_bytes=...)`."""
+
+    def after_close(self, call: Callable[[], None]) -> None:
+        """Make `call` when nothing is encoded or decoded any more."""

@@ -1,0 +1,75 @@
+"""How far a site's own training is, by its steps or its tokens. A global model with a budget counts all members instead."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.strategies.base import Ranks
+from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS, steps_of, tokens_of
+from p2pcodistill.errors import ConfigError
+
+
+class Progress:
+    """Counts the tokens of one site, whose training ends after `num_tokens` or else after `num_steps`."""
+
+    def __init__(self, num_steps: int | None = None, num_tokens: int | None = None) -> None:
+        """Raises ConfigError for a `num_tokens` that is no count."""
+        self._num_steps = num_steps
+        self.budget_tokens = tokens_of(num_tokens)
+        """The tokens after which training ends; 0 if steps end it."""
+        self.num_tokens = 0
+        """The tokens of all completed updates."""
+        self.counts_sequences = False
+        """Whether these are tokens indeed, and not examples: the loop has told them, or its logits have an axis of time."""
+        self._num_predicted: int | None = None
+
+    @property
+    def planned_steps(self) -> int:
+        """The `num_steps` of `join`; 0 without them."""
+        return steps_of(self._num_steps)
+
+    def note_batch(self, logits: Tensor | None, targets: Any, class_axis: int) -> None:
+        """The present update has one more batch on this rank. Without `logits`, its `targets` tell how large it is."""
+        if logits is not None:
+            self.counts_sequences |= logits.ndim == 3 and class_axis == -1
+            has_classes = logits.ndim > 1 and -logits.ndim <= class_axis < logits.ndim
+            num_predictions = logits.numel() // max(1, logits.shape[class_axis] if has_classes else 1)
+        elif isinstance(targets, Tensor):
+            num_predictions = targets.numel()
+        else:
+            return
+        self._num_predicted = (self._num_predicted or 0) + num_predictions
+
+    def end_update(self, told_tokens: int | None, ranks: Ranks) -> int | None:
+        """On every rank: the tokens of the update that has just been made, as the loop has told them, or else its
+        predictions. None if neither is known. Raises ConfigError if `told_tokens` is no count."""
+        (rank, num_ranks), num_predicted, self._num_predicted = ranks.place, self._num_predicted, None
+        if told_tokens is None and num_predicted is None:
+            if self.budget_tokens:
+                raise ConfigError(UNCOUNTED_TOKENS)
+            return None
+        num_tokens = (num_predicted or 0) * num_ranks if told_tokens is None else tokens_of(told_tokens)
+        if (
+            self.budget_tokens and num_ranks > 1
+        ):  # ranks that counted differently would not end at the same step
+            own_tokens = num_predicted if told_tokens is None else num_tokens if rank == 0 else 0
+            total = torch.tensor([own_tokens], device="cpu")
+            ranks.add_up(total)
+            num_tokens = int(total)
+        self.num_tokens += num_tokens
+        self.counts_sequences |= told_tokens is not None
+        return num_tokens
+
+    def done_share(self, num_steps: int) -> float:
+        """The share of the training that is done after `num_steps`. Raises ConfigError if its length is not known."""
+        if self.budget_tokens:
+            return min(1.0, self.num_tokens / self.budget_tokens)
+        if not self.planned_steps:
+            raise ConfigError(
+                "progress needs the length of the run: pass num_tokens= or num_steps= to p2pcodistill.join, or set "
+                "global_model.num_tokens in the site's file"
+            )
+        return min(1.0, num_steps / self.planned_steps)

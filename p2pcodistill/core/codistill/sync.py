@@ -1,0 +1,208 @@
+"""What follows from the ranks' rounds of agreement: teachers are loaded, refused, gated and expired, and training stops.
+
+A round begins at one step boundary and is concluded at the next, with the same result on every rank.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from p2pcodistill.core.checkpoint.ages import AgeClock
+from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
+from p2pcodistill.core.codistill.candidates import Candidate, Candidates
+from p2pcodistill.core.codistill.consensus import Ages, Agreement, Decision, Vote
+from p2pcodistill.core.codistill.exchange import Exchange, Inbox
+from p2pcodistill.core.strategies.base import Strategy
+from p2pcodistill.core.teachers.bank import TeacherBank
+from p2pcodistill.core.teachers.gate import Gate
+from p2pcodistill.core.teachers.staleness import Freshness, Limits, staleness_steps
+from p2pcodistill.core.telemetry.training_events import TeacherExpired, TeacherRefused, TeacherSwapped
+from p2pcodistill.errors import RefusedError
+
+SLOW_STEP_S = 2.0
+"""Steps that take longer are each followed by a round. Otherwise it could take too long to agree to stop."""
+
+
+class Sync:
+    """Updates `bank`, `gate` and `limits` as the ranks agree. Rank 0, which `is_rank_zero`, reads the inbox of `exchange`.
+
+    It tells the `strategies` of each teacher that it loads, and of the end of each round.
+
+    Every `step` passed in is the number of completed updates, which is also what events report.
+    """
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        agreement: Agreement,
+        bank: TeacherBank,
+        gate: Gate,
+        ages: AgeClock,
+        limits: Limits,
+        strategies: Sequence[Strategy],
+        *,
+        is_rank_zero: bool,
+    ) -> None:
+        self._strategies = strategies
+        self._loaded: set[str] = set()  # in the round that is being concluded
+        self._exchange, self._agreement = exchange, agreement
+        self._bank, self._gate, self._ages, self._limits = bank, gate, ages, limits
+        self.is_rank_zero = is_rank_zero
+        """Whether this is rank 0."""
+        self._candidates = Candidates(bank.check)
+        self.newest: Mapping[str, Version] = {}
+        """The newest version of each teacher, as the last round knew it."""
+        self.stop_requested = False
+        """Whether the ranks have agreed to stop."""
+        self.held_out_loss: float | None = None
+        """The student's last held-out loss, as far as this rank knows."""
+        self.is_impatient = True
+        """Whether the next step is to be followed by a round in any case: it is the first, or the ranks have agreed that
+        their steps are slow."""
+        self._begun: tuple[int, float]  # the step and time of the last round
+        self.restart(0)
+
+    def restart(self, step: int) -> None:
+        """The next update is the first after `step`, whatever was agreed before."""
+        self.is_impatient, self._begun = True, (step, self._ages.now_s)
+
+    @property
+    def may_swap(self) -> bool:
+        """Whether `conclude` may load a teacher now."""
+        return self._candidates.is_any_decoded
+
+    @property
+    def expired(self) -> frozenset[str]:
+        """The teachers that exceed a limit."""
+        return self._limits.expired
+
+    @property
+    def finished(self) -> frozenset[str]:
+        """The teachers that have finished, and whose last checkpoint has been loaded or refused. Only rank 0 knows any."""
+        inbox = self._exchange.inbox() if self.is_rank_zero else Inbox()
+        newest = inbox.newest
+        return frozenset(
+            name
+            for name in inbox.finished
+            if name not in newest or self._candidates.has_settled(name, newest[name])
+        )
+
+    @property
+    def refused(self) -> frozenset[str]:
+        """The teachers whose last checkpoint that arrived was refused."""
+        return self._candidates.refused
+
+    @property
+    def has_news(self) -> bool:
+        """Whether a rank that need not agree with others should run a round now, because something has arrived."""
+        if not self._agreement.is_alone:
+            return False
+        inbox = self._exchange.inbox()
+        return (
+            self._candidates.is_any_decoded
+            or bool(self._gate.on_trial)
+            or self._candidates.wants(inbox.offers)
+            or (inbox.stop_requested and not self.stop_requested)
+        )
+
+    def begin(self, step: int) -> None:
+        """Propose what this rank knows. The last round must have been concluded."""
+        last_step, last_s = self._begun
+        self._begun = step, self._ages.now_s
+        is_slow = self._ages.now_s - last_s > SLOW_STEP_S * (step - last_step) > 0
+        inbox = self._exchange.inbox() if self.is_rank_zero else Inbox()
+        self._ages.hear(inbox.newest, inbox.known_ages_s)
+        names = self._bank.teachers
+        self._agreement.propose(
+            inbox,
+            {name: self._ages_of(name) for name in names},
+            {name: self._candidates.vote(name) for name in names},
+            self._gate.take_tally(),
+            self.held_out_loss,
+            is_slow,
+        )
+
+    def conclude(self, step: int) -> None:
+        """Carry out what the current round has decided, if there is one."""
+        decision = self._agreement.conclude()
+        if decision is None:
+            return
+        self.is_impatient = decision.is_slow
+        self._loaded.clear()
+        self._judge(decision, step)
+        self._gate.held_out_loss = decision.held_out_loss
+        for candidate, vote in self._candidates.conclude(decision.votes):
+            self._settle(candidate, vote, step)
+        self._candidates.take_up(decision.inbox.offers, self._exchange)
+        self._apply_limits(decision, step)
+        versions = self._bank.versions.items()
+        self._gate.outdated = frozenset(
+            name for name, version in versions if self._limits.is_outdated(version, step)
+        )
+        self.newest = decision.inbox.newest
+        for strategy in self._strategies:
+            strategy.after_sync(step)
+        self.stop_requested = self.stop_requested or decision.inbox.stop_requested
+
+    def run(self, step: int) -> None:
+        """Run a whole round at one step boundary."""
+        self.begin(step)
+        self.conclude(step)
+
+    def find_teachers(self, step: int) -> None:
+        """Load the checkpoints that the node holds as teachers. Waits until they are decoded."""
+        self.conclude(step)
+        self.run(step)  # finds them
+        self._candidates.wait()
+        self.run(step)  # and loads them
+
+    def _ages_of(self, name: str) -> Ages:
+        return Ages(
+            self._ages.age_s(name, self._bank.versions.get(name)),
+            self._ages.age_s(name, self._candidates.version(name)),
+        )
+
+    def _judge(self, decision: Decision, step: int) -> None:
+        """Gate and readmit teachers, judging by how they did until the round began."""
+        for verdict in self._gate.judge(decision.tally):
+            self._exchange.report(self._bank.event_of(verdict, step))
+
+    def _apply_limits(self, decision: Decision, step: int) -> None:
+        """Note how fresh the teachers are, and which of them exceed a limit."""
+        newest = decision.inbox.newest
+        for name, version in self._bank.versions.items():
+            ages = decision.ages[name]
+            age_s = ages.candidate_s if name in self._loaded else ages.in_use_s
+            stale = staleness_steps(newest.get(name, version), version)
+            self._ages.forget(name, version)
+            first_trusted = decision.inbox.trusted_from.get(name, version)
+            is_revoked = is_overtaken(version, first_trusted)
+            why = self._limits.note(name, version, Freshness(stale, age_s), is_revoked=is_revoked)
+            if why is not None:
+                self._exchange.report(TeacherExpired(step, name, *version, stale, age_s, why))
+
+    def _settle(self, candidate: Candidate, vote: Vote, step: int) -> None:
+        offer = candidate.offer
+        if vote is Vote.READY:
+            self._load(candidate, step)
+        elif vote is Vote.REFUSE:
+            if (
+                self._bank.student.is_sharded
+            ):  # ranks that only decode their shards may not have noticed a fault
+                self._exchange.forget(offer.teacher)
+            refusal = candidate.refusal or RefusedError("another rank refused it")
+            reason = refusal.reason if isinstance(refusal, RefusedError) else "unreadable"
+            self._exchange.report(
+                TeacherRefused(step, offer.teacher, offer.incarnation, offer.step, reason, str(refusal))
+            )
+
+    def _load(self, candidate: Candidate, step: int) -> None:
+        offer = candidate.offer
+        self._bank.load(offer.teacher, candidate.reference.result(), offer.version)
+        self._loaded.add(offer.teacher)
+        self._gate.renew(offer.teacher)
+        if offer.teacher in self._gate.gated:
+            self._bank.forget_state(offer.teacher)
+        self._exchange.report(TeacherSwapped(step, offer.teacher, offer.incarnation, offer.step))
+        for strategy in self._strategies:
+            strategy.after_load(offer.teacher, step)

@@ -1,0 +1,211 @@
+"""Collaboration through teachers: between two updates, the student is published, and the ranks agree on newer teachers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.ages import AgeClock
+from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.codistill.consensus import Agreement
+from p2pcodistill.core.codistill.exchange import Exchange
+from p2pcodistill.core.codistill.publishing import Publisher
+from p2pcodistill.core.codistill.sync import Sync
+from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.strategies.base import Strategy
+from p2pcodistill.core.strategies.collaboration import Collaboration
+from p2pcodistill.core.teachers.bank import TeacherBank
+from p2pcodistill.core.teachers.gate import Gate
+from p2pcodistill.core.teachers.schedule import agreement_is_due, exchange_is_due
+from p2pcodistill.core.teachers.staleness import Limits
+from p2pcodistill.core.telemetry.training_events import StartTaken
+
+
+class WithTeachers(Collaboration):
+    """One rank's dealings with `exchange`, for the student of `bank`. All ranks create theirs at the same time.
+
+    This is also the `Link` of the `strategies`, and calls those of their methods that concern the exchange. With
+    `tells_start`, what is published tells which weights the student began with.
+    """
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        config: CodistillationConfig,
+        strategies: Sequence[Strategy],
+        agreement: Agreement,
+        bank: TeacherBank,
+        gate: Gate,
+        ages: AgeClock,
+        limits: Limits,
+        *,
+        has_students: bool,
+        snapshots_on_device: bool,
+        tells_start: bool,
+    ) -> None:
+        self._exchange, self._config = exchange, config
+        self._bank, self._strategies = bank, strategies
+        is_rank_zero = agreement.place[0] == 0
+        self.start = Start(bank.student.read())
+        """The weights that the student began with."""
+        self.start.take_over(agreement.repeat)
+        self._compares_on_host = any(
+            strategy.stand_in is not None or (strategy.tries_weights and bank.teachers)
+            for strategy in strategies
+        )
+        self._publisher: Publisher | None = None
+        if has_students and (is_rank_zero or bank.student.is_sharded):
+            self._publisher = Publisher(
+                bank.student,
+                config,
+                exchange,
+                on_device=snapshots_on_device,
+                start=self.start,
+                tells_start=tells_start,
+                is_rank_zero=is_rank_zero,
+            )
+        self.rounds = Sync(
+            exchange, agreement, bank, gate, ages, limits, strategies, is_rank_zero=is_rank_zero
+        )
+
+    @property
+    def newest(self) -> Mapping[str, Version]:
+        """See `Link`."""
+        return self.rounds.newest
+
+    @property
+    def finished(self) -> frozenset[str]:
+        """See `Link`."""
+        return self.rounds.finished
+
+    @property
+    def refused(self) -> frozenset[str]:
+        """See `Link`."""
+        return self.rounds.refused
+
+    @property
+    def stop_requested(self) -> bool:
+        """See `Link`."""
+        return self.rounds.stop_requested
+
+    @property
+    def distils(self) -> bool:
+        """See `Collaboration`."""
+        return bool(self._bank.teachers) and self._config.weight > 0
+
+    def note_held_out_loss(self, loss: float) -> None:
+        """The gate learns of the loss at the next round."""
+        self.rounds.held_out_loss = loss
+
+    def stop(self) -> None:
+        """On every rank: the ranks have agreed to stop after this step."""
+        self.rounds.stop_requested = True
+
+    def sync(self, step: int) -> None:
+        """See `Link`."""
+        self.rounds.conclude(step)
+        self.rounds.run(step)
+
+    def note_move(self, amounts: Mapping[str, Tensor]) -> None:
+        """See `Link`."""
+        if self._publisher is not None:
+            self._publisher.shift(amounts)
+
+    @property
+    def earliest_resumed_step(self) -> int:
+        """The last step that this rank has published; 0 before the first."""
+        return 0 if self._publisher is None else self._publisher.last_step or 0
+
+    def exchange(self, step: int, *, is_last: bool) -> float:
+        """Do what is due after an update. Returns the seconds that it took."""
+        is_due = exchange_is_due(self._config, step)
+        if is_due or self.rounds.may_swap:
+            self._wait_for_training()
+        start_s = time.perf_counter()
+        if self._publisher is not None:
+            self._publisher.update_average(step)
+        self.rounds.conclude(step)
+        if is_due and self._may_publish(step):
+            self._bank.student.check_frozen()
+            if self._publisher is not None:
+                self._publisher.publish(step, is_last=is_last)
+        if self.rounds.has_news:
+            self.rounds.run(step)
+        elif self.rounds.is_impatient or agreement_is_due(self._config, step):
+            self.rounds.begin(step)
+        return time.perf_counter() - start_s
+
+    def _may_publish(self, step: int) -> bool:
+        """Ask every strategy, even after one has declined. One that forgets to answer does not decline."""
+        answers = [strategy.before_publish(step) for strategy in self._strategies]
+        return not any(answer is False for answer in answers)
+
+    def _wait_for_training(self) -> None:
+        """Averaged weights and shared predictions are compared on the host, which waits for all updates that are queued on a
+        GPU. Their time must not count as exchange."""
+        if self._compares_on_host and self._bank.device.type == "cuda":
+            torch.cuda.current_stream(self._bank.device).synchronize()
+
+    def start_from_teacher(self, step: int, *, last_step: int) -> int | None:
+        """Give the student a teacher's weights, if there are any yet. Returns the step to count on from."""
+        self.rounds.run(step)
+        expired = self.rounds.expired
+        found = {
+            name: version
+            for name, version in self._bank.versions.items()
+            if name not in expired and self._bank.is_like_student(name)
+        }
+        if not found:
+            return None
+        # Not the highest step: a single site could claim any.
+        ranked = sorted(found.items(), key=lambda item: (item[1].step, item[1]))
+        name, version = ranked[(len(ranked) - 1) // 2]
+        self._bank.copy_to_student(name)
+        self.start.adopt(self._bank.teachers[name].start)
+        first_step = min(version.step, last_step)
+        self.rounds.restart(first_step)
+        for strategy in self._strategies:
+            strategy.restart(first_step, teacher=name)
+        self._exchange.report(StartTaken(name, *version))
+        return first_step
+
+    def publish_last(self, step: int, *, has_changed: bool) -> float:
+        """Publish the student at the end of training. Returns the seconds that it took."""
+        if self._publisher is None or (self.rounds.stop_requested and step < self._config.burn_in_steps):
+            return 0.0
+        self._wait_for_training()
+        start_s = time.perf_counter()
+        is_last, last_step = not self.stop_requested, self._publisher.last_step or 0
+        # While this site waits for the others' last weights, its node cannot tell them that it has finished.
+        waits = any(strategy.tries_weights and strategy.has_ending for strategy in self._strategies)
+        if has_changed or (is_last and waits and last_step == step and not self._publisher.has_told_last):
+            step = max(step, last_step) + 1  # each step is published once
+        if self._publisher.last_step != step:
+            for strategy in self._strategies:
+                strategy.before_last_publish(step)
+        self._publisher.publish(step, is_last=is_last)
+        return time.perf_counter() - start_s
+
+    def saved_entries(self) -> dict[str, Any]:
+        """See `Collaboration`."""
+        return {
+            "noted_held_out_loss": self.rounds.held_out_loss,  # of this rank alone, until the next round
+            "average": None if self._publisher is None else self._publisher.state_dict(),
+            "start": self.start.state_dict(),
+        }
+
+    def resume(self, state: Mapping[str, Any], *, had_teachers: bool) -> None:
+        """See `Collaboration`."""
+        self.rounds.held_out_loss = state.get("noted_held_out_loss", state["held_out_loss"])
+        if self._publisher is not None:
+            self._publisher.load_state_dict(state["average"])
+        if (start := state.get("start")) is not None:
+            self.start.load_state_dict(start)
+        if had_teachers:
+            self.rounds.find_teachers(state["num_steps"])
+        self.rounds.restart(state["num_steps"])

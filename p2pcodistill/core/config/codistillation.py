@@ -1,0 +1,118 @@
+"""The tables `[codistillation]` and `[frames]` of a site's file: how it learns from teachers, and how it teaches."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, Self
+
+from pydantic import Field, model_validator
+
+from p2pcodistill.core.config.strict import (
+    NonNegativeFloat,
+    NonNegativeInt,
+    PositiveFloat,
+    PositiveInt,
+    StrictModel,
+)
+from p2pcodistill.errors import ConfigError
+
+
+class CodistillationConfig(StrictModel):
+    """When and how the student learns from its teachers (Anil et al. 2018, Algorithm 1)."""
+
+    start: Literal["fresh", "teacher"] = "fresh"
+    """How a site with nothing to resume starts. `fresh`: with a new model; `teacher`: wait for a teacher's checkpoint, then
+    start from its weights and step."""
+    burn_in_steps: NonNegativeInt = 200
+    """Steps before distillation starts, as in the paper: early teachers know little, and models should stay diverse."""
+    ramp_steps: NonNegativeInt = 0
+    """Steps after burn-in over which the distillation weight grows from 0; 0: full weight at once, as in the paper."""
+    exchange_interval_steps: PositiveInt = 50
+    """Steps between published checkpoints. The first one is published at the end of burn-in, if there is any."""
+    weight: NonNegativeFloat = 1.0
+    """Factor by which the distillation loss is multiplied; the paper uses 1. With 0 and an `averaging_share`, sites only
+    average."""
+    averaging_share: Annotated[float, Field(ge=0, le=1)] = 0.0
+    """Also learn from weights: move by this share of the way towards the mean of the teachers' when newer ones arrive. Only
+    for sites that start from the same weights, as in fine-tuning; 0: learn from predictions alone."""
+    final_average_wait_s: NonNegativeFloat = 60.0
+    """With `averaging_share`: after the last step, wait at most this long for the teachers' last weights, and end with the
+    mean of all if it is better on held-out data; 0: end with the site's own."""
+    loss: Literal["soft-cross-entropy", "kl", "squared-error"] = "soft-cross-entropy"
+    """The distillation loss: soft cross-entropy with the teachers' mean prediction, KL(teacher || student), or squared error
+    on logits."""
+    aggregation: Literal["mean-probabilities", "mean-logits", "mean-losses"] = "mean-probabilities"
+    """How several teachers are combined: by the mean of their probabilities (Anil et al.), of their logits, or of the
+    separate losses against each of them (Sodhani et al.)."""
+    temperature: PositiveFloat = 1.0
+    """Divides the student's and the teachers' logits in the distillation loss, which is then multiplied by the square of the
+    temperature; the paper uses 1."""
+    agreement_interval_steps: PositiveInt = 5
+    """Steps between the ranks' votes on taking up new teachers and on stopping; steps of more than two seconds are each
+    followed by a vote."""
+    teacher_precision: Literal["float32", "float16", "bfloat16", "int8"] = "float32"
+    """How teachers' weights are kept in memory, however they were sent. `float32`: in the student's own dtypes."""
+    teacher_batch_share: Annotated[float, Field(gt=0, le=1)] = 1.0
+    """Teachers only run on this share of each batch, its first rows. With 0.5, they add about two thirds as much time
+    to a step, and the student learns almost as much from them."""
+    published_average_decay: Annotated[float, Field(ge=0, lt=1)] = 0.0
+    """Publish a moving average of the student with this decay per step (0.98 averages about 50 steps); 0: publish the
+    student itself."""
+    gate_margin: NonNegativeFloat = 1.0
+    """Ignore a teacher while its loss on local batches exceeds the student's by more than this (nats); 0: do not compare."""
+    max_staleness_steps: PositiveInt | None = None
+    """Ignore a teacher whose version in use is more than this many steps behind the newest one announced; none: no limit."""
+    max_age_s: PositiveFloat | None = None
+    """Ignore a teacher whose version in use was announced here more than this many seconds ago; none: no limit."""
+    age_half_life_s: PositiveFloat | None = None
+    """A teacher's weight, relative to the other teachers', halves with every such period of age; none: ignore age."""
+    measures_diversity: bool = False
+    """Whether evaluations also measure how far predictions are from each teacher's (`teacher_distance`). This costs a
+    forward pass per teacher."""
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if self.averaging_share and self.teacher_precision != "float32":
+            raise ConfigError(
+                "averaging_share needs teachers as exact as the student's own weights: leave out teacher_precision"
+            )
+        return self
+
+    def require_no_weights(self) -> None:
+        """Raise ConfigError for settings that do not suit an exchange of predictions on shared examples."""
+        needing_weights = {
+            "averaging_share": self.averaging_share > 0,
+            "published_average_decay": self.published_average_decay > 0,
+            'start = "teacher"': self.start == "teacher",
+            "teacher_batch_share": self.teacher_batch_share < 1,
+        }
+        for key, is_set in needing_weights.items():
+            if is_set:
+                raise ConfigError(
+                    f"codistillation.{key} needs the neighbours' weights, but with shared examples, only predictions "
+                    "travel: remove one of the two"
+                )
+        if self.loss == "squared-error":
+            raise ConfigError(
+                'codistillation.loss = "squared-error" compares numbers, but shared examples are for classifiers: remove '
+                "one of the two"
+            )
+
+
+class FramesConfig(StrictModel):
+    """How this site's checkpoints travel: first a keyframe, then delta frames relative to what its students already hold."""
+
+    delta: Literal["adaptive", "ternary", "3-bit", "4-bit", "8-bit", "lossless", "off"] = "adaptive"
+    """How delta frames are coded. `adaptive`: as coarsely as `target_error` allows; `lossless`: to the last bit of the
+    keyframe's precision; `off`: keyframes only."""
+    keyframe: Literal["fp16", "bf16", "fp32", "int8"] = "fp16"
+    """Precision of the first keyframe of a chain. The delta frames that follow make up for what it loses."""
+    target_error: Annotated[float, Field(gt=0, lt=1)] = 0.11
+    """Constant quality: the rms error of the weights that students decode, relative to the rms of the weights."""
+    device: Literal["cpu", "model"] = "cpu"
+    """Where the sender keeps its snapshot and reference. `model`: beside the model on the GPU, which takes 1.5 times the
+    memory of the weights; then only codes cross the bus."""
+    delta_budget_bytes: PositiveInt | None = None
+    """Constant rate instead of constant quality: make each delta frame as exact as this many bytes allow."""
+    format_version: Literal["auto", 3, 4] = "auto"
+    """With 4, the delta frames of a large model are encoded about twice as fast, and are about as small, but 0.1.0
+    only reads 3. `auto` takes 4 for a large global model whose members all read it, and 3 otherwise."""

@@ -1,0 +1,530 @@
+"""Moving frames chunk by chunk: what this site asks of which peer.
+
+One frame per origin is fetched at a time, the head of its plan, chunk by chunk from the peers that are known to hold it.
+
+Each chunk is asked of one peer that holds it. Other students are asked before the origin, which would otherwise have to send
+every frame to each of them. While others are fetching the frame too, the origin is asked for a share of it and for what
+nobody else holds, and it helps out when the others are busy. No peer is asked for a chunk if that would take far longer than
+getting all the rest from the origin. A peer that let a request stall, or is suspect, is only asked for what nobody else has.
+
+After an event, only what it has changed is worked out again: most events change nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+from p2pcodistill.core.checkpoint.manifest import SignedManifest, Version
+from p2pcodistill.core.gossip.codec import send
+from p2pcodistill.core.gossip.events import (
+    AbandonFrame,
+    Action,
+    BeginFetch,
+    CompleteFrame,
+    Report,
+    StoreChunk,
+)
+from p2pcodistill.core.gossip.fetching.plan import Download, Plan
+from p2pcodistill.core.gossip.fetching.window import Window
+from p2pcodistill.core.gossip.messages import MAX_WANT_INDICES, CatchUp, Chunk, Have, Want
+from p2pcodistill.core.telemetry import node_events
+from p2pcodistill.core.transport.bandwidth import LinkEstimate
+from p2pcodistill.errors import ChecksumError, MalformedError, UnaskedError
+
+FASTER_FACTOR = 4.0
+"""An origin whose link is this many times as fast as those of all others together is not held back to spare it."""
+OUTRUN_FACTOR = 2.0
+"""To spare the origin's link, a chunk from a peer may take this many times as long as all the rest would from the origin."""
+
+
+class Transfers:
+    """All downloads of one site, and its credit with every ready peer.
+
+    After every change, `next_actions` says what follows from it.
+    """
+
+    def __init__(
+        self, site: str, held: Mapping[str, Version], *, window_bytes: int, stall_timeout_s: float
+    ) -> None:
+        """`held` maps each origin to the version that its chain in the store leads to."""
+        self._site, self._window_bytes, self._stall_timeout_s = site, window_bytes, stall_timeout_s
+        self.downloads: dict[str, Download] = {}
+        """The downloads that are under way, by frame."""
+        self.links: dict[str, LinkEstimate] = {}
+        """What downloads and pings have shown of the links with peers."""
+        self.fellows: dict[str, dict[str, None]] = {}
+        """By origin: the ready peers that fetch its frames too, and with which they are shared. `Sharing` keeps this."""
+        self._windows: dict[str, Window] = {}  # of the ready peers
+        self._late_bytes: dict[str, int] = {}  # what peers that are not ready may still send
+        self._plans = {origin: Plan(version) for origin, version in held.items()}
+        # What has changed since the last `next_actions`: plans, downloads that may be asked for, and credit.
+        self._moved: dict[str, None] = {}
+        self._hungry: dict[str, None] = {}
+        self._eager: dict[str, None] = {}
+        self._is_low: dict[str, bool] = {}  # of each window, before this round of requests
+
+    # --- sessions ----------------------------------------------------------------------------------------------------
+
+    def open(self, peer: str) -> None:
+        """`peer` became ready."""
+        link = self.links.setdefault(peer, LinkEstimate())
+        self._windows[peer] = Window(
+            window_bytes=self._window_bytes,
+            stall_timeout_s=self._stall_timeout_s,
+            link=link,
+            num_late_bytes=self._late_bytes.pop(peer, 0),
+        )
+        self._eager[peer] = None
+        if peer in self._plans:
+            self._plans[peer].stop_waiting()  # who was asked instead may itself have to ask the origin
+            self._moved[peer] = None
+
+    def close(self, peer: str) -> None:
+        """`peer` is no longer ready: what was under way from it is void."""
+        window = self._windows.pop(peer, None)
+        if window is None:
+            return
+        self._want_again(peer, window.void())
+        for download in self.downloads.values():
+            download.late_of.pop(peer, None)
+        self._late_bytes[peer] = window.num_late_bytes
+        for origin, plan in self._plans.items():
+            if peer == origin or peer in plan.holders or peer in plan.late:
+                for frame in plan.frames:
+                    source = frame.sources.get(peer)
+                    if source is not None and source.held is not None:  # it may lose chunks meanwhile
+                        source.held, source.is_stale = 0, True
+                plan.close(peer, is_origin=peer == origin)
+                self._moved[origin] = None
+
+    def reconnect(self, peer: str) -> None:
+        """`peer`, which is not ready, has a new connection: nothing that was sent on another one will arrive."""
+        self._late_bytes.pop(peer, None)
+
+    def suspect(self, peer: str, *, is_suspect: bool) -> None:
+        """`peer` has fallen silent, or was heard again: suspects are asked last."""
+        self._windows[peer].is_suspect = is_suspect
+
+    # --- plans -------------------------------------------------------------------------------------------------------
+
+    def announce(self, peer: str, signed: SignedManifest, *, has_all: bool = True) -> None:
+        """`peer` holds the newest frame of its origin, or a part of it."""
+        origin = signed.manifest.origin
+        plan = self.plan(origin)
+        is_changed = plan.announce(peer, signed, has_all=has_all)
+        if peer != origin and peer not in plan.holders:
+            plan.holders[peer] = None
+            is_changed = True
+        if is_changed or plan.is_path_due:
+            self._moved[origin] = None
+
+    def have(self, peer: str, have: Have) -> SignedManifest | None:
+        """`peer` holds these chunks of a frame. Returns the frame's manifest if it holds all of them, else None.
+
+        Raises MalformedError for chunks that the frame does not have.
+        """
+        download = self.downloads.get(have.frame_id)
+        found = (plan.find(have.frame_id) for plan in self._plans.values())
+        frame = download.frame if download else next((frame for frame in found if frame is not None), None)
+        if frame is None:
+            return None
+        manifest = frame.signed.manifest
+        if have.chunks >> manifest.num_chunks:
+            raise MalformedError(f"{peer} claims to hold chunks that a frame does not have")
+        has_all = have.chunks + 1 == 1 << manifest.num_chunks
+        frame.add(peer, has_all=has_all)
+        source = frame.sources[peer]
+        if source.held is not None:
+            source.held |= have.chunks
+        self.plan(manifest.origin).holders[peer] = None
+        self._hungry[have.frame_id] = None
+        return frame.signed if has_all else None
+
+    def asked(self, peer: str, origin: str) -> CatchUp | None:
+        """The request for a path of `origin` that `peer` has not answered yet."""
+        plan = self._plans.get(origin)
+        if plan is None:
+            return None
+        return plan.asked if plan.asked and plan.asked_of == peer else plan.late.get(peer)
+
+    def follow(self, peer: str, path: Sequence[SignedManifest], *, has_all: bool = True) -> None:
+        """`peer` answered the request with a path, which has been verified."""
+        origin = path[0].manifest.origin
+        self.plan(origin).follow(peer, path, has_all=has_all)
+        self._moved[origin] = None
+
+    def forgo(self, peer: str, origin: str, *, is_needed: bool = False) -> None:
+        """No path will come of the request to `peer`, if there was one: its answer was refused, or (`is_needed`) it has none
+        and another peer has to be asked."""
+        plan = self._plans.get(origin)
+        if plan is None:
+            return
+        plan.late.pop(peer, None)
+        if plan.asked_of == peer:
+            plan.forgo(is_needed=is_needed)
+        if is_needed:
+            plan.holders.pop(peer, None)
+        self._moved[origin] = None
+
+    def stop_waiting(self, origin: str) -> None:
+        """The peer that was asked for a path of `origin` has taken too long. Its answer is still welcome."""
+        self.plan(origin).stop_waiting()
+        self._moved[origin] = None
+
+    def break_chain(self, origin: str) -> bool:
+        """The ranks could not apply what the store holds of `origin`. Returns whether it held anything."""
+        plan = self.plan(origin)
+        was_held = plan.held is not None
+        plan.break_chain()
+        self._moved[origin] = None
+        return was_held
+
+    def disown(self, origin: str) -> None:
+        """`origin`, of which nothing is being fetched, has new keys: forget what was planned or held."""
+        self._plans[origin] = Plan(None)
+
+    def relay(self, origin: str, held: Version | None) -> None:
+        """Fetch the frames of `origin` for somebody who claims to hold `held`."""
+        before = self._plans.get(origin)  # from an earlier relay: requests made then may still be answered
+        self._plans[origin] = Plan(held, is_for_others=True)
+        if before is not None:
+            self._plans[origin].late.update(before.late)
+
+    def relay_path(self, origin: str, request: CatchUp) -> None:
+        """Ask `origin` for a path that somebody else needs, and fetch its frames."""
+        self.plan(origin).need_path_for(request)
+        self._moved[origin] = None
+
+    def drop(self, origin: str) -> list[Action]:
+        """Frames of `origin` are not wanted any more, or not for now: give up what is being fetched."""
+        plan = self._plans.pop(origin, None)
+        self._moved.pop(origin, None)
+        if plan is None:
+            return []
+        plan.stop_waiting()  # but the peer that was asked will answer
+        self._plans[origin] = Plan(plan.held)
+        self._plans[origin].late.update(plan.late)
+        if plan.download is None:
+            return []
+        self._end(plan.download)
+        return [AbandonFrame(plan.download.frame_id)]
+
+    def forget(self, origin: str) -> list[Action]:
+        """This site has nothing more to do with `origin`."""
+        actions = self.drop(origin)
+        if origin in self._plans and not self._plans[origin].late:
+            del self._plans[origin]
+        return actions
+
+    def plan(self, origin: str) -> Plan:
+        """The plan for one origin."""
+        plan = self._plans.get(origin)
+        if plan is None:
+            plan = self._plans[origin] = Plan(None)
+        return plan
+
+    # --- downloads ---------------------------------------------------------------------------------------------------
+
+    def begin(self, frame_id: str, present: Collection[int]) -> None:
+        """The store is ready for a frame, and already holds the chunks `present` of it."""
+        download = self.downloads.get(frame_id)
+        if download is not None and not download.is_begun:
+            download.begin(present)
+            self._moved[download.origin] = None
+
+    def receive(self, peer: str, chunk: Chunk, now_s: float) -> list[Action]:
+        """A ready peer sent a chunk. Raises UnaskedError if it was never asked for it."""
+        window = self._windows[peer]
+        was_asked = window.receive(chunk.frame_id, chunk.index, now_s)
+        if not was_asked and not window.take_late(len(chunk.data)):
+            raise UnaskedError(f"{peer} sent a chunk of {len(chunk.data)} bytes that it was not asked for")
+        self._eager[peer] = None
+        download = self.downloads.get(chunk.frame_id)
+        if download is None or not download.is_begun:
+            return []  # the late answer to a request that is void
+        try:
+            is_new = download.accept(chunk)
+        except (MalformedError, ChecksumError) as error:
+            if was_asked:
+                download.want_again(chunk.index, peer)
+            source = download.frame.sources.get(peer)
+            if source is not None:  # otherwise nobody asked it
+                source.num_bad_chunks += 1
+                if not source.is_usable:
+                    self._want_again(peer, window.void(chunk.frame_id))
+            self._moved[download.origin] = None
+            return [Report(node_events.Refused(peer, error.reason, f"{peer} sent a wrong chunk: {error}"))]
+        if is_new and peer == download.origin:
+            download.num_of_origin += 1
+        if download.is_full:
+            self._moved[download.origin] = None
+        return [StoreChunk(chunk.frame_id, chunk.index, chunk.data)] if is_new else []
+
+    def lose_source(self, peer: str, frame_id: str) -> None:
+        """`peer` no longer holds this frame."""
+        for origin, plan in self._plans.items():
+            frame = plan.find(frame_id)
+            if frame is not None:
+                frame.lose(peer)
+                self._moved[origin] = None
+        self._want_again(peer, self._windows[peer].void(frame_id))
+
+    def store(self, frame_id: str, held: Version | None) -> Download | None:
+        """A frame is complete in the store, whose chain of its origin now leads to `held`.
+
+        Returns its download, which is over, or None if it had been given up.
+        """
+        download = self.downloads.get(frame_id)
+        if download is None or not download.is_completing:
+            return None
+        plan = self._plans[download.origin]
+        plan.download = None
+        del self.downloads[frame_id]
+        download.leads_further = plan.store(frame_id, download.frame.version, held)
+        self._moved[download.origin] = None
+        return download
+
+    def give_up(self, frame_id: str) -> Download | None:
+        """The store does not accept a frame. Returns its download, which is over."""
+        download = self.downloads.get(frame_id)
+        if download is not None:
+            plan = self._plans[download.origin]
+            if download.frame is plan.head:
+                plan.refuse_head()
+            plan.download = None
+            self._end(download)
+            self._moved[download.origin] = None
+        return download
+
+    def tick(self, now_s: float) -> None:
+        """Time has passed: requests to silent peers are void."""
+        for peer, window in self._windows.items() if self.downloads else ():
+            if window.is_stalled(now_s) or (window.is_dragging(now_s) and self._can_spare(peer, now_s)):
+                voided = window.void()
+                stalled = [self.downloads.get(frame_id) for frame_id in dict.fromkeys(f for f, _ in voided)]
+                is_needed = any(d is not None and not self._has_other(d, peer, now_s) for d in stalled)
+                window.stall(now_s, is_only_source=is_needed)
+                for download in stalled:
+                    if download is not None:
+                        download.late_of[peer] = None
+                self._want_again(peer, voided)
+        for origin, plan in self._plans.items():
+            is_late = plan.asked is not None and now_s - plan.asked_s >= self._stall_timeout_s
+            if is_late and plan.whom_to_ask(origin, self._windows) is not None:
+                plan.stop_waiting()
+                self._moved[origin] = None
+        for download in self.downloads.values():
+            self._note_hunger(download, now_s)
+
+    def _can_spare(self, peer: str, now_s: float) -> bool:
+        """Whether nothing else is left to fetch of all that `peer` is sending, and somebody else has some of it."""
+        asked = [d for d in self.downloads.values() if peer in d.asked_of.values()]
+        return all(not download.wanted and self._has_other(download, peer, now_s) for download in asked)
+
+    def _has_other(self, download: Download, peer: str, now_s: float) -> bool:
+        """Whether somebody other than `peer`, who is not slow, can be asked for the frame."""
+        others = [
+            other for other, window in self._windows.items() if other != peer and not window.is_slow(now_s)
+        ]
+        return download.frame.has_source_among(others)
+
+    def _note_hunger(self, download: Download, now_s: float) -> None:
+        """Once a download has been waiting for long, do not wait for those who have nothing for it."""
+        if download.asked_of or not download.wanted:
+            download.hungry_s = None
+        elif download.hungry_s is None:
+            download.hungry_s = now_s
+        elif now_s - download.hungry_s >= self._stall_timeout_s:
+            for source in download.frame.sources.values():
+                if source.held is not None and not source.held & download.wanted and not source.is_stale:
+                    source.is_stale = True
+                    self._moved[download.origin] = None
+
+    def _want_again(self, peer: str, voided: list[tuple[str, int]]) -> None:
+        if voided:
+            self._eager[peer] = None
+        for frame_id, index in voided:
+            download = self.downloads.get(frame_id)
+            if download is not None:
+                download.want_again(index, peer)
+                self._moved[download.origin] = None
+
+    def _end(self, download: Download) -> None:
+        """A download is over: nothing of it is under way any more."""
+        self.downloads.pop(download.frame_id, None)
+        for peer in dict.fromkeys((*download.frame.sources, *download.asked_of.values())):
+            if peer in self._windows and self._windows[peer].void(download.frame_id):
+                self._eager[peer] = None
+
+    # --- what follows ------------------------------------------------------------------------------------------------
+
+    def next_actions(self, now_s: float) -> list[Action]:
+        """What to give up, begin, complete and ask for now."""
+        if not (self._moved or self._hungry or self._eager):
+            return []
+        actions: list[Action] = []
+        hungry, self._hungry = self._hungry, {}
+        moved, self._moved = self._moved, {}
+        for origin in moved:
+            plan = self._plans.get(origin)
+            if plan is not None:
+                actions += self._advance(origin, plan, now_s)
+                actions += self._ask_for_path(origin, plan, now_s)
+                if plan.download is not None and plan.download.wanted:
+                    hungry[plan.download.frame_id] = None
+        eager, self._eager = self._eager, {}
+        if eager:
+            for frame_id, download in self.downloads.items():
+                if download.wanted and not eager.keys().isdisjoint(download.frame.sources):
+                    hungry[frame_id] = None
+        self._is_low = {}
+        for frame_id in hungry:
+            hungry_download = self.downloads.get(frame_id)
+            if hungry_download is not None and hungry_download.wanted:
+                actions += self._ask_for_chunks(hungry_download, now_s)
+        for peer in (*eager, *self._is_low):
+            if peer in self._windows:
+                self._windows[peer].rest()
+        return actions
+
+    def _advance(self, origin: str, plan: Plan, now_s: float) -> list[Action]:
+        """What to give up, complete and begin of one plan."""
+        actions: list[Action] = []
+        download = plan.download
+        if download is not None:
+            if not plan.give_up_download(self._windows):
+                if not download.is_full or download.is_completing:
+                    return []
+                download.is_completing = True
+                return [CompleteFrame(download.frame_id)]
+            actions.append(AbandonFrame(download.frame_id))
+            self._end(download)
+            plan.download = None
+        while (head := plan.head) is not None and head.is_lost(self._windows):
+            plan.lose_head()
+        if head is not None:
+            download = plan.download = self.downloads[head.frame_id] = Download(head, now_s)
+            if download.num_chunks > 1 and (fellows := self.fellows.get(origin)):
+                # Every student begins with a different chunk, so that they soon have something for each other.
+                place = sum(peer < self._site for peer in fellows)
+                download.first_index = place * download.num_chunks // (1 + len(fellows))
+            actions.append(BeginFetch(head.signed))
+        return actions
+
+    def _ask_for_path(self, origin: str, plan: Plan, now_s: float) -> list[Action]:
+        """A request for a path, if one is due and there is somebody to ask."""
+        head, download = plan.head, plan.download
+        is_stranded = head is not None and not head.has_source_among(self._windows)
+        if not (is_stranded or plan.is_path_due):
+            return []  # the usual case
+        peer = plan.whom_to_ask(origin, self._windows)
+        if peer is None:
+            return []
+        if is_stranded and peer != origin and not (download is not None and download.is_full):
+            plan.need_path()  # whoever has it is not connected; those who are may hold it too, or know another way
+        elif download is not None and download.is_arriving:
+            return []
+        request = plan.ask(peer, now_s, origin=None if peer == origin else origin)
+        return [] if request is None else [send(peer, request)]
+
+    # --- whom to ask for which chunks --------------------------------------------------------------------------------
+
+    def _ask_for_chunks(self, download: Download, now_s: float) -> list[Action]:
+        """Ask for what a download wants, as far as credit allows."""
+        origin, sources, windows = download.origin, download.frame.sources, self._windows
+        peers = [peer for peer, source in sources.items() if peer in windows and source.is_usable]
+        if len(peers) == 1 and (download.num_chunks == 1 or peers[0] != origin):  # there is no choice
+            return self._ask(peers[0], download, download.wanted, now_s)
+        peers.sort(key=lambda peer: windows[peer].patience_s)  # whoever let a request stall comes last
+        late = [peer for peer in peers if windows[peer].is_slow(now_s) or windows[peer].is_suspect]
+        lively = [peer for peer in peers if peer not in late]
+        is_outrunning = False
+        if len(lively) > 1 and origin in lively:
+            lively = [peer for peer in lively if peer == origin or not self._is_outrun(peer, download)]
+            is_outrunning = len(lively) == 1
+        of_lively = claimed = 0  # chunks that they hold, and those held by others than the origin
+        for peer in lively:
+            held = sources[peer].held
+            held = download.all_chunks if held is None else held
+            of_lively |= held
+            claimed |= 0 if peer == origin else held
+        if of_lively == download.all_chunks:
+            for peer in late:
+                if windows[peer].is_slow(now_s):  # nobody waits for it any more
+                    for _, index in windows[peer].void(download.frame_id):
+                        download.want_again(index, peer)
+        actions: list[Action] = []
+        for peer in lively:
+            if peer != origin:
+                actions += self._ask(peer, download, download.wanted, now_s)
+        if download.wanted and origin in lively:
+            if is_outrunning or not (claimed or self.fellows.get(origin)):
+                actions += self._ask(origin, download, download.wanted, now_s)
+            else:
+                actions += self._ask_sparingly(download, peers, claimed, now_s)
+        for peer in late:
+            actions += self._ask(peer, download, download.wanted & ~of_lively, now_s)
+        return actions
+
+    def _ask_sparingly(
+        self, download: Download, peers: list[str], claimed: int, now_s: float
+    ) -> list[Action]:
+        """Ask the origin while others fetch the frame too. `peers` are all sources; the others hold the chunks `claimed`."""
+        origin = download.origin
+        num_asked = sum(peer == origin for peer in download.asked_of.values())
+        if exclusive := download.wanted & ~claimed:
+            # A share at first, then as much as the others deliver; and always a little, as they may be slow.
+            num_share = -(-download.num_chunks // (1 + len(self.fellows.get(origin, ()))))
+            num_of_others = download.held.bit_count() - download.num_of_origin
+            num_due = max(num_share + num_of_others - download.num_of_origin, num_share // 4, 1)
+            return self._ask(origin, download, exclusive, now_s, max_chunks=num_due - num_asked)
+        rates = {peer: self._windows[peer].link.rate_bytes_per_s or 0.0 for peer in peers}
+        of_origin = rates.pop(origin)
+        of_others = sum(rates.values())
+        if of_origin > FASTER_FACTOR * of_others:
+            num_due = int(download.wanted.bit_count() * of_origin / (of_origin + of_others))
+            if num_due:
+                return self._ask(origin, download, download.wanted, now_s, max_chunks=num_due)
+        return [] if num_asked else self._ask(origin, download, 1 << download.last_of(download.wanted), now_s)
+
+    def _is_outrun(self, peer: str, download: Download) -> bool:
+        """Whether `peer` would hold everything up, as far as links are known: the origin could send all that is wanted long
+        before one more chunk came from the peer."""
+        window = self._windows[peer]
+        of_peer, of_origin = window.link.rate_bytes_per_s, self.links[download.origin].rate_bytes_per_s
+        if not of_peer or not of_origin:
+            return False
+        chunk_bytes = download.frame.signed.manifest.chunk_bytes
+        peer_s = (window.num_asked_bytes + chunk_bytes) / of_peer
+        return peer_s > OUTRUN_FACTOR * download.wanted.bit_count() * chunk_bytes / of_origin
+
+    def _ask(
+        self, peer: str, download: Download, chunks: int, now_s: float, *, max_chunks: int | None = None
+    ) -> list[Action]:
+        """Ask `peer` for those of `chunks` that it holds, as far as its window allows."""
+        held = download.frame.sources[peer].held
+        if held is not None:
+            chunks &= held
+        if not chunks:
+            return []
+        window = self._windows[peer]
+        if peer not in self._is_low:
+            self._is_low[peer] = window.is_low
+        if not self._is_low[peer]:
+            return []
+        indices: list[int] = []
+        manifest = download.frame.signed.manifest
+        while chunks and (max_chunks is None or len(indices) < max_chunks):
+            index = download.next_of(chunks)
+            num_bytes = manifest.chunk_range(index)[1]
+            if num_bytes > window.credit_bytes:
+                break
+            window.ask(download.frame_id, index, num_bytes, now_s)
+            download.ask(index, peer)
+            indices.append(index)
+            chunks &= ~(1 << index)
+        indices.sort()
+        return [
+            send(peer, Want(download.frame_id, tuple(indices[start : start + MAX_WANT_INDICES])))
+            for start in range(0, len(indices), MAX_WANT_INDICES)
+        ]

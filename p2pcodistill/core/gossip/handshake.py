@@ -1,0 +1,99 @@
+"""What two sites must agree on before they talk: the protocol's version, the run, its members and its topology."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import msgpack
+
+from p2pcodistill.core.gossip.messages import HELLO_VERSION, Hello, Terms
+from p2pcodistill.errors import HelloMismatchError
+
+_OLD_TERMS = Terms(HELLO_VERSION, HELLO_VERSION)
+"""The terms of a peer that states none."""
+
+
+class DigestMismatchError(HelloMismatchError):
+    """A peer of the same run, with a version of the protocol in common, has other members or another topology."""
+
+
+class MismatchAdvice(NamedTuple):
+    """What the user is told after the name of a peer whose digest of the `members`, or of the `topology`, differs.
+
+    Whoever puts more than the topology into that digest has to say so here."""
+
+    members: str = "lists different members: both sites must list the same names in the same order"
+    topology: str = "has a different topology: use the same topology, with the same weights, on both sites"
+
+
+PLAIN_ADVICE = MismatchAdvice()
+
+
+def common_version(ours: Terms, theirs: Terms | None) -> int | None:
+    """The newest version of the protocol that both sides speak; None if there is none."""
+    theirs = theirs or _OLD_TERMS
+    newest = min(ours.newest_version, theirs.newest_version)
+    return newest if newest >= max(ours.oldest_version, theirs.oldest_version) else None
+
+
+def members_digest(members: Iterable[str]) -> bytes:
+    """SHA-256 of the members' names in order: equal exactly when two sites list the same members.
+
+    Keys are not part of it: whose keys to trust is each site's own decision, and may change during a run.
+    """
+    return hashlib.sha256(msgpack.packb(["p2pcodistill-members-2", list(members)])).digest()
+
+
+class Handshake:
+    """Makes the hellos of one site, and checks those of its peers. `advice` is for the user if their digests differ."""
+
+    def __init__(
+        self,
+        *,
+        run: str,
+        members: Iterable[str],
+        topology_digest: bytes,
+        model_digest: bytes,
+        advice: MismatchAdvice = PLAIN_ADVICE,
+    ) -> None:
+        self._advice = advice
+        self.run = run
+        self.terms = Terms(model_digest=model_digest)
+        """What follows each hello of this site."""
+        self._members_digest = members_digest(members)
+        self._topology_digest = topology_digest
+
+    def hello(self, incarnation: int, known_incarnation: int = 0) -> Hello:
+        """The hello to send, ahead of `terms`. `known_incarnation` is the highest known of the peer."""
+        return Hello(
+            HELLO_VERSION,
+            self.run,
+            self._members_digest,
+            self._topology_digest,
+            incarnation,
+            known_incarnation,
+        )
+
+    def check(self, peer: str, hello: Hello) -> None:
+        """Raise HelloMismatchError, which names every difference and what to do about it, unless both agree."""
+        if hello.protocol_version != HELLO_VERSION or common_version(self.terms, hello.terms) is None:
+            theirs = hello.terms.newest_version if hello.terms else hello.protocol_version
+            ours = self.terms
+            raise HelloMismatchError(
+                f"{peer} speaks version {theirs} of the protocol, this site versions {ours.oldest_version} to "
+                f"{ours.newest_version}: install a newer release of p2pcodistill on the older of the two"
+            )
+        differences = []
+        if hello.run != self.run:
+            differences.append(
+                f"{peer} belongs to run {hello.run!r}, this site to run {self.run!r}: give both the same run name"
+            )
+        if hello.members_digest != self._members_digest:
+            differences.append(f"{peer} {self._advice.members}")
+        elif hello.topology_digest != self._topology_digest:  # with different members it would differ anyway
+            differences.append(f"{peer} {self._advice.topology}")
+        if differences:
+            kind = DigestMismatchError if hello.run == self.run else HelloMismatchError
+            raise kind("; ".join(differences))

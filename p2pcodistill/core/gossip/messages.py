@@ -1,0 +1,276 @@
+"""What two nodes say to each other. `codec` has their form as bytes, and how large they may be.
+
+Frames are named by the SHA-256 of their manifest's body: 32 raw bytes on the wire, 64 hexadecimal digits everywhere else.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from p2pcodistill.core.checkpoint.manifest import DIGEST_BYTES, MAX_MANIFEST_BYTES, Version
+from p2pcodistill.core.transport.bandwidth import Lane as Lane
+
+PROTOCOL_VERSION = 9
+"""The newest version of the protocol that this release speaks."""
+OLDEST_PROTOCOL_VERSION = 6
+"""The oldest version that this release speaks, so that sites can be updated one at a time. Each release speaks at least
+the version before its newest."""
+STATEMENTS_VERSION = 8
+"""The first version that has `Statement` and `Subscribe`."""
+RECOVERY_VERSION = 9
+"""The first version in which a member may ask for its own frames."""
+SPLICING_VERSION = 9
+"""The first version in which a relay need not read what it passes on, and which has `Outdated`."""
+HELLO_VERSION = 6
+"""What every `Hello` says first. Nodes that only speak version 6 insist on it; newer ones add `Terms`."""
+MODEL_DIGEST_BYTES = 16
+MAX_WANT_INDICES = 1024
+MAX_HAVE_BYTES = MAX_MANIFEST_BYTES // DIGEST_BYTES // 8 + 1
+"""A bit for every chunk that a manifest can name."""
+MAX_REASON_CHARS = 32
+MAX_WHY_CHARS = 1000
+MAX_STATEMENT_BYTES = 128 << 10
+"""The cap on the body of any statement. Its topic may allow less."""
+MAX_SIGNERS = 1024
+"""The cap on the signers of one topic."""
+
+
+@dataclass(frozen=True, slots=True)
+class Hello:
+    """The first message of a session, from both sides: what must agree, and what is known of incarnations.
+
+    `incarnation` is the sender's own, `known_incarnation_of_you` the highest under which it has seen the receiver publish
+    (0: none). The digests are 32 bytes. If the protocol version is not HELLO_VERSION, the other fields are not decoded.
+
+    `terms` come in a message of their own, right behind this one; None: the sender only speaks that version.
+    """
+
+    protocol_version: int
+    run: str
+    members_digest: bytes
+    topology_digest: bytes
+    incarnation: int
+    known_incarnation_of_you: int
+    terms: Terms | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """The second half of a hello: which versions of the protocol the sender speaks, and which model it trains.
+
+    Both sides go on in the newest version that they have in common. `model_digest` (16 bytes) stands for the settings that
+    decide the model; all zero: not known, as with a script of the user's own.
+    """
+
+    oldest_version: int = OLDEST_PROTOCOL_VERSION
+    newest_version: int = PROTOCOL_VERSION
+    model_digest: bytes = bytes(MODEL_DIGEST_BYTES)
+
+
+@dataclass(frozen=True, slots=True)
+class Announce:
+    """The sender holds the frame of this signed manifest, whose `body` is neither verified nor parsed yet.
+
+    The answer to a CatchUp is a *path*: one announcement for each of its frames, oldest first. `num_more` says how many
+    follow, down to 0. In an announcement that nobody asked for it is None.
+
+    The sender need not be the origin, which is named in the body. Unless it `has_all` of the frame, it uses `Have` to say
+    which chunks it can be asked for.
+    """
+
+    body: bytes
+    signature: bytes
+    num_more: int | None = None
+    has_all: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Want:
+    """The sender asks for these chunks of a frame: 1 to 1024 indices, strictly ascending."""
+
+    frame_id: str
+    indices: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Chunk:
+    """One chunk of a frame, not verified yet."""
+
+    frame_id: str
+    index: int
+    data: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Gone:
+    """The sender does not hold, or no longer holds, the frame that was asked for."""
+
+    frame_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class Finished:
+    """The training of `member` is over: it no longer learns from anybody, unless it is launched again.
+
+    The statement is the member's own: `signature` (64 bytes) is not verified yet, and covers the run and the `incarnation`;
+    see `codec.finished_text`. A relay passes the statement on between the members that it connects.
+    """
+
+    member: str
+    incarnation: int
+    signature: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Refusal:
+    """The sender refuses this session: `reason` is a word of `errors.RefusedError`, `why` a sentence."""
+
+    reason: str
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class CatchUp:
+    """The sender holds version `held` of the checkpoints of `origin` and asks for a path from there to the newest one.
+
+    `held` is None if it holds nothing that it could build on, `origin` is None if the receiver is the origin. `afresh`: it
+    could not apply what led to the version it held, so that only a keyframe of the newest version helps.
+    """
+
+    held: Version | None
+    afresh: bool = False
+    origin: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class NoPath:
+    """The sender knows no path that answers the receiver's request, so somebody else has to be asked. If the sender is the
+    `origin`, there is nothing newer than what the receiver holds."""
+
+    origin: str
+
+
+@dataclass(frozen=True, slots=True)
+class Have:
+    """The sender holds these chunks of a frame that it is fetching, or all of them: bit i of `chunks` stands for chunk i."""
+
+    frame_id: str
+    chunks: int
+
+
+@dataclass(frozen=True, slots=True)
+class Follow:
+    """The sender asks to be told of the frames of `origin`, which is the receiver or a member that it is to relay.
+
+    `held` is the version that the sender, or whoever follows the origin through it, would build on (None: nothing).
+    `known_incarnation` is the highest one known there (0: none).
+    """
+
+    origin: str
+    held: Version | None
+    known_incarnation: int
+
+
+@dataclass(frozen=True, slots=True)
+class Unfollow:
+    """The end of a `Follow`: the sender no longer needs to be told, or cannot tell the receiver (any more)."""
+
+    origin: str
+
+
+@dataclass(frozen=True, slots=True)
+class Ping:
+    """Asks for a sign of life: a `Pong` with the same nonce."""
+
+    nonce: int
+
+
+@dataclass(frozen=True, slots=True)
+class Pong:
+    """The answer to a `Ping`."""
+
+    nonce: int
+
+
+@dataclass(frozen=True, slots=True)
+class Ballast:
+    """Bytes that mean nothing: whoever checks a link sends some, to see how fast they arrive. Since version 7."""
+
+    data: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Statement:
+    """What `signer` says on a topic; see `statements`. Of two, the higher `serial` (from 1) counts. Since version 8.
+
+    The sender need not be the signer. `signature` (64 bytes) is not verified yet; see `codec.statement_text`.
+    """
+
+    topic: str
+    signer: str
+    serial: int
+    body: bytes
+    signature: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Subscribe:
+    """The sender asks for all statements on a topic that are newer than those it holds, now and later. Since version 8.
+
+    `serials` are pairs of a signer and the serial number of its statement.
+    """
+
+    topic: str
+    serials: tuple[tuple[str, int], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Outdated:
+    """The sender, which only relays, says whether `member` runs a release that needs it to read frames. Since version 9."""
+
+    member: str
+    is_outdated: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceMessage:
+    """Bytes for a service of the node (`node.service`), which gossip does not read. Since version 9."""
+
+    data: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class ServicePiece:
+    """One piece of a large body that a service has asked for. It is not verified yet, and is empty if the sender no longer
+    holds the body. Pieces travel as bulk, like chunks. Since version 9."""
+
+    body_id: str
+    index: int
+    data: bytes
+
+
+Message: TypeAlias = (
+    Hello
+    | Terms
+    | Announce
+    | Want
+    | Chunk
+    | Gone
+    | Finished
+    | Refusal
+    | CatchUp
+    | NoPath
+    | Have
+    | Follow
+    | Unfollow
+    | Ping
+    | Pong
+    | Ballast
+    | Statement
+    | Subscribe
+    | ServiceMessage
+    | ServicePiece
+    | Outdated
+)
+Payload: TypeAlias = tuple[bytes, ...]

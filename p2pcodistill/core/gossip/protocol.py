@@ -1,0 +1,468 @@
+"""The gossip protocol of one site as a pure state machine: events in, actions out.
+
+No I/O, no clock, no randomness: the same events at the same times give the same actions, whether they come from ZeroMQ,
+from links in memory or from a simulation in virtual time. Nothing that a peer sends makes it raise: what is not acceptable
+is refused, reported and forgotten.
+
+This module hands each event to whoever keeps the state that it concerns: `sessions` who may speak, `announcements`,
+`finishing` and `statements` what others have signed, `fetching` and `serving` which chunks are under way, and `publishing`
+and `relaying` who is told of frames, and `withholding` and `relay_filter` who must not be.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from p2pcodistill.core.checkpoint.manifest import (
+    MAX_CHUNK_BYTES,
+    MAX_CREDIBLE_INCARNATION,
+    claimed_origin,
+    verify_manifest,
+)
+from p2pcodistill.core.gossip import events, messages
+from p2pcodistill.core.gossip.announcements import Accepted, Announcements, Verify
+from p2pcodistill.core.gossip.codec import send
+from p2pcodistill.core.gossip.events import Action, Report
+from p2pcodistill.core.gossip.fetching.transfers import Transfers
+from p2pcodistill.core.gossip.finishing import Finishing
+from p2pcodistill.core.gossip.handshake import Handshake, common_version
+from p2pcodistill.core.gossip.messages import Announce, Hello
+from p2pcodistill.core.gossip.publishing import Publishing
+from p2pcodistill.core.gossip.recovering import Recovery
+from p2pcodistill.core.gossip.relay_filter import OlderMembers, RelayFilter
+from p2pcodistill.core.gossip.relaying import Sharing
+from p2pcodistill.core.gossip.role import Role, StoredState
+from p2pcodistill.core.gossip.serving import Serving
+from p2pcodistill.core.gossip.sessions import BLAMED, SessionHooks, Sessions
+from p2pcodistill.core.gossip.statements import Statements, Topic
+from p2pcodistill.core.gossip.withholding import Withholding
+from p2pcodistill.core.telemetry import node_events
+from p2pcodistill.core.transport.bandwidth import LinkEstimate
+from p2pcodistill.errors import (
+    ChecksumError,
+    FloodedError,
+    OversizedError,
+    ReplayedError,
+    SchemaMismatchError,
+    SignatureError,
+)
+
+DEFAULT_WINDOW_BYTES = 8 * MAX_CHUNK_BYTES
+"""What a link of 1 Gbit/s holds at a round trip of a quarter of a second. Each window is only as large as necessary."""
+DEFAULT_STALL_TIMEOUT_S = 10.0
+DEFAULT_RELAY_AFTER_S = 10.0
+DEFAULT_PING_INTERVAL_S = 5.0
+
+
+class Gossip:
+    """What one site knows and says.
+
+    It begins with its `role`, and with the `stored_state` from its store. It exchanges statements on the `topics`.
+
+    At most `window_bytes` are asked of a peer and not yet received, and nobody may ask this site for more in one message.
+    Requests to a peer that is silent for `stall_timeout_s` are made again. A teacher without a session for `relay_after_s`
+    is asked for through others. A peer that is silent for `ping_interval_s` is pinged. `verify` checks every manifest.
+    """
+
+    def __init__(
+        self,
+        role: Role,
+        stored_state: StoredState,
+        *,
+        topics: Mapping[str, Topic] | None = None,
+        window_bytes: int = DEFAULT_WINDOW_BYTES,
+        stall_timeout_s: float = DEFAULT_STALL_TIMEOUT_S,
+        relay_after_s: float = DEFAULT_RELAY_AFTER_S,
+        ping_interval_s: float = DEFAULT_PING_INTERVAL_S,
+        verify: Verify = verify_manifest,
+    ) -> None:
+        site, run, teachers, held = role.name, role.run, role.teachers, stored_state.held
+        neighbours = (*teachers, *role.students)
+        if (
+            site not in role.members
+            or site in neighbours
+            or any(peer not in role.members for peer in neighbours)
+        ):
+            raise ValueError("a site and its neighbours must be different members of the run")
+        self._site, self._teachers = site, tuple(teachers)
+        self._members = members = dict(role.members)  # shared by all parts, because keys may be replaced
+        self._handshake = Handshake(
+            run=run,
+            members=members,
+            topology_digest=role.topology_digest,
+            model_digest=role.model_digest,
+            advice=role.mismatch_advice,
+        )
+        self._announcements = Announcements(
+            run=run,
+            teachers={teacher: members[teacher] for teacher in teachers},
+            held=held,
+            pinned_schemas=stored_state.pinned_schemas,
+            max_chunk_bytes=window_bytes,
+            max_frame_bytes=role.max_frame_bytes,
+            verify=verify,
+        )
+        self._finishing = Finishing(site, run, members, self._announcements.versions)
+        self._transfers = Transfers(
+            site,
+            {teacher: held[teacher] for teacher in teachers if teacher in held},
+            window_bytes=window_bytes,
+            stall_timeout_s=stall_timeout_s,
+        )
+        self.statements = Statements(
+            site, run, members, topics or {}, stored_state.statements, sign=role.identity.sign
+        )
+        """The signed statements that this site holds. Callers only read them: events change them."""
+        self._serving = Serving(self._transfers.downloads, stored_state.chains, window_bytes=window_bytes)
+        self._relay_filter = (
+            OlderMembers(site)
+            if site in role.relay_members
+            else RelayFilter(role, topics or {}, self._serving.origin_of)
+        )
+        hooks = SessionHooks(
+            self._hello_to, self._enter, self._obey, self._leave, self._relay_filter.notice_for
+        )
+        self._sessions = Sessions(
+            self._handshake, self._transfers, self.statements, hooks, ping_interval_s=ping_interval_s
+        )
+        self._ready, self._revoked = self._sessions.ready, self._sessions.revoked
+        self._retired: set[str] = set()  # those of the revoked whose frames still travel
+        self._withholding = Withholding(self.statements, self._ready)
+        is_student = frozenset(role.students)
+        students = [member for member in members if member in is_student]
+        self._publishing = Publishing(
+            site,
+            run,
+            students,
+            stored_state.own_frames,
+            incarnation=stored_state.incarnation,
+            sign=role.identity.sign,
+            keeps_chain=role.neighbours_of is not None,
+        )
+        self._serving.hold(site, self._publishing.kept, now_s=0.0)
+        self._recovery = Recovery(
+            site,
+            members[site],
+            self._publishing,
+            self._announcements,
+            self._transfers,
+            was_in_touch=bool(stored_state.pinned_schemas),
+        )
+        self._is_flooded = role.neighbours_of is not None
+        self._sharing = Sharing(
+            role,
+            members,
+            ready=self._ready,
+            announcements=self._announcements,
+            transfers=self._transfers,
+            serving=self._serving,
+            finishing=self._finishing,
+            relay_after_s=relay_after_s,
+            may_follow=self._relay_filter.may_follow,
+        )
+
+    @property
+    def incarnation(self) -> int:
+        """The incarnation that this site publishes under."""
+        return self._publishing.incarnation
+
+    @property
+    def peers_ready(self) -> tuple[str, ...]:
+        """The peers whose hello was accepted in the current session, in the order of their hellos."""
+        return tuple(self._ready)
+
+    @property
+    def links(self) -> dict[str, LinkEstimate]:
+        """What downloads have shown of the links with peers."""
+        return self._transfers.links
+
+    @property
+    def relayed_origins(self) -> tuple[str, ...]:
+        """The origins whose frames this site holds only for others."""
+        return tuple(self._sharing.relayed)
+
+    @property
+    def students_finished(self) -> bool:
+        """Whether every trusted student has signed that its training is over, and has not been launched again since."""
+        return all(self._is_done(student) for student in self._publishing.students)
+
+    @property
+    def teachers_told(self) -> bool:
+        """Whether every trusted teacher has finished itself, or is ready, or its relay is. If this site has finished, they
+        have then been told."""
+        return all(
+            teacher in self._ready or self._sharing.has_relay(teacher) or self._is_done(teacher)
+            for teacher in self._teachers
+        )
+
+    @property
+    def finished_teachers(self) -> tuple[str, ...]:
+        """The teachers that have signed that their training is over, and have not been launched again since."""
+        return tuple(name for name in self._teachers if self._finishing.statement_of(name) is not None)
+
+    def _is_done(self, member: str) -> bool:
+        return self._finishing.statement_of(member) is not None or member in self._revoked
+
+    def frames_in_use(self, now_s: float) -> frozenset[str]:
+        """The frames that the store must not prune: this site's own chain, what it relays, and what is being fetched, here
+        or by a peer."""
+        chains = [
+            self._publishing.kept,
+            self._recovery.fetched,
+            *(self._serving.chains.get(origin, []) for origin in self._sharing.relayed),
+        ]
+        kept = [signed.frame_id for chain in chains for signed in chain]
+        return frozenset((*kept, *self._transfers.downloads, *self._serving.in_use(now_s)))
+
+    # --- events ------------------------------------------------------------------------------------------------------
+
+    def handle(self, event: events.Event, now_s: float) -> list[Action]:
+        """What follows from `event`, in order. `now_s` is monotonic; only differences matter."""
+        if type(event) is events.PayloadReceived:  # by far the most common
+            actions = self._sessions.receive(event.peer, event.payload, now_s)
+        else:
+            actions = self._handle(event, now_s)
+        for action in self._transfers.next_actions(now_s):
+            actions.append(action)
+            if type(action) is events.AbandonFrame:
+                actions += self._sharing.abandon(action.frame_id)
+        return self._relay_filter.screen(self._withholding.screen(actions, now_s))
+
+    def _handle(self, event: events.Event, now_s: float) -> list[Action]:
+        match event:
+            case events.FetchBegun(frame_id, present):
+                self._transfers.begin(frame_id, present)
+            case events.FrameStored(frame_id, held):
+                download = self._transfers.downloads.get(frame_id)
+                if download is not None and download.origin == self._site:
+                    actions = self._recovery.store(frame_id, held)
+                    self._serving.hold(self._site, self._publishing.kept, now_s)
+                    return actions
+                return self._sharing.store(frame_id, held, now_s)
+            case events.Ticked():
+                self._transfers.tick(now_s)
+                return [
+                    *self._sessions.tick(now_s),
+                    *self._sharing.tick(now_s),
+                    *self._recovery.tick(now_s),
+                    *self._relay_filter.tick(),
+                ]
+            case events.FrameLost(frame_id):
+                if self._serving.origin_of(frame_id) == self._site:
+                    self._publishing.lose(frame_id)
+                self._serving.lose(frame_id, now_s)
+            case events.FramePublished(signed):
+                self._recovery.publish(signed)
+                actions = self._publishing.publish(signed)
+                self._serving.hold(self._site, self._publishing.kept, now_s)
+                return actions
+            case events.PeerOpened(peer):
+                return self._sessions.open(peer, now_s)
+            case events.PeerClosed(peer, why):
+                return self._sessions.close(peer, why, now_s)
+            case events.TransportRefused(peer, reason, num_times) if reason in BLAMED:
+                return self._sessions.blame(peer, reason, num_times, now_s)
+            case events.FetchRefused(frame_id, reason, why):
+                if (download := self._transfers.give_up(frame_id)) is not None:
+                    refused = Report(node_events.Refused(download.origin, reason, why))
+                    return [events.AbandonFrame(frame_id), *self._sharing.abandon(frame_id), refused]
+            case events.ChainBroken(origin) if origin == self._site:
+                return self._recovery.doubt(now_s)
+            case events.ChainBroken(origin):
+                was_held = self._transfers.break_chain(origin)
+                return [
+                    events.DropChain(origin),
+                    *(self._sessions.blame_for_chain(origin, now_s) if was_held else ()),
+                ]
+            case events.KeyframeUnavailable():
+                return self._publishing.forgo_keyframe()
+            case events.TrainingFinished():
+                return [*self._sharing.finish_training(now_s), *self._publishing.finish()]
+            case events.IncarnationRaised(incarnation):
+                self._publishing.incarnation = max(self.incarnation, incarnation)
+            case events.Declared(topic, body):
+                return self.statements.declare(topic, body)
+            case events.StatementFound(statement):
+                return self.statements.add(statement)
+            case events.MemberRevoked(member, why, is_retired):
+                is_back = is_retired and member in self._revoked and member not in self._retired
+                actions = self._sharing.restore(member, now_s) if is_back else []
+                (self._retired.add if is_retired and member in self._teachers else self._retired.discard)(
+                    member
+                )
+                actions += self._sessions.revoke(member, why, now_s)
+                return actions + self._sharing.revoke(member, is_retired=is_retired)
+            case events.MemberRestored(member):
+                self._retired.discard(member)
+                report = Report(node_events.MemberTrustChanged(member, True, "restored"))
+                return [report, *self._sharing.restore(member, now_s), *self._sessions.restore(member, now_s)]
+            case events.MemberRekeyed(member, public):
+                former, self._members[member] = self._members[member], public
+                self._announcements.disown(member, former)
+                self._finishing.disown(member)
+                for session in self._ready.values():
+                    session.disputed.discard(member)
+                if member in self._teachers:
+                    self._transfers.disown(member)
+                return [events.DropChain(member)]
+        return []
+
+    # --- messages of ready peers -------------------------------------------------------------------------------------
+
+    def _obey(self, peer: str, message: messages.Message, now_s: float) -> list[Action]:
+        """What follows from `message` of a ready peer. Raises RefusedError."""
+        if type(message) is messages.Chunk:
+            actions = self._transfers.receive(peer, message, now_s)
+            if not actions:
+                return []
+            if type(actions[0]) is events.StoreChunk:
+                return actions + self._sharing.receive(self._transfers.downloads[message.frame_id])
+            return actions + self._sessions.count_refusal(peer, ChecksumError.reason, now_s)
+        match message:
+            case messages.Want(frame_id):
+                download = self._transfers.downloads.get(frame_id)
+                origin = self._serving.origin_of(frame_id) if download is None else download.origin
+                if not self._withholding.allows(peer, origin):
+                    return [send(peer, messages.Gone(frame_id))]
+                return self._serving.answer(peer, message, now_s)
+            case Announce():
+                return self._hear(peer, message, now_s)
+            case messages.Have():
+                if (whole := self._transfers.have(peer, message)) is not None:
+                    self._sharing.hear(peer, whole, has_all=True)
+            case messages.Gone(frame_id):
+                self._transfers.lose_source(peer, frame_id)
+            case messages.CatchUp(origin=origin):
+                if origin is None:
+                    return self._publishing.answer(peer, message)
+                return self._sharing.answer(peer, origin, message, now_s)
+            case messages.NoPath(origin) if origin == self._site:
+                return self._recovery.find_nothing(peer)
+            case messages.NoPath(origin):
+                return self._sharing.find_no_path(peer, origin)
+            case messages.Follow(origin, held, claimed):
+                if origin == self._site:
+                    return self._publishing.follow(peer, _credible(claimed, self.incarnation), now_s)
+                known = _credible(claimed, self._announcements.known_incarnation(origin))
+                return self._sharing.follow(peer, messages.Follow(origin, held, known))
+            case messages.Unfollow(origin):
+                if origin != self._site:
+                    return self._sharing.unfollow(peer, origin, now_s)
+                self._publishing.unfollow(peer)
+            case messages.Finished():
+                return self._sharing.finish(peer, message)
+            case messages.Outdated():
+                return self._relay_filter.hear(peer, message)
+        return []
+
+    def _hear(self, peer: str, announce: Announce, now_s: float) -> list[Action]:
+        """Judge an announcement, and say whose fault it is if it is refused. Raises RefusedError."""
+        origin = claimed_origin(announce.body)
+        if origin == self._site and announce.num_more is not None and self._is_flooded:
+            return self._recovery.hear(peer, announce, now_s)
+        if origin == self._site:
+            recalled = self._announcements.verify_own(peer, origin, announce, self._members[origin])
+            return self._publishing.recall(peer, recalled)
+        disputed = self._ready[peer].disputed
+        is_void = origin in self._revoked and origin not in self._retired
+        if self._sharing.is_over(origin) or is_void or origin in disputed:
+            if announce.num_more == 0:
+                self._transfers.forgo(peer, origin)  # that was the answer
+            return []  # not an offence: others cannot know that it is of no interest here
+        try:
+            if announce.num_more is not None:
+                return self._hear_path(peer, origin, announce, now_s)
+            accepted = self._announcements.accept(peer, origin, announce, now_s)
+            if accepted is None:
+                # If the origin has no session with this site, only others can tell it what it may have forgotten.
+                return [] if origin in self._ready else self._sharing.tell_newest(peer, origin)
+            self._transfers.announce(peer, accepted.frames[-1], has_all=announce.has_all)
+            return self._spread(peer, accepted, has_all=announce.has_all)
+        except SignatureError as error:
+            if peer == origin:
+                raise
+            disputed.add(origin)  # it counts once, or honest sites would quarantine each other
+            return self._sessions.refuse(peer, error, now_s)
+        except (FloodedError, OversizedError, ReplayedError, SchemaMismatchError) as error:
+            if peer == origin and isinstance(error, FloodedError):
+                raise
+            if peer == origin and isinstance(error, ReplayedError):
+                return [*self._sessions.refuse(peer, error, now_s), *self._remind(peer)]
+            # Not counted: the fault is the origin's, not the peer's, or it is about this site's own caps and schema.
+            return [Report(node_events.Refused(peer, error.reason, str(error)))]
+
+    def _hear_path(self, peer: str, origin: str, announce: Announce, now_s: float) -> list[Action]:
+        try:
+            asked = self._transfers.asked(peer, origin)
+            accepted = self._announcements.collect(peer, origin, announce, asked, now_s)
+            if accepted is None:
+                return []
+            self._transfers.follow(peer, accepted.frames, has_all=announce.has_all)
+            actions = self._spread(peer, accepted, has_all=announce.has_all)
+            return actions + self._sharing.pass_path(accepted.frames)
+        finally:
+            if not announce.num_more:
+                self._transfers.forgo(peer, origin)
+
+    def _spread(self, peer: str, accepted: Accepted, *, has_all: bool) -> list[Action]:
+        """Pass on what `peer` has announced, and report it if it is a new version of a teacher."""
+        passed = self._sharing.announce(peer, accepted, has_all=has_all)
+        manifest = accepted.frames[-1].manifest
+        if accepted.is_new and peer != manifest.origin:
+            # Its origin may have lost its memory, and `peer` may have no session in which to remind it.
+            passed += self._remind(manifest.origin)
+        if not accepted.is_new or manifest.origin in self._sharing.relayed:
+            return passed
+        version = manifest.version
+        announced = node_events.VersionAnnounced(
+            manifest.origin, version.incarnation, version.step, manifest.num_bytes
+        )
+        pin = [events.PinSchema(manifest.origin, manifest.schema_hash)] if accepted.pins_schema else []
+        return [*pin, Report(announced), *passed]
+
+    def _remind(self, origin: str) -> list[Action]:
+        """`origin` may have lost its memory: show it the newest frame that it once signed."""
+        session, chain = self._ready.get(origin), self._serving.chains.get(origin)
+        newest = self._announcements.newest.get(origin) or (chain[-1] if chain else None)
+        if newest is None or session is None or session.reminder == newest.frame_id:
+            return []
+        session.reminder = newest.frame_id
+        return [send(origin, Announce(newest.body, newest.signature))]
+
+    # --- what sessions begin and end ----------------------------------------------------------------------------------
+
+    def _hello_to(self, peer: str) -> Hello:
+        return self._handshake.hello(self.incarnation, self._announcements.known_incarnation(peer))
+
+    def _enter(self, peer: str, hello: Hello, now_s: float) -> list[Action]:
+        self._finishing.greet(peer, hello.incarnation)
+        self._transfers.open(peer)
+        may_hold_own = (
+            self._is_flooded
+            and peer in self._teachers
+            and hello.known_incarnation_of_you > 0
+            and (common_version(self._handshake.terms, hello.terms) or 0) >= messages.RECOVERY_VERSION
+        )
+        return [
+            *self._relay_filter.open(peer, hello),
+            *(self._recovery.open(peer, now_s) if may_hold_own else ()),
+            *self._publishing.open(peer, _credible(hello.known_incarnation_of_you, self.incarnation), now_s),
+            *self._sharing.open(peer),
+        ]
+
+    def _leave(self, peer: str, why: str, now_s: float) -> list[Action]:
+        self._announcements.close(peer)
+        self._withholding.close(peer)
+        self._relay_filter.close(peer)
+        self._transfers.close(peer)
+        self._publishing.close(peer)
+        self._recovery.close(peer)
+        self._serving.close(peer, now_s)
+        gone = node_events.PeerDisconnected(peer, why, self._finishing.statement_of(peer) is not None)
+        return [*self._sharing.close(peer, now_s), Report(gone)]
+
+
+def _credible(claimed_incarnation: int, known_incarnation: int) -> int:
+    """The incarnation that somebody claims to have seen of a site, or 0 if it is too far beyond the known one."""
+    is_credible = claimed_incarnation <= max(MAX_CREDIBLE_INCARNATION, known_incarnation)
+    return claimed_incarnation if is_credible else 0

@@ -1,0 +1,58 @@
+"""What the protocol of a site begins with: who the site is in its run, and what its store remembers."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from p2pcodistill.core.checkpoint.manifest import MAX_FRAME_BYTES, SignedManifest, Version
+from p2pcodistill.core.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
+from p2pcodistill.core.gossip.messages import MODEL_DIGEST_BYTES, Statement
+from p2pcodistill.core.identity import Identity, PublicIdentity
+from p2pcodistill.core.transport.shaper import UploadCaps
+
+
+@dataclass(frozen=True, slots=True)
+class Role:
+    """Who a site is in its run."""
+
+    name: str
+    run: str
+    identity: Identity
+    members: Mapping[str, PublicIdentity]
+    """All sites of the run, in the order that all agree on."""
+    teachers: Sequence[str]
+    students: Sequence[str]
+    students_of: Mapping[str, Collection[str]]
+    """For every member, the members that may ever learn from it. The mapping is not copied, and never changed."""
+    topology_digest: bytes
+    caps: UploadCaps = field(default_factory=UploadCaps)
+    max_frame_bytes: int = MAX_FRAME_BYTES
+    """Announced frames that are larger are refused."""
+    is_relay: bool = True
+    """Whether this site passes on the frames of a teacher that a peer cannot reach."""
+    relay_members: Collection[str] = ()
+    """The members that only relay; this site may be one. See `relay_filter`."""
+    relays_may_read: bool = True
+    """Whether the `relay_members` get this site's frames if an older release needs that."""
+    model_digest: bytes = bytes(MODEL_DIGEST_BYTES)
+    """What peers are told of this site's model (see `Terms`)."""
+    neighbours_of: Mapping[str, Collection[str]] | None = None
+    """The neighbours of every member, if the frames of all teachers are flooded along these links (see `Sharing`). The ranks
+    are then also offered the site's own frames."""
+    mismatch_advice: MismatchAdvice = PLAIN_ADVICE
+
+
+@dataclass(frozen=True, slots=True)
+class StoredState:
+    """What a site's store holds when its node starts. By default, it holds nothing."""
+
+    incarnation: int = 0
+    own_frames: Sequence[SignedManifest] = ()
+    """All complete frames of this site."""
+    held: Mapping[str, Version] = field(default_factory=dict)
+    """For each teacher that has a chain in the store, the version that it leads to."""
+    chains: Mapping[str, Sequence[SignedManifest]] = field(default_factory=dict)
+    """The frames of other origins that the origin itself has signed. With these, students of one origin help each other."""
+    pinned_schemas: Mapping[str, bytes] = field(default_factory=dict)
+    statements: Collection[Statement] = ()

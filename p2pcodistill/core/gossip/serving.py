@@ -1,0 +1,176 @@
+"""What peers may ask of this site, and which frames it keeps for those who are still reading them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from p2pcodistill.core.checkpoint.chain import max_chain_frames, worth_keeping
+from p2pcodistill.core.checkpoint.manifest import Manifest, Part, SignedManifest
+from p2pcodistill.core.gossip.announcements import max_manifest_bytes
+from p2pcodistill.core.gossip.codec import send
+from p2pcodistill.core.gossip.events import (
+    Action,
+    ServeChunk,
+)
+from p2pcodistill.core.gossip.fetching.plan import Download
+from p2pcodistill.core.gossip.messages import Gone, Want
+from p2pcodistill.errors import MalformedError
+
+READER_GRACE_S = 3600.0
+"""How long a frame is kept for a reader whose session has closed: it may have been fetching for hours, and resumes after an
+outage."""
+READER_IDLE_S = 1800.0
+"""How long it is kept for a connected reader that asks for nothing: it has what it wanted, or has given it up."""
+
+
+@dataclass(slots=True)
+class _Reader:
+    frame_id: str
+    wanted_s: float
+    closed_s: float | None = None
+
+    def is_reading(self, now_s: float) -> bool:
+        if self.closed_s is not None:
+            return now_s - self.closed_s < READER_GRACE_S
+        return now_s - self.wanted_s < READER_IDLE_S
+
+
+class Serving:
+    """The frames that this site holds for others to fetch, and who is in the middle of fetching them.
+
+    Peers may ask for every frame of this site's own chain, for what the store holds of other origins, and for those chunks
+    of a frame still being fetched that have arrived. A frame that a peer has begun to fetch must stay available beyond that,
+    however slowly it travels: if frames vanished half-way, nothing would ever arrive over a slow link. So a frame is kept
+    for a reader until it asks for another one of the same origin, asks for nothing for a long time, or has been away for a
+    while. If the store has pruned a frame all the same, the node answers for it.
+
+    The limit on credit binds the other side, too: a peer that asked for more than a window in one message would make this
+    site read and queue it all at once.
+    """
+
+    def __init__(
+        self,
+        downloads: Mapping[str, Download],
+        chains: Mapping[str, Sequence[SignedManifest]],
+        *,
+        window_bytes: int,
+    ) -> None:
+        """`downloads` are the frames that are still being fetched; they change outside. `window_bytes` is the most that a
+        peer may ask for in one message, though a single chunk is always served."""
+        self._window_bytes = window_bytes
+        self._downloads = downloads
+        self.chains = {origin: list(frames) for origin, frames in chains.items()}
+        """The frames of each other origin that peers may be told of, by version."""
+        self._num_manifest_bytes: dict[str, int] = {}  # of each chain
+        self._held: dict[str, Manifest] = {}
+        self._offered: dict[str, dict[str, None]] = {}
+        self._readers: dict[str, dict[str, _Reader]] = {}  # by origin and peer
+        for origin, frames in chains.items():
+            self.hold(origin, frames, now_s=0.0)
+            self._cap_manifests(origin)
+
+    def hold(self, origin: str, frames: Collection[SignedManifest], now_s: float) -> None:
+        """From now on, these are the complete frames of `origin` that can be asked for, besides those being read."""
+        before = self._offered.get(origin, {})
+        readers = self._readers.get(origin, {})
+        for peer in [peer for peer, reader in readers.items() if not reader.is_reading(now_s)]:
+            del readers[peer]
+        read = dict.fromkeys(reader.frame_id for reader in readers.values())
+        offered = self._offered[origin] = {signed.frame_id: None for signed in frames}
+        for frame_id in before:
+            if frame_id not in offered and frame_id not in read:
+                self._held.pop(frame_id, None)
+        for signed in frames:
+            self._held[signed.frame_id] = signed.manifest
+        # Frames that are kept only because they are being read are looked at again next time.
+        offered.update((frame_id, None) for frame_id in read if frame_id in self._held)
+
+    def keep(self, signed: SignedManifest, now_s: float) -> None:
+        """Offer another origin's complete frame from now on, and no longer those that it makes worthless."""
+        origin = signed.manifest.origin
+        frames = self.chains.setdefault(origin, [])
+        is_newest = not frames or frames[-1].version <= signed.version
+        frames.append(signed)
+        if not is_newest:
+            frames.sort(key=lambda frame: frame.version)
+        num_manifest_bytes = self._num_manifest_bytes.get(origin, 0) + len(signed.body)
+        self._num_manifest_bytes[origin] = num_manifest_bytes
+        is_long = len(frames) > max_chain_frames(signed) or num_manifest_bytes > max_manifest_bytes(signed)
+        if signed.base is not None and signed.part is not Part.RECORD and not is_long:
+            self._held[signed.frame_id] = signed.manifest
+            self._offered.setdefault(origin, {})[signed.frame_id] = None
+            return
+        self.chains[origin] = worth_keeping(frames, keyframe_bytes=signed.manifest.num_fp16_bytes)
+        self._cap_manifests(origin)
+        self.hold(origin, self.chains[origin], now_s)
+
+    def withdraw(self, origin: str) -> None:
+        """Nobody is to be told of the frames of `origin` any more. They can be asked for until they are lost."""
+        self.chains.pop(origin, None)
+        self._num_manifest_bytes.pop(origin, None)
+
+    def lose(self, frame_id: str, now_s: float) -> None:
+        """A frame is no longer in the store, or is damaged. While somebody is reading it, it can still be asked for."""
+        origin = self.origin_of(frame_id)
+        if origin is None:
+            return
+        if origin in self.chains:
+            self.chains[origin] = [signed for signed in self.chains[origin] if signed.frame_id != frame_id]
+            self._cap_manifests(origin)
+        readers = self._readers.get(origin, {}).values()
+        if not any(reader.frame_id == frame_id and reader.is_reading(now_s) for reader in readers):
+            del self._held[frame_id]
+            self._offered.get(origin, {}).pop(frame_id, None)
+
+    def origin_of(self, frame_id: str) -> str | None:
+        """Whose frame this is, if it can be asked for."""
+        manifest = self._held.get(frame_id)
+        return manifest.origin if manifest else None
+
+    def answer(self, peer: str, want: Want, now_s: float) -> list[Action]:
+        """Serve what `peer` wants, or say that it is gone.
+
+        Raises MalformedError for chunks that the frame does not have, and for more than a window holds.
+        """
+        frame_id, indices = want.frame_id, want.indices
+        manifest = self._held.get(frame_id)
+        if manifest is None:
+            download = self._downloads.get(frame_id)
+            if download is None or not all(download.held >> index & 1 for index in indices):
+                return [send(peer, Gone(frame_id))]
+            manifest = download.frame.signed.manifest
+        if indices[-1] >= manifest.num_chunks:
+            raise MalformedError(
+                f"{peer} wants chunk {indices[-1]} of a frame with {manifest.num_chunks} chunks"
+            )
+        max_bytes = max(self._window_bytes, manifest.chunk_bytes)
+        # Only the last of them can be a short one.
+        if (len(indices) - 1) * manifest.chunk_bytes + manifest.chunk_range(indices[-1])[1] > max_bytes:
+            raise MalformedError(f"{peer} wants more than {max_bytes} bytes at once")
+        self._readers.setdefault(manifest.origin, {})[peer] = _Reader(frame_id, now_s)
+        return [ServeChunk(peer, frame_id, index) for index in indices]
+
+    def close(self, peer: str, now_s: float) -> None:
+        """The session with `peer` is over."""
+        for readers in self._readers.values():
+            reader = readers.get(peer)
+            if reader is not None and reader.closed_s is None:
+                reader.closed_s = now_s
+
+    def in_use(self, now_s: float) -> tuple[str, ...]:
+        """The frames that peers are in the middle of fetching, as far as this site knows."""
+        return tuple(
+            reader.frame_id
+            for readers in self._readers.values()
+            for reader in readers.values()
+            if reader.is_reading(now_s)
+        )
+
+    def _cap_manifests(self, origin: str) -> None:
+        """Forget the oldest frames of an origin whose manifests take too much memory: no path may be that long."""
+        frames = self.chains[origin]
+        num_bytes = sum(len(signed.body) for signed in frames)
+        while frames and num_bytes > max_manifest_bytes(frames[-1]):
+            num_bytes -= len(frames.pop(0).body)
+        self._num_manifest_bytes[origin] = num_bytes

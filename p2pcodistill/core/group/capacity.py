@@ -1,0 +1,119 @@
+"""What `join` and `--check` work out beforehand, so that a run does not end hours in: the largest frame, and memory."""
+
+from __future__ import annotations
+
+import math
+import os
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from p2pcodistill.core.checkpoint.fragments import MAX_FRAGMENTS, fragment_sizes, owned_weights
+from p2pcodistill.core.checkpoint.manifest import MAX_FRAME_BYTES
+from p2pcodistill.core.checkpoint.shards import own_part
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.codistill.consensus import Agreement
+from p2pcodistill.core.config.site import CoreSpec
+from p2pcodistill.core.group.host_memory import exchange_bytes, require_memory
+from p2pcodistill.core.teachers.device_memory import require_device_memory
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.errors import ConfigError
+
+_OVERHEAD = 1.01
+_GIB = 1 << 30
+
+
+def largest_frame_bytes(state: Snapshot, spec: CoreSpec) -> int:
+    """A bound on the keyframes of a model with this `state`. A site may have to send one at any exchange."""
+    weights = [tensor for name, tensor in state.tensors.items() if name not in state.buffers]
+    num_bytes: float = sum(state.tensors[name].nbytes for name in state.buffers)
+    if spec.shares_model:
+        num_bytes += max(fragment_sizes(_sizes_of(state))) * (2 + spec.extra_bytes_per_weight)
+    else:
+        # Weights that are averaged travel in float32 wherever fp16 would round their changes away.
+        most_bytes = 4 if spec.frames.keyframe == "fp32" or spec.codistillation.averaging_share > 0 else 2
+        num_bytes += sum(weight.numel() * min(weight.itemsize, most_bytes) for weight in weights)
+    return math.ceil(num_bytes * _OVERHEAD)
+
+
+def require_frames_fit(state: Snapshot, spec: CoreSpec) -> None:
+    """Raise ConfigError if sites with the settings of `spec` could come to refuse each other's frames of this model."""
+    if spec.shares_model and (num_fragments := len(fragment_sizes(_sizes_of(state)))) > MAX_FRAGMENTS:
+        raise ConfigError(
+            f"this model has {num_fragments} fragments, and a global model can have {MAX_FRAGMENTS}: train adapters or "
+            "fewer layers"
+        )
+    num_bytes = largest_frame_bytes(state, spec)
+    if num_bytes <= min(spec.max_frame_bytes, MAX_FRAME_BYTES) or not (
+        spec.num_students or any(spec.teachers)
+    ):
+        return
+    advice = (
+        f"set max_frame_bytes = {math.ceil(num_bytes / _GIB) * _GIB} in the files of all sites and relays"
+    )
+    if num_bytes > MAX_FRAME_BYTES:
+        advice = f"no frame may exceed {MAX_FRAME_BYTES // _GIB} GiB, so train adapters or fewer layers"
+    raise ConfigError(
+        f"frames of this model can grow to {num_bytes:,} bytes later in the run, and max_frame_bytes is "
+        f"{spec.max_frame_bytes:,}: {advice}"
+    )
+
+
+def require_capacity(part: ModelPart, spec: CoreSpec, group: dist.ProcessGroup | None) -> None:
+    """On all ranks of the gloo `group`: raise the same ConfigError if frames of `part`, or the memory that their exchange
+    takes on any host or device, cannot fit."""
+    state, ranks, refusal = part.read(), Agreement([], group, num_columns=0), ""
+    require_frames_fit(state, spec)
+    num_others = len({name for table in spec.teachers for name in table})
+    num_weights = num_held = sum(_sizes_of(state).values())
+    num_local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    if spec.shares_model:
+        first_rank = ranks.place[0] - int(os.environ.get("LOCAL_RANK", "0"))
+        num_held = sum(
+            owned_weights(_sizes_of(state), ranks.place[1])[first_rank : first_rank + num_local_ranks]
+        )
+    num_spared = sum(
+        state.tensors[name].numel() - own_part(state.tensors[name]).numel() for name in part.cuts()
+    )
+    per_weight = exchange_bytes(
+        num_others=num_others,
+        num_ranks=num_local_ranks,
+        has_rank_zero=ranks.place[0] == 0,
+        shares_model=spec.shares_model,
+        encodes_on_host=spec.frames.device != "model",
+        shard_share=1 - num_spared / max(1, num_weights),
+    )
+    try:
+        require_memory(per_weight * num_held + num_local_ranks * _bytes_on_host(part.module), num_weights)
+        if not spec.shares_model:
+            require_device_memory(part, spec.codistillation.teacher_precision, num_others)
+    except ConfigError as error:
+        refusal = str(error)
+    if refusal := _first_of_all(refusal, ranks):
+        raise ConfigError(refusal)
+
+
+def _sizes_of(state: Snapshot) -> dict[str, int]:
+    return {name: tensor.numel() for name, tensor in state.tensors.items() if name not in state.buffers}
+
+
+def _bytes_on_host(model: nn.Module) -> int:
+    """This rank's weights and their gradients, as far as they are on no other device."""
+    return sum(
+        own_part(weight).nbytes * (2 if weight.requires_grad else 1)
+        for weight in model.parameters()
+        if weight.is_cpu
+    )
+
+
+def _first_of_all(text: str, ranks: Agreement) -> str:
+    """On every rank: the text of the first rank that has one; empty if none has."""
+    rank, num_ranks = ranks.place
+    first = ranks.range_of(rank if text else num_ranks)[0]
+    if first == num_ranks:
+        return ""
+    data = text.encode() if rank == first else b""
+    numbers = torch.tensor([*data.ljust(ranks.range_of(len(data))[1], b"\0")], device="cpu")
+    ranks.add_up(numbers)
+    return ("" if first == 0 else f"at rank {first}, ") + bytes(numbers.tolist()).decode()

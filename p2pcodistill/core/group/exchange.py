@@ -1,0 +1,365 @@
+"""The ranks' side of the exchange with the node.
+
+The training thread only hands things over: one thread encodes (rank 0, `sending`), one decodes (every rank, `receiving`),
+and the link has its own. Frames are files, which are complete before they get their name. Ranks that their node has
+launched share its folder; for those of a job, `job.link` and `job.broadcast` carry the files. Ranks in virtual time run
+the same `RankExchange` on another `machine`.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import math
+import os
+import shutil
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from dataclasses import replace
+from pathlib import Path
+from types import MappingProxyType
+from typing import Protocol
+
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
+from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.series import Follower, Series
+from p2pcodistill.core.checkpoint.shards import Cut
+from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
+from p2pcodistill.core.codistill import preemption
+from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox
+from p2pcodistill.core.config.site import CoreSpec, LaunchSpec
+from p2pcodistill.core.group.job.attach import Attachment
+from p2pcodistill.core.group.job.broadcast import FrameBroadcast
+from p2pcodistill.core.group.job.link import JobLink
+from p2pcodistill.core.group.link import RankLink
+from p2pcodistill.core.group.link_messages import (
+    CopyWanted,
+    FrameOffered,
+    FrameTaken,
+    KeyframeWanted,
+    LinksMeasured,
+    NodeOrder,
+    OwnFramesRecovered,
+    ServiceAnswer,
+    ServiceRequest,
+    Stepping,
+    StopRequested,
+    TeachersFinished,
+    TrustChanged,
+    VersionKnown,
+    Welcome,
+)
+from p2pcodistill.core.group.receiving import FrameReceiver
+from p2pcodistill.core.group.sending import FrameSender
+from p2pcodistill.core.telemetry.event import Event
+
+CONNECT_TIMEOUT_S = 30.0
+CLOSE_TIMEOUT_S = 10.0
+RETURN_TIMEOUT_S = 30.0
+"""How long a job that has finished waits for a node that is away to take its last checkpoint."""
+SIGN_INTERVAL_S = 1.0
+"""The interval between two signs of life."""
+_MAX_FAILURE_CHARACTERS = 200
+
+
+def _failure(error: BaseException | None) -> str:
+    """What a job's node is told of the exception that ends it; empty if there is none."""
+    if error is None:
+        return ""
+    first_line = str(error).strip().partition("\n")[0][:_MAX_FAILURE_CHARACTERS]
+    told = f"has failed with {type(error).__name__}: {first_line}".removesuffix(": ")
+    return told.encode(errors="replace").decode()  # names of files may not be Unicode
+
+
+class ServiceClient(Protocol):
+    """Rank 0's end of a service of the node. The link's thread calls it."""
+
+    def hear(self, answer: ServiceAnswer) -> None:
+        """Take a message of the service. Raises MalformedError."""
+
+    def ask_again(self) -> None:
+        """The node of a job is back, and has forgotten all requests."""
+
+
+class RankExchange:
+    """The `Exchange` of one rank, real or in virtual time. Whoever connects it to a node calls `greet`, and then `obey`
+    from any thread. Only rank 0 has a `sender`."""
+
+    folder: Path | None = None
+    """See `MemberExchange`."""
+
+    def __init__(
+        self, sender: FrameSender | None, receiver: FrameReceiver, clock: Callable[[], float]
+    ) -> None:
+        self._sender, self._receiver, self._clock = sender, receiver, clock
+        self._lock = threading.Lock()
+        self._after_close: list[Callable[[], None]] = []
+        self._offers: dict[str, Offer] = {}
+        self._announced: dict[str, Version] = {}
+        # When the versions listed in the node's welcome were announced.
+        self._known_since_s: dict[str, dict[Version, float]] = {}
+        # Teachers that may not teach now; and for teachers whose key has been replaced, the first version signed with the
+        # new one.
+        self._revoked: set[str] = set()
+        self._trusted_from: dict[str, Version] = {}
+        self._finished: frozenset[str] = frozenset()
+        self._stop_requested = self._has_recovered = False
+        self.ask_service: Callable[[ServiceRequest], None] | None = None
+        """Sends a request to the node without waiting; None on ranks other than 0."""
+        self.service_client: ServiceClient | None = None
+        """Hears the answers. Whoever asks sets it first."""
+
+    def publish(self, snapshot: Snapshot) -> None:
+        """Encode `snapshot` on the sending thread and give the frame to the node."""
+        if self._sender is not None:
+            self._sender.publish(snapshot)
+
+    def inbox(self) -> Inbox:
+        """The newest offers, the versions that teachers have announced, who may be trusted, and whether to stop."""
+        now_s = self._clock()
+        with self._lock:
+            known_ages_s = {
+                teacher: {version: now_s - time_s for version, time_s in since_s.items()}
+                for teacher, since_s in self._known_since_s.items()
+            }
+            return Inbox(
+                dict(self._offers),
+                self._stop_requested,
+                dict(self._announced),
+                self._trusted_from | dict.fromkeys(self._revoked, NO_VERSION),
+                known_ages_s,
+                self._finished,
+                self._has_recovered,
+            )
+
+    def prepare(self, offer: Offer) -> Future[Reference]:
+        """Read and decode a teacher's frames on the decoding thread; see `FrameReceiver.prepare` for what the caller must
+        ensure."""
+        return self._receiver.prepare(offer)
+
+    def last_sent(self) -> Reference | None:
+        """See `MemberExchange`."""
+        return None if self._sender is None else self._sender.reference
+
+    def forget(self, teacher: str) -> None:
+        """See `Exchange`."""
+        self._receiver.forget(teacher)
+
+    def publish_series(self, series: Series) -> None:
+        """See `MemberExchange`."""
+        if self._sender is not None:
+            self._sender.publish(series)
+
+    def follow_with(self, make_follower: Callable[..., Follower]) -> None:
+        """See `MemberExchange`."""
+        self._receiver.make_follower = make_follower
+
+    def after_close(self, call: Callable[[], None]) -> None:
+        """See `MemberExchange`."""
+        self._after_close.append(call)
+
+    def report(self, event: Event) -> None:
+        """Send an event to the node. Ranks other than 0 drop it."""
+        if self._sender is not None:
+            self._sender.report(event)
+
+    def close(self) -> None:
+        """Encode and send what has been handed over, then end the threads. Safe to call twice."""
+        self._end_threads(CLOSE_TIMEOUT_S)
+
+    def _end_threads(self, timeout_s: float) -> None:
+        self._receiver.close()
+        if self._sender is not None:
+            self._sender.close(timeout_s)
+        while self._after_close:
+            self._after_close.pop()()
+
+    def greet(self, welcome: Welcome) -> None:
+        """Take what the node holds and knows when the ranks join it."""
+        with self._lock:
+            for offer in welcome.offers:
+                self._take(offer)
+            for known in welcome.known:
+                self._note(known)
+                since_s = self._known_since_s.setdefault(known.origin, {})
+                since_s.setdefault(Version(known.incarnation, known.step), self._clock() - known.age_s)
+            self._revoked.update(welcome.revoked)
+            self._finished = frozenset()
+
+    def obey(self, order: NodeOrder) -> None:
+        """Take a message of the node."""
+        assert self._sender is not None
+        match order:
+            case FrameTaken():
+                self._sender.mark_taken(order)
+            case ServiceAnswer() if self.service_client is not None:
+                self.service_client.hear(order)
+            case LinksMeasured(rate_bytes_per_s):
+                self._sender.set_link_rate(rate_bytes_per_s)
+            case KeyframeWanted():
+                self._sender.want_keyframe()
+            case CopyWanted():
+                self._receiver.copy(order)
+            case OwnFramesRecovered():
+                self._has_recovered = True
+            case StopRequested():
+                self._stop_requested = True
+            case FrameOffered(offer):
+                with self._lock:
+                    self._take(offer)
+            case VersionKnown():
+                with self._lock:
+                    self._note(order)
+            case TeachersFinished(teachers):
+                with self._lock:
+                    self._finished = frozenset(teachers)
+            case TrustChanged(teacher, is_trusted):
+                with self._lock:
+                    (self._revoked.discard if is_trusted else self._revoked.add)(teacher)
+
+    def _note(self, known: VersionKnown) -> None:
+        version = Version(known.incarnation, known.step)
+        last = self._announced.get(known.origin)
+        if last is None or is_overtaken(last, version):
+            self._announced[known.origin] = version
+
+    def _take(self, offer: Offer) -> None:
+        if offer.teacher in self._revoked:  # its key has been replaced, or nothing new would be offered
+            self._revoked.remove(offer.teacher)
+            self._trusted_from[offer.teacher] = offer.version
+        known = self._offers.get(offer.teacher)
+        if known is not None and offer.version == known.version:
+            # Its files may have been damaged, and fetched again.
+            self._offers[offer.teacher] = replace(offer, num_repairs=known.num_repairs + 1)
+        elif known is None or is_overtaken(known.version, offer.version):
+            self._offers[offer.teacher] = offer
+
+
+class GroupExchange(RankExchange):
+    """A real rank's exchange. Rank 0 (`is_rank_zero`) talks to the node; the others only read and decode frames.
+
+    With the `schema` of the student, frames of other models are refused before they are decoded; teachers in `schemas` have
+    one of their own. `cuts` are for sharded teachers, and `pin_memory` for those on a GPU (see `FrameReceiver`). Raises
+    MachineError if the node does not answer.
+    """
+
+    def __init__(
+        self,
+        node: LaunchSpec | Attachment,
+        *,
+        is_rank_zero: bool,
+        max_frame_bytes: int,
+        schema: Schema | None = None,
+        schemas: Mapping[str, Schema] = MappingProxyType({}),
+        cuts: Mapping[str, Cut] = MappingProxyType({}),
+        pin_memory: bool = False,
+    ) -> None:
+        self.spec: CoreSpec = node if isinstance(node, LaunchSpec) else node.spec
+        """What the node has told the ranks."""
+        # For a shared model, rank 0 alone decodes, checks the schema itself, and keeps everything on the host.
+        shares_model = self.spec.shares_model
+        self._pid = os.getpid()
+        self._told_s = -math.inf
+        self._terminated_path = (
+            node.terminated_path if isinstance(node, LaunchSpec) and is_rank_zero else None
+        )
+        self._link: RankLink | JobLink | None = None
+        self._frame_broadcast: FrameBroadcast | None = None
+        if isinstance(node, LaunchSpec):
+            self._outbox = node.outbox_folder
+            self._link = RankLink(node.link_address, node.link_token, self.obey) if is_rank_zero else None
+        else:
+            self._outbox = Path(
+                tempfile.mkdtemp(prefix="p2pcodistill-outbox-") if is_rank_zero else os.devnull
+            )
+            self._link = node.link
+            self._frame_broadcast = FrameBroadcast(
+                None if shares_model else node.group, node.link, max_frame_bytes
+            )
+        self.folder = self._outbox
+        send = self._link.send if self._link else None
+        receiver = FrameReceiver(
+            self._outbox,
+            max_frame_bytes,
+            send,
+            None if shares_model else schema,
+            schemas,
+            cuts={} if shares_model else cuts,
+            pin_memory=pin_memory and not shares_model,
+            shortens_chains=not shares_model,
+            source=self._frame_broadcast,
+        )
+        sender = (
+            FrameSender(self._outbox, self.spec.frames, send, is_passed_on=shares_model) if send else None
+        )
+        super().__init__(sender, receiver, time.monotonic)
+        self.ask_service = send
+        if isinstance(self._link, RankLink):
+            try:
+                self.greet(self._link.connect(CONNECT_TIMEOUT_S))
+            except BaseException:
+                super().close()
+                raise
+        elif self._link is not None:
+            self.greet(self._link.first_welcome)
+            self._link.start(self.obey, self._greet_again)
+        atexit.register(self._close_at_exit)  # a user's script may end without closing it
+
+    def inbox(self) -> Inbox:
+        """Also tells the node that training goes on."""
+        now_s = time.monotonic()
+        if self._link is not None and now_s - self._told_s >= SIGN_INTERVAL_S:
+            self._link.send(Stepping())
+            self._told_s = now_s
+        if self._link is not None and preemption.is_signalled():
+            self._stop_requested = True
+        return super().inbox()
+
+    def prepare(self, offer: Offer) -> Future[Reference]:
+        """Raises MachineError if the ranks of a job can no longer pass frames on."""
+        if self._frame_broadcast is not None:
+            self._frame_broadcast.require_working()
+        return super().prepare(offer)
+
+    def close(self) -> None:
+        """To the node of a job, this says that training has finished, unless it was stopped or an exception is being
+        handled."""
+        if preemption.is_signalled():
+            self._stop_requested = True
+            if self._terminated_path is not None and sys.exception() is None:
+                with contextlib.suppress(OSError):
+                    self._terminated_path.touch()
+        self._close(
+            _failure(sys.exception()) or ("has stopped, as it was asked to" if self._stop_requested else "")
+        )
+
+    def _close_at_exit(self) -> None:
+        self._close(
+            _failure(getattr(sys, "last_value", None)) or "has ended without calling codistiller.close()"
+        )
+
+    def _close(self, why_unfinished: str) -> None:
+        atexit.unregister(self._close_at_exit)
+        if os.getpid() != self._pid:
+            return  # a forked child has none of the threads to wait for, and link and outbox are its parent's
+        if isinstance(self._link, JobLink):
+            self._end_threads(CLOSE_TIMEOUT_S if why_unfinished else RETURN_TIMEOUT_S)
+            self._link.close(0 if why_unfinished else CLOSE_TIMEOUT_S, why_unfinished)
+            shutil.rmtree(self._outbox, ignore_errors=True)
+        else:
+            self._end_threads(CLOSE_TIMEOUT_S)
+            if self._link is not None:
+                self._link.close(CLOSE_TIMEOUT_S)
+
+    def _greet_again(self, welcome: Welcome) -> None:
+        """The node of a job is back, and may have forgotten everything."""
+        assert self._sender is not None and isinstance(self._link, JobLink)
+        self.greet(welcome)
+        self._sender.begin_again(self._link.take_frames)
+        if self.service_client is not None:
+            self.service_client.ask_again()

@@ -1,0 +1,70 @@
+"""How much host memory the exchange needs, and how much there is. docs/how-to/sizing.md has the measurements."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from pathlib import Path
+
+import psutil
+
+from p2pcodistill.errors import ConfigError
+
+_CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+_CGROUP_LINE = re.compile(r"^\d+:([^:\n]*):(.*)$", re.MULTILINE)
+# For each trained parameter.
+_SHARED_MODEL_BYTES, _MEMBER_BYTES = 15, 3
+_PUBLISHING_BYTES, _REFERENCE_BYTES = 6, 2
+
+
+def exchange_bytes(
+    *,
+    num_others: int,
+    num_ranks: int,
+    shares_model: bool,
+    encodes_on_host: bool,
+    has_rank_zero: bool = True,
+    shard_share: float = 1.0,
+) -> float:
+    """What the exchange takes for each trained parameter, on a machine with `num_ranks`, which may include rank 0. Of
+    a shared model, only the parameters count that these ranks own. Of teachers, a rank holds its `shard_share`, and rank
+    0 everything."""
+    if shares_model:
+        return _SHARED_MODEL_BYTES + _MEMBER_BYTES * num_others
+    publishes = has_rank_zero and encodes_on_host and num_others > 0
+    num_copies = 1 + shard_share * (num_ranks - 1) if has_rank_zero else shard_share * num_ranks
+    return (_PUBLISHING_BYTES if publishes else 0) + _REFERENCE_BYTES * num_others * num_copies
+
+
+def require_memory(num_bytes: float, num_parameters: int) -> None:
+    """Refuse a run that cannot fit, even if nothing else runs here.
+
+    Args:
+        num_bytes: What it needs.
+        num_parameters: How many it trains.
+
+    Raises:
+        ConfigError: This machine, or the container or job in which this runs, has less.
+    """
+    if num_bytes > (limit := min([psutil.virtual_memory().total, *_cgroup_limits()])):
+        raise ConfigError(
+            f"training {num_parameters:,} parameters needs at least {num_bytes / 1e9:.3g} GB of host memory, and there are "
+            f"{limit / 1e9:.3g} GB here: give the site more (with Slurm, --mem), or train adapters (task.adapter_rank) or a "
+            "smaller model"
+        )
+
+
+def _cgroup_limits() -> list[int]:
+    """Those of this process's control group and of all above it, in both versions of Linux's interface."""
+    limits = []
+    with contextlib.suppress(OSError):
+        for controllers, path in _CGROUP_LINE.findall(os.fsdecode(_OWN_CGROUPS.read_bytes())):
+            if controllers and "memory" not in controllers.split(","):
+                continue
+            root, name = ("memory", "memory.limit_in_bytes") if controllers else ("", "memory.max")
+            group = Path(path.lstrip("/"))
+            for folder in (group, *group.parents):
+                with contextlib.suppress(OSError, ValueError):  # "max" is no limit
+                    limits.append(int((_CGROUPS / root / folder / name).read_text()))
+    return [limit for limit in limits if limit > 0]  # -1 is no limit either

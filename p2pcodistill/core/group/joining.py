@@ -1,0 +1,244 @@
+"""The core's `join`, which connects a training script to its node: it finds the node, checks the model, and makes the
+exchange. `p2pcodistill.join` calls it with an `Extension` for the features."""
+
+from __future__ import annotations
+
+import functools
+import json
+import logging
+import os
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any, TypeVar
+
+import torch.distributed as dist
+from torch import nn
+
+from p2pcodistill.core.codistill import preemption
+from p2pcodistill.core.codistill.codistiller import COLLECTIVE_TIMEOUT, CoreCodistiller
+from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, CoreSpec, LaunchSpec
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.group.capacity import require_capacity
+from p2pcodistill.core.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
+from p2pcodistill.core.group.job.attach import attach, told_in_one_line
+from p2pcodistill.core.group.job.key import is_in_job
+from p2pcodistill.core.group.orphans import die_with_parent
+from p2pcodistill.core.strategies.checks.opacus import refuse_opacus
+from p2pcodistill.core.strategies.optimizers import Optimizers
+from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
+from p2pcodistill.core.teachers.outputs import Outputs
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.errors import BeginAgainError, ConfigError, GroupError, UserError, may_pass
+
+_FRAME_SLACK_BYTES = 16 << 20
+
+_logger = logging.getLogger("p2pcodistill")
+
+
+_Launch = TypeVar("_Launch", bound=LaunchSpec)
+
+
+class Extension:
+    """What features add when a model joins. This base class adds nothing, and refuses the tables of features."""
+
+    spec_type: type[CoreSpec] = CoreSpec
+    launch_type: type[LaunchSpec] = LaunchSpec
+
+    def make(
+        self, part: ModelPart, config: CodistillationConfig, exchange: GroupExchange | None, **options: Any
+    ) -> CoreCodistiller:
+        """The codistiller of `part`, with these `options`. `exchange` is None without a node. Raises ConfigError."""
+        return CoreCodistiller(part, config, exchange=exchange, **options)
+
+
+def join(
+    model: nn.Module,
+    *,
+    extension: Extension | None = None,
+    shared: Shared | None = None,
+    teacher_models: Mapping[str, nn.Module] = MappingProxyType({}),
+    classes: Sequence[str] | None = None,
+    vocabulary: Mapping[str, int] | None = None,
+    num_steps: int | None = None,
+    num_tokens: int | None = None,
+    **options: Any,
+) -> CoreCodistiller:
+    """Create this rank's codistiller. `p2pcodistill.join` describes the arguments, of which the `options` go straight to
+    the codistiller."""
+    extension = extension or Extension()
+    refuse_opacus(model)
+    Optimizers.of(options.get("optimizer"))  # raises before the node is involved
+    published = options.get("published", "all")
+
+    def part_of(module: nn.Module) -> ModelPart:
+        return ModelPart.of(module, published).meaning(classes=classes, vocabulary=vocabulary)
+
+    launch = read_launch(extension.launch_type)
+    has_node = launch is not None or is_in_job()
+    if has_node:
+        _prepare(model, launch)
+        Outputs.of(
+            options.get("outputs"), options.get("class_axis", -1)
+        )  # raises before the node is involved
+    predictions = predictions_of(model, shared, options.get("forward"))
+    part = part_of(model) if predictions is None else predictions.part
+    options |= {"shared": predictions, "progress": Progress(num_steps, num_tokens)}
+    if not has_node:
+        _logger.warning("no p2pcodistill node has started this script: it trains alone, without teachers")
+        return extension.make(part, CodistillationConfig(), None, teachers=[], **options)
+
+    is_rank_zero = not dist.is_initialized() or dist.get_rank() == 0
+    if published == "all" and predictions is None and is_rank_zero:
+        _tell_of_frozen(part.module)
+    others = {name: part_of(other) for name, other in teacher_models.items()}
+    exchange = connect(launch, part, others, is_rank_zero=is_rank_zero, spec_type=extension.spec_type)
+    spec = exchange.spec
+    has_ranks = dist.is_initialized() and dist.get_world_size() > 1
+    group = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT) if has_ranks else None
+    try:
+        require_capacity(part, spec, group)
+    except ConfigError:
+        exchange.close()
+        raise
+    codistiller = extension.make(
+        part,
+        spec.codistillation,
+        exchange,
+        teachers=spec.teachers,
+        num_students=spec.num_students,
+        snapshots_on_device=spec.frames.device == "model",
+        process_group=group,
+        run=spec.run,
+        teacher_models=others,
+        **options,
+    )
+    preemption.listen()
+    return codistiller
+
+
+def _prepare(model: nn.Module, launch: LaunchSpec | None) -> None:
+    """Raise UserError unless the ranks and the model are ready to meet their node."""
+    if launch is not None:
+        prepare_launch(launch)
+    num_ranks = int(os.environ.get("WORLD_SIZE", "1"))
+    if num_ranks > 1 and not dist.is_initialized():
+        raise GroupError(
+            f"there are {num_ranks} ranks: call torch.distributed.init_process_group before p2pcodistill.join"
+        )
+    _refuse_flattened(model)
+
+
+def _join_once(spec: LaunchSpec) -> None:
+    """Raise GroupError if this launch has joined already, be it in this process or in another one that it has started."""
+    mark = Path(spec.link_address.removeprefix("ipc://")).with_name(f"joined-{spec.link_token}")
+    try:
+        mark.touch(exist_ok=False)
+    except FileExistsError:
+        raise GroupError(
+            "p2pcodistill.join was called twice, but a node trains one model, once: use a separate node and run for each "
+            "model, and for each new training. A script that starts ranks of its own needs group.num_ranks = 1, and has to "
+            "call torch.distributed.init_process_group in them before it joins"
+        ) from None
+
+
+def prepare_launch(launch: LaunchSpec) -> None:
+    """Tie this process to the node that has launched it, and tell that of mistakes."""
+    die_with_parent()
+    sys.excepthook = functools.partial(_tell_node_why, launch, sys.excepthook)
+
+
+def connect(
+    launch: LaunchSpec | None,
+    part: ModelPart,
+    others: Mapping[str, ModelPart],
+    *,
+    is_rank_zero: bool,
+    spec_type: type[CoreSpec],
+) -> GroupExchange:
+    """The exchange of this rank, which belongs to a node's `launch` or else to a job. Its teachers have models like `part`,
+    except for the `others`. Raises GroupError if this launch has one already, and what `attach` raises."""
+    if launch is not None and is_rank_zero:
+        _join_once(launch)
+    with told_in_one_line():
+        reached = launch or attach(CONNECT_TIMEOUT_S, spec_type)
+    return GroupExchange(
+        reached,
+        is_rank_zero=is_rank_zero,
+        max_frame_bytes=max(map(_max_frame_bytes, (part, *others.values()))),
+        schema=part.schema(),
+        schemas={name: other.schema() for name, other in others.items()},
+        cuts=part.cuts(),
+        pin_memory=any(parameter.is_cuda for parameter in part.module.parameters()),
+    )
+
+
+def _tell_of_frozen(model: nn.Module) -> None:
+    """Say what it costs to publish everything if most weights are frozen."""
+    frozen, trained = (
+        sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad is is_trained)
+        for is_trained in (False, True)
+    )
+    if frozen > trained:
+        _logger.warning(
+            "%.3g of the model's %.3g parameters are frozen, but travel with the first checkpoint (some %.3g MB) and take "
+            'memory for each teacher: p2pcodistill.join(model, published="trained") leaves them at home',
+            frozen,
+            frozen + trained,
+            2e-6 * (frozen + trained),
+        )
+
+
+def _refuse_flattened(model: nn.Module) -> None:
+    """These two keep a rank's share of the weights in flat buffers, from which no teacher can be made."""
+    is_zero_3 = any(hasattr(parameter, "ds_id") for parameter in model.parameters())
+    if is_zero_3 or any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
+        raise ConfigError(
+            f"{'ZeRO-3' if is_zero_3 else 'FSDP1 (FullyShardedDataParallel)'} is not supported: use FSDP2 (fully_shard), "
+            "or DistributedDataParallel"
+        )
+
+
+def tell_node(spec: LaunchSpec, error: BaseException) -> None:
+    """Tell the node about an `error` that only the user can fix, so that it does not launch the workers again, or about one
+    of the machine.
+
+    Exit statuses cannot tell it this, because torchrun does not pass them on.
+    """
+    if isinstance(error, BeginAgainError):
+        spec.begin_again_path.write_text(f"{error}\n", encoding="utf-8")
+    elif isinstance(error, OSError | UserError) and may_pass(error):
+        spec.machine_error_path.write_text(f"{error}\n", encoding="utf-8")
+    elif isinstance(error, UserError):
+        spec.error_path.write_text(f"{error}\n", encoding="utf-8")
+
+
+def _tell_node_why(
+    spec: LaunchSpec, show: Callable[..., Any], kind: type, error: BaseException, at: Any
+) -> None:
+    """Handle an exception that a user's script has not caught: show it as usual, and tell the node."""
+    tell_node(spec, error)
+    show(kind, error, at)
+
+
+def read_launch(launch_type: type[_Launch]) -> _Launch | None:
+    """What the node tells its ranks; None if no node has started this process. Raises ConfigError."""
+    path = os.environ.get(GROUP_SPEC_VARIABLE)
+    if path is None:
+        return None
+    try:
+        table = json.loads(Path(path).read_text(encoding="utf-8"))
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{GROUP_SPEC_VARIABLE} names {path}, which cannot be read: {error}") from None
+    return parse_model(launch_type, table, source=path)
+
+
+def _max_frame_bytes(part: ModelPart) -> int:
+    # Generous, because the schema is a better reason to refuse another model's frame than its size.
+    num_elements = sum(
+        int(tensor.numel()) for tensor in part.read().tensors.values()
+    )  # not only this rank's shards
+    return 16 * num_elements + _FRAME_SLACK_BYTES

@@ -1,0 +1,273 @@
+"""The messages between rank 0 and the node. They are small; frames are passed as files.
+
+Rank 0 writes an encoded frame into the outbox folder, renames it to its final name, and sends `FrameReady`. The node takes
+the file and answers `FrameTaken`. For each teacher, the node sends `FrameOffered` with the newest checkpoint: a chain of
+verified files, which the ranks read.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import astuple, dataclass
+from typing import Any, TypeAlias, get_args
+
+import msgpack
+
+from p2pcodistill.core.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
+from p2pcodistill.core.checkpoint.offer import Offer, read_offer
+from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes, Record
+from p2pcodistill.errors import MalformedError
+
+Plain: TypeAlias = str | bytes | int | None
+MAX_LINK_MESSAGE_BYTES = 12 << 20
+"""Room for a welcome with the longest chains of all members of a global model."""
+
+
+@dataclass(frozen=True, slots=True)
+class Joined:
+    """rank -> node, first message: rank 0 of the launch that was given `token` has started."""
+
+    token: str
+
+
+@dataclass(frozen=True, slots=True)
+class FrameReady:
+    """rank -> node: an encoded frame of this site is ready for the node to take from `path`, in the outbox.
+
+    A delta frame moves the reference from `base_step` to `step`; for a keyframe, `base_step` is None.
+    """
+
+    path: str
+    step: int
+    base_step: int | None
+    codec: str
+    schema_hash: bytes
+    num_fp16_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class ReferenceReady:
+    """rank -> node: the ranks have written a teacher's checkpoint to the outbox as a keyframe: to replace a long chain, or
+    because of a `CopyWanted`."""
+
+    path: str
+    origin: str
+    incarnation: int
+    step: int
+    codec: str
+    schema_hash: bytes
+    num_fp16_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class ChainBroken:
+    """rank -> node: the chain offered for this checkpoint of `origin` could not be applied."""
+
+    origin: str
+    incarnation: int
+    step: int
+
+
+@dataclass(frozen=True, slots=True)
+class EventHappened:
+    """rank -> node: a telemetry record for the site's event log."""
+
+    record: Record
+
+
+@dataclass(frozen=True, slots=True)
+class Stepping:
+    """rank -> node, now and then: training is making progress."""
+
+
+@dataclass(frozen=True, slots=True)
+class Left:
+    """rank -> node, last message: this launch will send nothing more."""
+
+
+@dataclass(frozen=True, slots=True)
+class VersionKnown:
+    """node -> rank: `origin`, a teacher, announced this version `age_s` seconds ago. It may still be on its way."""
+
+    origin: str
+    incarnation: int
+    step: int
+    age_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Welcome:
+    """node -> rank, answer to `Joined`: the checkpoints of teachers that the node holds, the versions that teachers have
+    announced, and which teachers have had their key `revoked`."""
+
+    offers: tuple[Offer, ...]
+    known: tuple[VersionKnown, ...] = ()
+    revoked: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class TrustChanged:
+    """node -> rank: `teacher` may no longer teach, or may teach again. The latter also follows from an offer of a newer
+    frame."""
+
+    teacher: str
+    is_trusted: bool
+
+
+@dataclass(frozen=True, slots=True)
+class FrameOffered:
+    """node -> rank: a newer checkpoint of a teacher is complete."""
+
+    offer: Offer
+
+
+@dataclass(frozen=True, slots=True)
+class FrameTaken:
+    """node -> rank: the frame of a `FrameReady` has been published; or, if not `accepted`, refused: then start a new
+    chain."""
+
+    step: int
+    base_step: int | None
+    accepted: bool
+
+
+@dataclass(frozen=True, slots=True)
+class KeyframeWanted:
+    """node -> rank: a student needs a keyframe of this site's current reference."""
+
+
+@dataclass(frozen=True, slots=True)
+class LinksMeasured:
+    """node -> rank: the capacity of the links to the students; see `node.link_meter.LinkMeter.shared_rate_bytes_per_s`."""
+
+    rate_bytes_per_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class StopRequested:
+    """node -> rank: agree on a step, write a checkpoint and exit."""
+
+
+@dataclass(frozen=True, slots=True)
+class TeachersFinished:
+    """node -> rank: these `teachers`, and no others, have finished; their last versions have been told before. It is
+    repeated while there are any, so the welcome need not have it."""
+
+    teachers: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class OwnFramesRecovered:
+    """node -> rank: the site's lost frames have been fetched from others. Nothing more of this launch is published."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceRequest:
+    """rank -> node: a message for a service of the node, which alone knows what the `fields` mean."""
+
+    fields: tuple[Plain, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceAnswer:
+    """node -> rank: a message of a service. These messages name no service, so only one service of a node can use them."""
+
+    fields: tuple[Plain, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class CopyWanted:
+    """node -> rank: the frame with this `step` of `origin` only repeats its checkpoint of `copied_step`, which is on offer.
+    If the ranks write the same frame, it need not travel."""
+
+    origin: str
+    incarnation: int
+    step: int
+    copied_step: int
+
+
+RankMessage: TypeAlias = (
+    Joined | FrameReady | ReferenceReady | ChainBroken | EventHappened | Stepping | Left | ServiceRequest
+)
+NodeOrder: TypeAlias = (
+    FrameOffered
+    | VersionKnown
+    | TrustChanged
+    | FrameTaken
+    | KeyframeWanted
+    | LinksMeasured
+    | StopRequested
+    | TeachersFinished
+    | ServiceAnswer
+    | OwnFramesRecovered
+    | CopyWanted
+)
+"""What the node sends after its welcome."""
+NodeMessage: TypeAlias = Welcome | NodeOrder
+_TYPES: tuple[type[Any], ...] = (*get_args(RankMessage), *get_args(NodeMessage))
+_PLAIN_TYPES: dict[str, tuple[type, ...]] = {
+    "str": (str,),
+    "int": (int,),
+    "int | None": (int, type(None)),
+    "bytes": (bytes,),
+}
+
+
+def encode_link_message(message: RankMessage | NodeMessage) -> bytes:
+    """Encode a message as one msgpack array: the index of its type, then its fields."""
+    if isinstance(message, EventHappened):  # a record is already plain data, and may be nested
+        fields: tuple[Any, ...] = (message.record,)
+    elif isinstance(message, ServiceRequest | ServiceAnswer):
+        fields = message.fields
+    else:
+        fields = astuple(message)
+    return bytes(msgpack.packb([_TYPES.index(type(message)), *fields]))
+
+
+def decode_link_message(data: bytes, event_types: EventTypes = CORE_EVENTS) -> RankMessage | NodeMessage:
+    """The inverse of `encode_link_message`. Raises MalformedError, also for an event that is not among `event_types`."""
+    try:
+        if len(data) > MAX_LINK_MESSAGE_BYTES:
+            raise ValueError("too long")
+        index, *fields = msgpack.unpackb(data)
+        if index < 0:
+            raise ValueError("unknown type")
+        cls = _TYPES[index]
+        if cls is Welcome:
+            offers, known, revoked = fields
+            return Welcome(
+                tuple(_read_offer(*offer) for offer in offers),
+                tuple(VersionKnown(*version) for version in known),
+                tuple(map(str, revoked)),
+            )
+        if cls is FrameOffered:
+            return FrameOffered(_read_offer(*fields[0]))
+        if cls is TeachersFinished:
+            return TeachersFinished(tuple(map(str, fields[0])))
+        if cls is EventHappened:
+            event_types.from_record(dict(fields[0]))
+        if cls in (ServiceRequest, ServiceAnswer):
+            if not all(isinstance(value, Plain) for value in fields):
+                raise TypeError("a field for a service is no text, bytes or whole number")
+            fields = [tuple(fields)]
+        message: RankMessage | NodeMessage = cls(*fields)
+        _check_types(message)
+        return message
+    except (ValueError, TypeError, IndexError, msgpack.UnpackException) as error:
+        raise MalformedError(f"not a link message: {error}") from None
+
+
+def _read_offer(*fields: Any) -> Offer:
+    offer = read_offer(*fields)
+    if not 0 < len(offer.frames) <= MAX_SERIES_CHAIN_FRAMES:
+        raise ValueError(f"a chain has 1 to {MAX_SERIES_CHAIN_FRAMES} frames")
+    return offer
+
+
+def _check_types(message: RankMessage | NodeMessage) -> None:
+    """Check the types of a rank's message, which may come from a user's own script: nothing else may get into the node."""
+    if isinstance(message, FrameReady | ReferenceReady | ChainBroken):
+        for field in dataclasses.fields(message):
+            value = getattr(message, field.name)
+            if type(value) not in _PLAIN_TYPES[str(field.type)]:
+                raise TypeError(f"{field.name} is {value!r}, not {field.type}")

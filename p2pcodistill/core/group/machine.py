@@ -1,0 +1,110 @@
+"""What a rank's exchange needs of its machine: a clock, threads beside training, and files. Virtual time has its own."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import queue
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO, Protocol, TypeVar, cast
+
+from p2pcodistill.core.checkpoint.codec.reference import keep_denormals
+from p2pcodistill.core.files.writeback import EarlyWriteback
+
+_logger = logging.getLogger("p2pcodistill")
+
+T = TypeVar("T")
+
+
+class Thread(Protocol):
+    """Makes calls one after the other."""
+
+    is_closed: bool
+
+    def put(self, call: Callable[[], object]) -> None:
+        """Make `call` after those before it, unless the thread is closed. In virtual time, make it at once."""
+
+    def sleep(self, duration_s: float) -> bool:
+        """Within a call: let time pass. Returns False if it cannot."""
+
+    def close(self) -> None:
+        """Make the calls that are waiting, and end. Safe to call twice."""
+
+
+def submit(thread: Thread, call: Callable[[], T]) -> Future[T]:
+    """What `call` returns or raises on `thread`. Raises RuntimeError if that is closed."""
+    if thread.is_closed:
+        raise RuntimeError("the exchange has been closed")
+    future: Future[T] = Future()
+
+    def settle() -> None:
+        try:
+            future.set_result(call())
+        except BaseException as error:  # also the panic of an extension: somebody may be waiting
+            future.set_exception(error)
+
+    thread.put(settle)
+    return future
+
+
+class _DaemonThread:
+    """Not an executor: Python waits for those before the handlers at exit, but this has to work until one of them closes
+    it."""
+
+    def __init__(self, name: str) -> None:
+        self.is_closed = False
+        self._calls: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread.start()
+
+    def put(self, call: Callable[[], object]) -> None:
+        if not self.is_closed:
+            self._calls.put(call)
+
+    def sleep(self, duration_s: float) -> bool:
+        time.sleep(duration_s)
+        return True
+
+    def close(self) -> None:
+        self.is_closed = True
+        self._calls.put(None)
+        self._thread.join()
+
+    def _run(self) -> None:
+        keep_denormals()
+        for call in iter(self._calls.get, None):
+            try:
+                call()
+            except BaseException:  # without this thread, nobody could learn from this site any more
+                _logger.exception("a checkpoint or event could not be sent to the node")
+            del call  # it may hold a copy of a whole model
+
+
+@contextlib.contextmanager
+def _create(path: Path) -> Iterator[BinaryIO]:
+    partial = path.with_name(path.name + ".part")
+    try:
+        with partial.open("wb") as file:
+            yield cast(BinaryIO, EarlyWriteback(file))  # the node flushes it before it announces it
+        partial.replace(path)
+    except BaseException:
+        with contextlib.suppress(OSError):
+            partial.unlink(missing_ok=True)
+        raise
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """`create` opens a file of the outbox, which gets its name when it is complete, and is removed if writing fails."""
+
+    clock: Callable[[], float]
+    start_thread: Callable[[str], Thread]
+    create: Callable[[Path], contextlib.AbstractContextManager[BinaryIO]]
+
+
+THIS_MACHINE = Machine(time.monotonic, _DaemonThread, _create)

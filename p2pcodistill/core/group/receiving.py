@@ -1,0 +1,262 @@
+"""Receiving teachers' checkpoints: on a thread of its own, each rank decodes the chains of frames that the node offers.
+
+The decoding thread moves a teacher's reference in place, and hands it to the training thread as the result of `prepare`.
+Only when the training thread has loaded or refused that checkpoint (see `codistill.candidates`) does it prepare the
+teacher's next one. So a reference never moves while it is being loaded, and no copies are made, except for a GPU: it copies
+from pinned memory while training goes on.
+"""
+
+from __future__ import annotations
+
+import errno
+import functools
+import logging
+import mmap
+import os
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import replace
+from pathlib import Path
+from types import MappingProxyType
+from typing import BinaryIO, Protocol
+
+from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.follower import ChainFollower
+from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.series import Follower
+from p2pcodistill.core.checkpoint.shards import Cut
+from p2pcodistill.core.checkpoint.snapshot import Schema
+from p2pcodistill.core.group.link_messages import ChainBroken, CopyWanted, ReferenceReady
+from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
+from p2pcodistill.errors import MalformedError, OversizedError, RefusedError, SchemaMismatchError
+
+_BLOCK_BYTES = 1 << 20
+
+_logger = logging.getLogger("p2pcodistill")
+
+
+class NotDeliveredError(FileNotFoundError):
+    """A frame could not be brought to this rank now, which says nothing about the node's copy."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(errno.ENOENT, why)
+
+
+class FrameSource(Protocol):
+    """Where the decoding thread gets the frames of offers."""
+
+    def deliver(
+        self, offer: Offer, files: Sequence[ChainFile], apply: Callable[[ChainFile, memoryview], None]
+    ) -> None:
+        """Call `apply` with the bytes of each of `files`, the end of the offer's chain, in order. Raises what that raises,
+        RefusedError for a frame that is empty or too large, and OSError."""
+
+    def sizes_bytes(self, offer: Offer) -> list[int]:
+        """The size of each frame of the chain; only on rank 0. Raises OSError."""
+
+    def stop(self) -> None:
+        """From any thread: later deliveries raise NotDeliveredError."""
+
+
+def require_frame_size(num_bytes: int, max_bytes: int) -> None:
+    """Raise RefusedError if a frame is empty, or larger than any of this model."""
+    if num_bytes > max_bytes:
+        raise OversizedError(f"a frame of {num_bytes} bytes is over the cap of {max_bytes} for this model")
+    if num_bytes == 0:
+        raise MalformedError("a frame is empty")
+
+
+class StoredFrames:
+    """The `FrameSource` of ranks that can read their node's store."""
+
+    def __init__(self, max_frame_bytes: int) -> None:
+        self._max_frame_bytes = max_frame_bytes
+        self._is_stopped = False
+
+    def deliver(
+        self, offer: Offer, files: Sequence[ChainFile], apply: Callable[[ChainFile, memoryview], None]
+    ) -> None:
+        """See `FrameSource`."""
+        if self._is_stopped:
+            raise NotDeliveredError("this rank has ended its exchange")
+        for file in files:
+            apply(file, self._map(Path(offer.folder, file.file_name)))
+
+    def sizes_bytes(self, offer: Offer) -> list[int]:
+        """See `FrameSource`."""
+        return [Path(offer.folder, file.file_name).stat().st_size for file in offer.frames]
+
+    def stop(self) -> None:
+        """See `FrameSource`."""
+        self._is_stopped = True
+
+    def _map(self, path: Path) -> memoryview:
+        """A frame's bytes, without a copy of them all: the store's files never change."""
+        with path.open("rb") as file:
+            num_bytes = os.fstat(file.fileno()).st_size
+            # A file that cannot be read may claim to be empty.
+            require_frame_size(num_bytes or len(file.read(1)), self._max_frame_bytes)
+            # What a disk cannot read is an error here; in the map, it would be the end of this process.
+            block = bytearray(_BLOCK_BYTES)
+            while file.readinto(block):
+                pass
+            return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+
+
+class FrameReceiver:
+    """The decoding thread of one rank. `send` passes a message to the node; it is None on ranks other than 0.
+
+    With the `schema` of the student, frames of any other model are refused before they are decoded. Teachers in `schemas`
+    have one of their own. With `pin_memory`, references are copies in pinned memory, which no frame moves. Frames come
+    from `source`, by default from the node's store. Without `shortens_chains`, the node keeps them as their origins signed
+    them.
+
+    `cuts` are this rank's shards of a sharded student. Of teachers like the student, it only decodes, keeps and pins these.
+    Rank 0 pins no more, but keeps whole references: it checks their checksums for all ranks, and shortens their chains. So
+    whatever any rank refuses, all have to `forget`.
+    """
+
+    def __init__(
+        self,
+        outbox: Path,
+        max_frame_bytes: int,
+        send: Callable[[ReferenceReady | ChainBroken], None] | None,
+        schema: Schema | None = None,
+        schemas: Mapping[str, Schema] = MappingProxyType({}),
+        *,
+        cuts: Mapping[str, Cut] = MappingProxyType({}),
+        pin_memory: bool = False,
+        shortens_chains: bool = True,
+        source: FrameSource | None = None,
+        machine: Machine = THIS_MACHINE,
+    ) -> None:
+        self._outbox, self._max_frame_bytes, self._send = outbox, max_frame_bytes, send
+        self._schema, self._schemas, self._pin_memory = schema, schemas, pin_memory
+        self._source, self._machine = source or StoredFrames(max_frame_bytes), machine
+        self._shortens_chains, self._cuts = shortens_chains, cuts
+        self.make_follower: Callable[..., Follower] | None = None
+        """For checkpoints that travel as series."""
+        # Only the decoding thread uses these.
+        self._followers: dict[str, Follower] = {}
+        self._wanted: dict[str, CopyWanted] = {}
+        self._unreadable: set[str] = set()
+        self._missing: dict[str, Version] = {}
+        self._thread = machine.start_thread("p2pcodistill-decode")
+
+    def prepare(self, offer: Offer) -> Future[Reference]:
+        """Apply the frames of an offer's chain that have not been applied yet.
+
+        The caller must no longer be using the reference of the teacher's previous offer. The future raises RefusedError if a
+        frame is not acceptable, FileNotFoundError if newer frames have replaced one, and OSError.
+        """
+        return submit(self._thread, lambda: self._advance(offer))
+
+    def forget(self, teacher: str) -> None:
+        """Free the teacher's reference. Its next offer is decoded from the keyframe."""
+        self._thread.put(lambda: self._followers.pop(teacher, None))
+
+    def copy(self, wanted: CopyWanted) -> None:
+        """Write the frame that the node wants, as soon as the checkpoint that it copies has been decoded."""
+
+        def note() -> None:
+            self._wanted[wanted.origin] = wanted
+            self._copy_if_due(wanted.origin)
+
+        self._thread.put(note)
+
+    def close(self) -> None:
+        """Finish what is being decoded and end the thread. Safe to call twice."""
+        self._source.stop()
+        self._thread.close()
+
+    def _advance(self, offer: Offer) -> Reference:
+        cuts = {} if offer.teacher in self._schemas else self._cuts
+        if offer.teacher not in self._followers:
+            schema = self._schemas.get(offer.teacher, self._schema)
+            own_cuts = cuts if self._send is None else None
+            make_follower = self.make_follower or functools.partial(
+                ChainFollower, schema=schema, cuts=own_cuts
+            )
+            self._followers[offer.teacher] = make_follower(max_bytes=self._max_frame_bytes)
+        follower = self._followers[offer.teacher]
+        try:
+            files = follower.remaining(offer.frames)
+            self._source.deliver(offer, files, lambda file, frame: follower.apply(file.version, frame))
+            reference = follower.reference
+        except Exception as error:
+            if self._send is not None and self._is_damaged(offer, error):
+                self._send(ChainBroken(offer.teacher, offer.incarnation, offer.step))
+            raise
+        self._unreadable.discard(offer.teacher)
+        self._missing.pop(offer.teacher, None)
+        if self._send is not None and self._shortens_chains and self._is_long(follower, offer):
+            self._thread.put(lambda: self._replace_chain(offer.teacher))
+        self._thread.put(lambda: self._copy_if_due(offer.teacher))
+        if not self._pin_memory:
+            return reference
+        own = reference.cut(cuts)
+        return replace(
+            own, tensors={name: each.contiguous().pin_memory() for name, each in own.tensors.items()}
+        )
+
+    def _is_damaged(self, offer: Offer, error: Exception) -> bool:
+        """Whether the stored frames are at fault and have to be fetched again: they were refused, or unreadable
+        twice running, or missing twice for the same version. (Once, the node may just have replaced them.)
+
+        Other errors, such as a lack of memory, are not the fault of the frames or of their signer. If a frame belongs to
+        another model, another copy would not help.
+        """
+        if isinstance(error, NotDeliveredError):
+            return False
+        if isinstance(error, FileNotFoundError):
+            is_again = self._missing.pop(offer.teacher, None) == offer.version
+            if not is_again:
+                self._missing[offer.teacher] = offer.version
+            return is_again
+        if isinstance(error, OSError) and error.errno == errno.EIO:
+            is_again = offer.teacher in self._unreadable
+            self._unreadable ^= {offer.teacher}
+            return is_again
+        return isinstance(error, RefusedError) and not isinstance(error, SchemaMismatchError)
+
+    def _is_long(self, follower: Follower, offer: Offer) -> bool:
+        assert isinstance(follower, ChainFollower), "chains of series stay as they were signed"
+        try:
+            return follower.is_long(offer.frames, self._source.sizes_bytes(offer))
+        except FileNotFoundError:
+            return False
+
+    def _replace_chain(self, teacher: str) -> None:
+        """Give the node a keyframe of the teacher's reference, so that it need not keep the long chain that led there."""
+        follower = self._followers[teacher]
+        assert isinstance(follower, ChainFollower) and follower.version is not None
+        self._write_keyframe(teacher, follower.version, follower.write_keyframe)
+
+    def _copy_if_due(self, origin: str) -> None:
+        wanted, follower = self._wanted.get(origin), self._followers.get(origin)
+        if wanted and follower and follower.version == (wanted.incarnation, wanted.copied_step):
+            del self._wanted[origin]
+            version = Version(wanted.incarnation, wanted.step)
+            self._write_keyframe(origin, version, functools.partial(follower.write_copy, wanted.step))
+
+    def _write_keyframe(
+        self, teacher: str, version: Version, write: Callable[[BinaryIO], EncodedFrame]
+    ) -> None:
+        assert self._send is not None
+        if self._thread.is_closed:
+            return
+        incarnation, step = version
+        path = self._outbox / f"{teacher}-{incarnation}-{step}.reference"
+        try:
+            with self._machine.create(path) as file:
+                frame = write(file)
+        except Exception as error:  # such as a full disk: the chain will do for a while
+            _logger.warning("the checkpoint of %s could not be written as a keyframe: %s", teacher, error)
+            return
+        self._send(
+            ReferenceReady(
+                str(path), teacher, incarnation, step, frame.codec, frame.schema_hash, frame.num_fp16_bytes
+            )
+        )

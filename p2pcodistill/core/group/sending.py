@@ -1,0 +1,313 @@
+"""Sending this site's checkpoints: on its own thread, rank 0 encodes snapshots as frames of one chain, and gives them to the
+node one by one.
+
+Each frame builds on the one before, so none may be lost: the next one is encoded only after the node has taken the last.
+Meanwhile, one snapshot waits; if a newer one arrives, the older one is skipped. The training thread never waits for any of
+this. A `Series` is published like a snapshot, and makes several frames.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
+from p2pcodistill.core.checkpoint.codec.rate import LinkBudget
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.manifest import codec_words
+from p2pcodistill.core.checkpoint.series import Series
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.group.link_messages import EventHappened, FrameReady, FrameTaken
+from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
+from p2pcodistill.core.runfolder import FULL_DISK, is_full_disk
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import SnapshotSkipped
+from p2pcodistill.core.transport.rate_limit import MAX_FRAMES_PER_S, publishing_rate_limit
+from p2pcodistill.errors import NonFiniteError
+
+MAX_PASSED_ON_DELTAS = 60
+"""A chain that other members pass on begins anew after this many delta frames. They can only hand out what its origin has
+signed, so a newcomer needs all of it, and the protocol allows 64 frames. The new chain begins with a copy of what the old
+one leads to, which need not travel (see `node.copies`)."""
+_MIN_PASSED_ON_DELTAS, _MAX_CHAIN_SIZE_RATIO = 24, 6.0
+"""From this many delta frames on, it also begins anew once they are this many times as large as the model in fp16."""
+_SPARE_DELTAS = 2
+_SLOW_DISK_BYTES_PER_S = 20e6
+
+_logger = logging.getLogger("p2pcodistill")
+
+
+class FrameSender:
+    """Publishes rank 0's checkpoints and reports its events, in order. Any thread may call it. `send` passes a message to
+    the node. With `is_passed_on`, other members hold the whole chain for each other, as they do for a global model."""
+
+    def __init__(
+        self,
+        outbox: Path,
+        config: FramesConfig,
+        send: Callable[[FrameReady | EventHappened], None],
+        machine: Machine = THIS_MACHINE,
+        *,
+        is_passed_on: bool = False,
+    ) -> None:
+        self._outbox, self._send, self._machine = outbox, send, machine
+        self._config, self._is_passed_on = config, is_passed_on
+        self._lock = threading.Lock()
+        self._waiting: Snapshot | Series | None = None
+        self._budget = LinkBudget()
+        self._is_closing = False
+        self._answered = threading.Event()
+        # Only the sending thread uses the following.
+        self._encoder = FrameEncoder(config)
+        self._stream: torch.cuda.Stream | None = None  # for snapshots on a GPU
+        self._rate_limit = publishing_rate_limit()
+        self._untaken: FrameReady | None = None
+        self._num_untaken_bytes = 0
+        self._keyframe_wanted = False
+        self._series: Series | None = None  # the last one that was begun
+        self._rest_of_series: Iterator[tuple[EncodedFrame, bytes]] | None = None
+        self._is_series_chain_broken = False
+        self._thread = machine.start_thread("p2pcodistill-send")
+
+    def publish(self, snapshot: Snapshot | Series) -> None:
+        """Encode `snapshot` as soon as the node has taken the previous frame, unless a newer snapshot comes first."""
+        if self._thread.is_closed:
+            return
+        with self._lock:
+            skipped, self._waiting = self._waiting, snapshot
+            self._budget.publish(self._machine.clock())
+        if skipped is not None:
+            why = f"the encoder or the node was busy until step {snapshot.step}"
+            self.report(SnapshotSkipped(skipped.step, "busy", why))
+        self._thread.put(self._encode_next)
+
+    @property
+    def reference(self) -> Reference | None:
+        """What the receivers of the newest frame hold. The sending thread moves it while it encodes a snapshot."""
+        return self._encoder.reference
+
+    def report(self, event: Event) -> None:
+        """Send an event after everything handed over before it, but without waiting for the node to take a frame."""
+        message = EventHappened(to_record(event))
+        self._thread.put(functools.partial(self._send, message))
+
+    def want_keyframe(self) -> None:
+        """Send a keyframe of the current reference, because a student has no other way to it."""
+        self._thread.put(self._encode_keyframe_soon)
+
+    def begin_again(self, before: Callable[[], None]) -> None:
+        """Begin a new chain with the newest checkpoint, for a node that knows nothing of the last one, and will not answer
+        for its frames. `before` is called between the last frame of the old chain and the first of the new."""
+        self._thread.put(functools.partial(self._begin_again, before))
+
+    def set_link_rate(self, rate_bytes_per_s: float) -> None:
+        """Set the capacity of the links to the students, which limits frames to what can be sent between two snapshots."""
+        self._budget.rate_bytes_per_s = rate_bytes_per_s
+
+    def mark_taken(self, taken: FrameTaken) -> None:
+        """Take the node's answer to a `FrameReady`."""
+        self._thread.put(functools.partial(self._go_on, taken))
+
+    def close(self, timeout_s: float) -> None:
+        """Send what is waiting, and a last keyframe if the chain needs one. Waits at most `timeout_s` for each answer of the
+        node, and longer for large frames, which it reads and flushes first.
+
+        Safe to call twice. Anything that the node has not taken by then is skipped.
+        """
+        self._is_closing = True
+        self._thread.put(self._encode_next)
+        while not self._thread.is_closed and submit(self._thread, self._awaits_answer).result():
+            if not self._answered.wait(timeout_s + self._num_untaken_bytes / _SLOW_DISK_BYTES_PER_S):
+                break  # the node has ended or is too slow
+        self._thread.put(self._say_farewell)
+        self._thread.close()
+
+    # --- on the sending thread -----------------------------------------------------------------------------------
+
+    def _awaits_answer(self) -> bool:
+        self._answered.clear()
+        return self._untaken is not None
+
+    def _encode_next(self) -> None:
+        """Send what is due, unless the node has yet to take the previous frame."""
+        if self._untaken is None and self._keyframe_wanted:
+            self._encode_keyframe()
+        # If nothing is waiting, a newer snapshot has already been sent.
+        if self._untaken is not None or (self._waiting is None and self._rest_of_series is None):
+            return
+        while not (self._is_closing or self._rate_limit.take(self._machine.clock())):
+            if not self._thread.sleep(1 / MAX_FRAMES_PER_S):
+                return
+        if self._rest_of_series is not None:
+            self._go_on_with_series(self._rest_of_series)
+        elif not (self._is_passed_on and self._is_chain_long and self._copy_reference()):
+            with self._lock:
+                snapshot, self._waiting = self._waiting, None
+            assert snapshot is not None, "only this thread takes it"
+            self._encode(snapshot) if isinstance(snapshot, Snapshot) else self._begin_series(snapshot)
+
+    def _begin_series(self, series: Series) -> None:
+        begins_chain, self._is_series_chain_broken = self._is_series_chain_broken, False
+        frames = series.frames(self._config, limit_bytes=self._budget.num_bytes, begins_chain=begins_chain)
+        self._series, self._rest_of_series = series, frames
+        self._go_on_with_series(frames)
+
+    def _go_on_with_series(self, frames: Iterator[tuple[EncodedFrame, bytes]]) -> None:
+        assert self._series is not None
+        try:
+            frame, data = next(frames)
+            path = self._outbox / f"step-{frame.step:08d}.frame"
+            with self._machine.create(path) as file:
+                file.write(data)
+        except Exception as error:
+            self._fail(self._series.step, error)
+            self._encode_next()
+            return
+        if frame.step == self._series.step:
+            self._rest_of_series = None
+        self._hand_over(path, frame)
+
+    def _copy_reference(self) -> bool:
+        """Begin a new chain with a copy of the reference, once a step is free for it. If that takes too long, the next
+        snapshot begins it. Returns whether a copy has been handed over."""
+        reference, waiting = self._encoder.reference, self._waiting
+        assert reference is not None and waiting is not None
+        copied_step, step = reference.step, reference.step + 1
+        path = self._outbox / f"step-{step:08d}.frame"
+        frame = None
+        if step < waiting.step:
+            try:
+                with self._machine.create(path) as file:
+                    frame = self._encoder.encode_keyframe_of_reference(file, step)
+            except Exception:  # the snapshot will meet the same, and report it
+                frame = None
+        elif self._encoder.num_deltas < MAX_PASSED_ON_DELTAS + _SPARE_DELTAS:
+            return False
+        if frame is None:
+            self._encoder.restart()
+            return False
+        self._hand_over(path, replace(frame, codec=codec_words(frame.codec, copied_step=copied_step)))
+        return True
+
+    def _encode(self, snapshot: Snapshot) -> None:
+        if (limit_bytes := self._budget.num_bytes) is not None:
+            self._encoder.limit(limit_bytes)
+        path = self._outbox / f"step-{snapshot.step:08d}.frame"
+        try:
+            with self._machine.create(path) as file, self._beside_training(snapshot.tensors):
+                frame = self._encoder.encode(snapshot, file)
+        except NonFiniteError as error:  # nothing has been written, so the chain can continue
+            why = f"{error}. Either training has diverged, or a constant buffer needs persistent=False"
+            self._skip(snapshot.step, error.reason, why)
+            return
+        except Exception as error:
+            self._fail(snapshot.step, error)
+            return
+        self._hand_over(path, frame)
+
+    def _fail(self, step: int, error: Exception) -> None:
+        """Usually, the disk is full. Training continues."""
+        _logger.warning("step %d could not be encoded", step, exc_info=error)
+        self._restart()  # the reference may have changed without its receivers
+        is_full = isinstance(error, OSError) and is_full_disk(error)
+        self._skip(step, "failed", FULL_DISK if is_full else str(error))
+
+    def _restart(self) -> None:
+        self._encoder.restart()
+        self._rest_of_series, self._is_series_chain_broken = None, True
+
+    @property
+    def _is_chain_long(self) -> bool:
+        num_deltas, is_large = (
+            self._encoder.num_deltas,
+            self._encoder.chain_size_ratio > _MAX_CHAIN_SIZE_RATIO,
+        )
+        return num_deltas >= (_MIN_PASSED_ON_DELTAS if is_large else MAX_PASSED_ON_DELTAS)
+
+    @contextlib.contextmanager
+    def _beside_training(self, tensors: Mapping[str, Tensor]) -> Iterator[None]:
+        """On a GPU, use a stream of this thread's own: on the common one, each result would wait for all queued training.
+
+        An encoder ends by reading a result, so this stream is done with a snapshot when that is released.
+        """
+        device = next((tensor.device for tensor in tensors.values()), torch.device("cpu"))
+        if device.type != "cuda":
+            yield
+            return
+        self._stream = self._stream or torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+        with torch.cuda.stream(self._stream):
+            yield
+
+    def _begin_again(self, before: Callable[[], None]) -> None:
+        before()
+        self._untaken, self._keyframe_wanted = None, False
+        self._answered.set()
+        with self._lock:
+            self._waiting = self._waiting or self._series
+        if self._waiting is not None:
+            self._restart()
+            self._encode_next()
+            return
+        self._encode_keyframe(in_any_case=True)
+        if self._untaken is None:  # none could be written
+            self._encoder.restart()
+
+    def _encode_keyframe_soon(self) -> None:
+        self._keyframe_wanted = self._is_series_chain_broken = True
+        self._encode_next()
+
+    def _encode_keyframe(self, *, in_any_case: bool = False) -> None:
+        """Send a keyframe of the reference. Without delta frames there is no need: the last or next frame is a keyframe
+        anyway."""
+        self._keyframe_wanted = False
+        if not (self._encoder.num_deltas or in_any_case) or self._encoder.reference is None:
+            return
+        path = self._outbox / f"step-{self._encoder.reference.step:08d}.keyframe"
+        try:
+            with self._machine.create(path) as file, self._beside_training(self._encoder.reference.tensors):
+                frame = self._encoder.encode_keyframe_of_reference(file)
+        except Exception as error:  # usually a full disk; retried with the next snapshot
+            self._keyframe_wanted = True
+            _logger.warning("a keyframe could not be written: %s", error)
+            return
+        assert frame is not None, "there is a reference"
+        self._hand_over(path, frame)
+
+    def _hand_over(self, path: Path, frame: EncodedFrame) -> None:
+        self._untaken = FrameReady(
+            str(path), frame.step, frame.base_step, frame.codec, frame.schema_hash, frame.num_fp16_bytes
+        )
+        self._num_untaken_bytes = frame.num_bytes
+        self._send(self._untaken)
+
+    def _go_on(self, taken: FrameTaken) -> None:
+        untaken = self._untaken
+        if untaken is None or (taken.step, taken.base_step) != (untaken.step, untaken.base_step):
+            return
+        self._untaken = None
+        self._answered.set()
+        if not taken.accepted:
+            self._restart()
+        self._encode_next()
+
+    def _skip(self, step: int, reason: str, why: str) -> None:
+        self._send(EventHappened(to_record(SnapshotSkipped(step, reason, why))))
+
+    def _say_farewell(self) -> None:
+        if self._untaken is not None:
+            with self._lock:
+                skipped, self._waiting = self._waiting, None
+            if skipped is not None:
+                self._skip(skipped.step, "busy", f"the node did not take step {self._untaken.step} in time")
+        if self._encoder.wants_final_keyframe and not self._is_passed_on:
+            self._encode_keyframe()  # after this, nobody could write one for a student

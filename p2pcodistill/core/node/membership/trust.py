@@ -1,0 +1,148 @@
+"""Whom a running node trusts. That changes when its file is reloaded, and when a service brings other members.
+
+What can take effect at once does. For anything else the node is asked to stop, and its successor starts with `config`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Generic
+
+from p2pcodistill.core.checkpoint.store.store import FrameStore
+from p2pcodistill.core.config.roster import Roster, Status
+from p2pcodistill.core.config.site import ConfigT
+from p2pcodistill.core.gossip import events as gossip
+from p2pcodistill.core.gossip import withholding
+from p2pcodistill.core.gossip.statements import sign_statement
+from p2pcodistill.core.group.link_messages import TrustChanged
+from p2pcodistill.core.node.membership.reload import Reload, compare
+from p2pcodistill.core.node.plan import CorePlan
+from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.node.world import RankZero
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import ConfigReloaded, Refused
+from p2pcodistill.core.transport.zeromq import ZeroMQTransport
+from p2pcodistill.errors import UserError
+
+
+@dataclass(kw_only=True)
+class Trust(Generic[ConfigT]):
+    """Keeps the parts of one node in line with `config`, the configuration in force.
+
+    `reload` reads the site's file in `base_folder` again, whenever `reload_requested` is set. Setting `stop` makes the node
+    end in order.
+    """
+
+    config: ConfigT
+    base_folder: Path
+    plan: CorePlan[ConfigT]
+    site: Site
+    transport: ZeroMQTransport
+    store: FrameStore
+    ranks: RankZero
+    report: Callable[[Event], None]
+    reload: Callable[[], ConfigT] | None
+    stop: asyncio.Event
+    reload_requested: asyncio.Event = field(default_factory=asyncio.Event)
+    has_stopped: bool = False
+    """Whether `stop` was set from here."""
+
+    @property
+    def roster(self) -> Roster:
+        """The roster in force."""
+        return self.config.roster
+
+    async def begin(self) -> None:
+        """Tell the site whom it refuses. This has to come before any message of a peer."""
+        await declare_revoked(self.site, self.config, self.plan)
+        for name, status in self.roster.refused.items():
+            await self.site.change_status(name, status)
+
+    async def follow_reloads(self) -> None:
+        """Read the configuration again when asked to. If it is not valid, report this and keep the one in force."""
+        while True:
+            await self.reload_requested.wait()
+            self.reload_requested.clear()
+            assert self.reload is not None, "or nobody could have asked for it"
+            try:
+                config = self.reload()
+                self.plan.check_identities(config)
+                found = compare(self.config, config)
+            except UserError as error:
+                self.report(Refused(None, "configuration", f"not reloaded: {error}"))
+                continue
+            await self.adopt(found)
+            if found.needs_restart:
+                why = f"changes to these keys need a restart: {', '.join(found.needs_restart)}"
+                try:
+                    type(self.plan)(config, base_folder=self.base_folder).check_run_folder()
+                except (UserError, OSError) as error:
+                    why = f"the node would not start again with this file: {error}"
+                self.report(Refused(None, "configuration", why))
+            if found.restarts:
+                self.restart_node()
+
+    def deny_all(self) -> None:
+        """Close the connections with all peers, and accept no new ones."""
+        for name in self.plan.endpoints:
+            self.transport.deny(name)
+
+    def restart_node(self) -> None:
+        """Make the node end in order, so that its successor can take over."""
+        self.has_stopped = True
+        self.stop.set()
+
+    async def distrust(self, name: str, status: Status, why: str | None = None) -> None:
+        """Refuse the peer `name`, which has this `status` now. See `Site.change_status` for `why`."""
+        is_retired = status is Status.RETIRED
+        await self.site.change_status(name, status, why)
+        self.transport.deny(name)  # after the last messages of gossip to it
+        if not is_retired or self.site.offers.has(name):
+            await self.ranks.send(TrustChanged(name, is_trusted=is_retired))
+
+    async def adopt(self, found: Reload[ConfigT]) -> None:
+        """Put into force all changes that need no restart."""
+        self.config = found.config
+        await declare_revoked(self.site, self.config, self.plan)
+        for name in found.replaced:
+            await self.distrust(name, Status.REVOKED, "its public identity was replaced")
+        for name, status in found.refused.items():
+            await self.distrust(name, status)
+        for name, public in found.identities.items():
+            await self.site.feed(gossip.MemberRekeyed(name, public))
+            self.transport.rekey(name, public)
+        if found.identities:
+            self.plan.keys.update(found.identities)
+            await asyncio.to_thread(self.store.save_keys, self.plan.keys)
+        for name in found.restored:
+            await self.site.change_status(name, Status.ACTIVE)
+            self.transport.admit(name)
+            # Otherwise it has a new key, and what the old one signed no longer teaches.
+            if self.site.offers.has(name):
+                await self.ranks.send(TrustChanged(name, is_trusted=True))
+        for name, address in found.addresses.items():
+            if name in self.plan.dialled:
+                self.transport.move(name, address)
+        self.report(ConfigReloaded(list(found.changed), list(found.needs_restart)))
+
+
+async def declare_revoked(site: Site, config: ConfigT, plan: CorePlan[ConfigT]) -> None:
+    """Have all members keep this site's frames from the students that its own file revokes.
+
+    For a shared model that would not be enough, since each site's frames answer the others. There, only sites that have
+    revoked the same members agree in their hellos.
+    """
+    names = set(config.roster.having(Status.REVOKED)).intersection(plan.possible_students)
+    body = withholding.encode_names(() if config.shares_model else names)
+    held = site.gossip.statements.newest(withholding.TOPIC_NAME).get(config.name)
+    if body != (held.body if held else b""):
+        # By the clock, the serial number is also higher than that of a statement that was lost with a disk.
+        serial = max(int(time.time()), held.serial + 1 if held else 1)
+        statement = sign_statement(
+            plan.identity.sign, config.run, withholding.TOPIC_NAME, config.name, serial, body
+        )
+        await site.feed(gossip.StatementFound(statement))

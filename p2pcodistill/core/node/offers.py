@@ -1,0 +1,86 @@
+"""What the ranks are told of their teachers: the checkpoints on offer, and the versions that have been announced."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+
+from p2pcodistill.core.checkpoint.ages import AgeClock
+from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
+from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.store.backend import Frame
+from p2pcodistill.core.checkpoint.store.store import AnyStore
+from p2pcodistill.core.group.link_messages import ChainBroken, VersionKnown
+
+_NUM_OFFERS_KEPT = 2
+"""The offers kept of each teacher: the ranks may still be reading the checkpoint before the newest."""
+
+_MAX_VERSIONS_KNOWN = 32
+"""The versions kept of each teacher: all of them go into one message."""
+
+
+class Offers:
+    """Begins with what `store` has of `teachers`. Other origins, whose frames are only relayed, are ignored.
+
+    For a global model, the site itself is among the `teachers`: its ranks read what they have published.
+    Only such a site `takes_series`, whose chains are longer than its ranks could otherwise pass on to each other."""
+
+    def __init__(
+        self, teachers: Collection[str], store: AnyStore, clock: Callable[[], float], *, takes_series: bool
+    ) -> None:
+        self._store, self._takes_series = store, takes_series
+        self._offered: dict[str, list[tuple[Frame, ...]]] = {teacher: [] for teacher in teachers}
+        self._ages = AgeClock(clock, max_versions=_MAX_VERSIONS_KNOWN)
+        for teacher in teachers:
+            if offer := self.extend(teacher):
+                self._ages.hear({teacher: offer.version})
+
+    def extend(self, teacher: str) -> Offer | None:
+        """Put the stored chain of `teacher` on offer; None if there is none."""
+        chain = self._store.chain(teacher)
+        if not chain or (len(chain) > MAX_CHAIN_FRAMES and not self._takes_series):
+            return None
+        self._offered[teacher] = [*self._offered[teacher], chain][-_NUM_OFFERS_KEPT:]
+        self._ages.forget(teacher, chain[-1].signed.version)
+        return self._store.medium.describe(chain)
+
+    def withdraw(self, origin: str) -> None:
+        """Offer nothing of `origin`."""
+        if origin in self._offered:
+            self._offered[origin].clear()
+
+    def hear(self, origin: str, version: Version) -> bool:
+        """Note that `origin` has announced `version`. Returns whether this concerns the ranks."""
+        if origin in self._offered:
+            self._ages.hear({origin: version})
+        return origin in self._offered
+
+    def newest(self) -> tuple[Offer, ...]:
+        """The newest checkpoint of each teacher, to offer to ranks that have just joined."""
+        return tuple(self._store.medium.describe(chains[-1]) for chains in self._offered.values() if chains)
+
+    def has(self, teacher: str) -> bool:
+        """Whether any checkpoint of `teacher` is on offer."""
+        return bool(self._offered.get(teacher))
+
+    def known(self) -> tuple[VersionKnown, ...]:
+        """Each teacher's versions that are known here, from the one on offer to the newest, with their ages."""
+        return tuple(
+            VersionKnown(teacher, *version, age_s)
+            for teacher in self._offered
+            for version, age_s in self._ages.ages_s(teacher).items()
+        )
+
+    def frame_ids(self, origins: Iterable[str]) -> set[str]:
+        """The frames of `origins` that the ranks may still read."""
+        return {
+            stored.signed.frame_id
+            for origin in origins
+            for chain in self._offered.get(origin, ())
+            for stored in chain
+        }
+
+    def is_broken_by(self, broken: ChainBroken) -> bool:
+        """Whether the checkpoint that the ranks could not decode belongs to the chain that is stored now."""
+        chain = self._store.chain(broken.origin) if broken.origin in self._offered else ()
+        return bool(chain) and chain[0].version <= (broken.incarnation, broken.step)

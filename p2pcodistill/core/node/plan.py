@@ -1,0 +1,254 @@
+"""What follows from a site's configuration: members, teachers, students, whom it dials, and what its ranks are told."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any, Generic
+
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
+from p2pcodistill.core.config.proxy import choose_proxy
+from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.site import (
+    ConfigT,
+    CoreConfig,
+    CoreSpec,
+    LaunchSpec,
+    identity_file_of,
+    run_folder_of,
+)
+from p2pcodistill.core.config.strict import StrictModel, defaults_of
+from p2pcodistill.core.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
+from p2pcodistill.core.gossip.messages import MODEL_DIGEST_BYTES
+from p2pcodistill.core.gossip.role import Role
+from p2pcodistill.core.identity import Identity, PublicIdentity
+from p2pcodistill.core.runfolder import RunFolder, RunPaths, require_same_run
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.core.topology.flooded import FloodedTopology, flooded_neighbours
+from p2pcodistill.core.transport.base import check_address, is_loopback, split_address
+from p2pcodistill.core.transport.shaper import BYTES_PER_MBIT, UploadCaps
+from p2pcodistill.core.transport.zeromq import Detours, PeerEndpoint
+from p2pcodistill.errors import ConfigError
+
+UNKNOWN_MODEL = bytes(MODEL_DIGEST_BYTES)
+"""The digest of a model that a user's own script makes."""
+A_JOB = Path("a job")
+"""Stands for the script of a site whose user launches it, and which the node does not know."""
+
+
+class WorkersDescription(StrictModel):
+    """The keys of `[group]` that training depends on."""
+
+    num_ranks: int
+    script: Path | None
+    script_arguments: tuple[str, ...]
+
+
+class CoreDescription(StrictModel):
+    """What a run is, as `config.json` in its folder: the settings that a node must have to go on with it."""
+
+    run: str
+    name: str
+    members: tuple[str, ...]
+    """The members that train, without their keys, which can be replaced."""
+    topology: str
+    """Digest of the topology."""
+    codistillation: CodistillationConfig
+    frames: FramesConfig
+    group: WorkersDescription
+
+
+def upload_caps_of(config: CoreConfig) -> UploadCaps:
+    """The caps on uploads in a site's file."""
+    site_mbit, links = config.max_upload_mbit, {peer.name: peer.max_upload_mbit for peer in config.peers}
+    return UploadCaps(
+        None if site_mbit is None else BYTES_PER_MBIT * site_mbit,
+        {name: BYTES_PER_MBIT * mbit for name, mbit in links.items() if mbit is not None},
+    )
+
+
+class CorePlan(Generic[ConfigT]):
+    """Everything that follows from `config` and stays the same while the node is running.
+
+    Relative paths in `config` start from `base_folder`. Raises UserError if parts of the configuration do not fit together.
+    A subclass adds what follows from the tables of features.
+    """
+
+    def __init__(self, config: ConfigT, *, base_folder: Path) -> None:
+        self._config, self._base_folder = config, base_folder
+        self.identity = Identity.load(identity_file_of(config, base_folder))
+        members = config.ordered_members
+        self.roster = roster = config.roster
+        """The members when the node starts. `Trust` has the roster in force."""
+        self.training_members = config.training_members
+        """The members of the topology: all but those that only relay."""
+        self._graph = build_topology(config.topology, roster.placed, base_folder=base_folder)
+        flooded = FloodedTopology(self._graph, config.departures.unplaced) if config.shares_model else None
+        self.topology = flooded or self._graph
+        listed = {peer.name: peer.identity or PublicIdentity.of_nobody() for peer in roster.peers}
+        self.check_identities(config)
+        if config.job.listen is not None:
+            _, port = split_address(check_address(config.job.listen, listen=True))
+            if port != 0 and port == split_address(config.listen)[1]:
+                raise ConfigError(f"listen and job.listen both have port {port}: give the job another one")
+        keys = listed | {config.name: self.identity.public}
+        self.keys: dict[str, PublicIdentity] = {member: keys[member] for member in members}
+        """The keys of all members, this site included, in member order. Those of peers can be replaced during the run."""
+        self.students_of = {name: self.topology.students_of(name) for name in self.training_members}
+        """For each member that trains, those that may fetch its frames, also through others."""
+        trains = not config.only_relays
+        self.teachers = self.topology.teachers_of(config.name) if trains else ()
+        self.students = self.students_of.get(config.name, ())
+        self.possible_students = self.training_members if config.may_gain_members else self.students
+        """A new member can make any member that trains a student, and other sites may hear of the new member first."""
+        self.neighbours = self.topology.neighbours_of(config.name) if trains else roster.placed
+        if trains and flooded:
+            self.neighbours = flooded.neighbours_past(
+                config.name, roster.having(Status.REVOKED, Status.RETIRED)
+            )
+        self.relays = tuple(dict.fromkeys((*config.relays, *config.relay_members))) if trains else ()
+        # Any member may connect to this site to use it as a relay, but it only dials its neighbours and its own relays.
+        self.dialled = tuple(dict.fromkeys((*self.neighbours, *self.relays)))
+        self.detours = Detours(config.relay_members, self.neighbours) if trains else Detours()
+        password_file = config.proxy_password_file and (base_folder / config.proxy_password_file).absolute()
+        self.proxy = choose_proxy(config.proxy, password_file, config.no_proxy, os.environ)
+        self.endpoints = {
+            peer.name: PeerEndpoint(keys[peer.name], peer.address if peer.name in self.dialled else None)
+            for peer in roster.peers
+        }
+        self.stage = 1
+        """With a later stage than the run folder has seen, training begins again."""
+        self.run_folder = run_folder_of(config, base_folder)
+        self.script = config.group.script and (base_folder / config.group.script).absolute()
+        """The user's own training script, if there is one."""
+        self.model_digest = UNKNOWN_MODEL
+        """A digest of the settings that decide the model, which should be the same at all sites."""
+        self._group = config.group.model_copy(update={"script": self.script})
+
+    @property
+    def topology_digest(self) -> bytes:
+        """What hellos state of the topology. Sites that state different digests exchange nothing."""
+        return self.topology.digest
+
+    @property
+    def mismatch_advice(self) -> MismatchAdvice:
+        """What to do about a peer whose hello states other members, or another `topology_digest`."""
+        return PLAIN_ADVICE
+
+    @property
+    def warning(self) -> str | None:
+        """What the user should know at once, although the site can start."""
+        return None
+
+    @property
+    def out_of_reach(self) -> dict[str, str]:
+        """The neighbours that cannot connect from another machine, as far as the addresses show, and what to do."""
+        if not is_loopback(self._config.listen) or any(self.endpoints[name].address for name in self.relays):
+            return {}
+        _, port = split_address(self._config.listen)
+        return {
+            name: f"{name} can only connect from this machine or through a tunnel: no address is given for {name}, and this "
+            f"site listens at {self._config.listen}. If {name} is elsewhere, listen on tcp://0.0.0.0:{port} (`listen`, or "
+            "--listen), or add its address"
+            for name in self.neighbours
+            if self.endpoints[name].address is None
+        }
+
+    def check_identities(self, config: CoreConfig) -> None:
+        """Raise ConfigError if a key of this site is listed for a peer, as after a copy-and-paste error."""
+        for peer in config.peers:
+            if peer.identity is not None and peer.identity.has_key_of(self.identity.public):
+                raise ConfigError(
+                    f"the public identity listed for {peer.name!r} is this site's own: ask {peer.name} for the one that "
+                    "`p2pcodistill keygen` printed there"
+                )
+
+    def open_run_folder(self) -> RunFolder:
+        """Open and lock the folder of this run. Raises UserError if the run cannot go on there with this configuration."""
+        self._require_ready()
+        return RunFolder(self.run_folder, self._describe().model_dump(mode="json"), **self._tolerance())
+
+    def check_run_folder(self) -> None:
+        """Raise what `open_run_folder` would raise about the configuration. Changes nothing."""
+        self._require_ready()
+        require_same_run(self.run_folder, self._describe().model_dump(mode="json"), **self._tolerance())
+
+    def _require_ready(self) -> None:
+        """Raise UserError if what the site keeps outside its run folder does not fit the configuration."""
+
+    def _tolerance(self) -> dict[str, Any]:
+        """The `defaults` of keys that a stored description may lack, and the keys that `may_change` at a restart.
+
+        How a site learns from others may change, because nothing in the folder depends on it."""
+        tables = ("codistillation", "frames", "group")
+        may_change = ["codistillation", "frames.format_version"]
+        if self._config.may_gain_members:
+            may_change += ["members", "topology"]
+        return {
+            "defaults": {table: defaults_of(getattr(self._config, table)) for table in tables},
+            "may_change": may_change,
+        }
+
+    def _describe(self) -> StrictModel:
+        config, group = self._config, self._config.group
+        return CoreDescription(
+            run=config.run,
+            name=config.name,
+            members=self.training_members,
+            topology=self._graph.digest.hex(),
+            codistillation=config.codistillation,
+            frames=config.frames,
+            group=WorkersDescription(
+                num_ranks=group.num_ranks,
+                script=group.script if config.job.listen is None else A_JOB,
+                script_arguments=group.script_arguments,
+            ),
+        )
+
+    def role(self) -> Role:
+        """What the site's protocol is told."""
+        config = self._config
+        return Role(
+            name=config.name,
+            run=config.run,
+            identity=self.identity,
+            members=self.keys,
+            teachers=self.teachers,
+            students=self.students,
+            students_of=self.students_of,
+            topology_digest=self.topology_digest,
+            caps=upload_caps_of(config),
+            max_frame_bytes=config.max_frame_bytes,
+            is_relay=config.is_relay,
+            relay_members=config.relay_members,
+            relays_may_read=config.lets_relays_read,
+            model_digest=self.model_digest,
+            neighbours_of=flooded_neighbours(self.topology) if self.teachers else None,
+            mismatch_advice=self.mismatch_advice,
+        )
+
+    def exchange_spec(self) -> CoreSpec:
+        """What any ranks are told."""
+        config = self._config
+        return CoreSpec(
+            site=config.name,
+            run=config.run,
+            teachers=tuple(dict(table) for table in self.topology.schedule_of(config.name)),
+            num_students=len(self.students),
+            codistillation=config.codistillation,
+            frames=config.frames,
+            max_frame_bytes=config.max_frame_bytes,
+        )
+
+    def group_spec(self, folder: RunPaths, *, link_address: str, link_token: str) -> LaunchSpec:
+        """The specification for the ranks of one launch."""
+        return LaunchSpec(
+            **dict(CorePlan.exchange_spec(self)),
+            link_address=link_address,
+            link_token=link_token,
+            outbox_folder=folder.outbox,
+            training_folder=folder.training,
+            model_path=folder.model,
+            error_path=folder.group_error,
+            group=self._group,
+        )

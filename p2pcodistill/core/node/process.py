@@ -1,0 +1,424 @@
+"""A real node: one asyncio process, which runs a `Site` on this machine's clock, sockets and disk.
+
+It opens them, calls the site whenever something has arrived or is due, runs the workers, and has one TaskGroup and one
+shutdown path: when the workers have finished, it lingers and leaves.
+
+The node knows no feature by name. It is given `Features`, most of which are services (`service.py`).
+
+If the members change, the node ends in the same orderly way, and its `successor` takes over in the same process.
+So whatever follows from the members is worked out in one place, at the start.
+
+Nothing that a peer sends can stop the node: it is refused. Any other failure stops the node and its workers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import os
+import time
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Generic, ParamSpec, TypeVar
+
+from p2pcodistill.core.checkpoint.store.store import DEFAULT_MAX_STORE_BYTES, FrameStore
+from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.site import ConfigT
+from p2pcodistill.core.files import limits as open_files
+from p2pcodistill.core.gossip import events as gossip
+from p2pcodistill.core.group.link_messages import (
+    ChainBroken,
+    EventHappened,
+    FrameReady,
+    Left,
+    ReferenceReady,
+    Welcome,
+)
+from p2pcodistill.core.node.http_server import MetricsServer, open_metrics
+from p2pcodistill.core.node.linger import linger, wait_until_delivered
+from p2pcodistill.core.node.membership.former_keys import FormerKeys
+from p2pcodistill.core.node.membership.trust import Trust
+from p2pcodistill.core.node.plan import CorePlan
+from p2pcodistill.core.node.service import Service, ServiceFactory
+from p2pcodistill.core.node.site import TICK_S, Site
+from p2pcodistill.core.node.workers import NodeHooks, RankNews, Workers, workers_of
+from p2pcodistill.core.node.workers.absent import NoWorkers
+from p2pcodistill.core.node.workers.supervise import StopSwitch, first_of
+from p2pcodistill.core.node.world import World
+from p2pcodistill.core.runfolder import is_full_disk
+from p2pcodistill.core.statement_store import StatementStore
+from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.core.telemetry.node_events import (
+    AdmissionAwaited,
+    NodeStarted,
+    NodeStopped,
+    Refused,
+)
+from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.core.telemetry.state.saving import read_state_of, saved
+from p2pcodistill.core.telemetry.state.site import StateT
+from p2pcodistill.core.transport.buffers import keep_freed_buffers
+from p2pcodistill.core.transport.sockets import Timing
+from p2pcodistill.core.transport.zeromq import ZeroMQTransport
+from p2pcodistill.errors import MachineError, RunFolderError, UnansweredError, UserError
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """How a node ended: `exit_status` is 0 when training finished, 2 if it did but nothing came of the exchange (see
+    state/ending.py), and 128 + signal when the node was stopped."""
+
+    reason: str
+    exit_status: int
+
+
+RESTARTING = Outcome("restarting", 1)
+"""The members have changed: run the node's `successor`."""
+
+
+@dataclass(frozen=True)
+class Features(Generic[ConfigT, StateT]):
+    """What a node is given of the features. `Features(CorePlan, CoreState)` is the core alone."""
+
+    plan_type: type[CorePlan[ConfigT]]
+    state_type: type[StateT]
+    services: Sequence[ServiceFactory[ConfigT, StateT]] = ()
+    """They make the node's services, in this order."""
+
+
+class Node(Generic[ConfigT, StateT]):
+    """One site. Create it (invalid input raises UserError before anything starts), then `await run()` once."""
+
+    def __init__(
+        self,
+        config: ConfigT,
+        *,
+        base_folder: Path,
+        features: Features[ConfigT, StateT],
+        subscriber: Callable[[Record], None] | None = None,
+        reload: Callable[[], ConfigT] | None = None,
+        has_trained: bool = False,
+        stop: StopSwitch | None = None,
+    ) -> None:
+        """Relative paths in `config` start from `base_folder`.
+        `subscriber` receives every event as a record. `reload` reads the configuration again on SIGHUP; without it, SIGHUP
+        stops the node. A site that `has_trained` launches nothing. A successor gets the `stop` of the node before it."""
+        self._features = features
+        self._services: list[Service[ConfigT, StateT]] = []
+        for make_service in features.services:
+            if (service := make_service(config, base_folder)) is not None:
+                self._services.append(service)
+                config = service.configure(config)
+        self._subscriber, self._has_trained = subscriber, has_trained
+        self._config = config  # as at the start: `trust` has the one in force
+        self._plan = plan = features.plan_type(config, base_folder=base_folder)
+        self._transport = ZeroMQTransport(
+            plan.identity,
+            config.listen,
+            plan.endpoints,
+            denied=plan.roster.refused,
+            run=config.run,
+            proxy=plan.proxy,
+            detours=plan.detours,
+        )
+        self._folder = plan.open_run_folder()
+        # A chain may take almost twice the size of its keyframe, and the next keyframe comes before it is dropped.
+        room_bytes = 4 * config.max_frame_bytes * (1 + len(plan.teachers))
+        self._store = FrameStore(
+            self._folder.store,
+            site=config.name,
+            keys=plan.keys,
+            max_bytes=max(DEFAULT_MAX_STORE_BYTES, room_bytes),
+            former_keys=plan.roster.former_keys,
+        )
+        self.state = read_state_of(self._folder.events, features.state_type)
+        """What the events of this site say of it, across restarts of the node; always up to date."""
+        self._events = EventLog(
+            self._folder.events,
+            self.state.update,
+            *([subscriber] if subscriber else []),
+            recap=lambda: saved(self.state),
+        )
+        self._stop = stop or StopSwitch(self._events)
+        self._stop.serve(self._events)
+        hooks = NodeHooks(self._begin_launch, self._welcome, self._hear, features.state_type.event_types)
+        self._awaited = next(filter(None, (service.awaited for service in self._services)), None)
+        self._workers: Workers
+        if self._awaited is not None or has_trained:
+            self._workers = NoWorkers(self._stop, lambda: self._awaited is not None)
+        elif config.only_relays:
+            self._workers = NoWorkers(self._stop, self._is_needed_as_relay)
+        else:
+            self._workers = workers_of(config, plan, self._folder, self._events, self._stop, hooks)
+        role = plan.role()
+        former = plan.roster.former_keys
+        keys = FormerKeys(
+            plan.keys, former, [one.signed for name in former for one in self._store.frames(name)]
+        )
+        world = World(
+            time.monotonic,
+            on_thread,
+            self._store,
+            self._transport,
+            self._workers,
+            self._events.write,
+            verify=keys.verify,
+        )
+        self._site = Site(role, world, self._services, StatementStore(self._folder.store))
+        if config.only_relays:
+            self._transport.serve_as_relay(role.caps, self._site.uploads.is_asked)
+        self._metrics: MetricsServer | None = None
+        self.trust = Trust(
+            config=config,
+            base_folder=base_folder,
+            plan=plan,
+            site=self._site,
+            transport=self._transport,
+            store=self._store,
+            ranks=self._workers,
+            report=self._events.write,
+            reload=reload,
+            stop=self._stop.requested,
+        )
+
+    # --- lifecycle -------------------------------------------------------------------------------------------------
+
+    @property
+    def run_folder(self) -> Path:
+        """The folder of this run."""
+        return self._plan.run_folder
+
+    @property
+    def warning(self) -> str | None:
+        """What the user should know at once, although the site can start."""
+        return self._plan.warning
+
+    def successor(self) -> Node[ConfigT, StateT]:
+        """The node that goes on after this one has ended with RESTARTING. Make and run it at once, in the same event
+        loop: signals wait for it. Raises UserError."""
+        try:
+            config = self._next_config()
+            has_withdrawals = config.roster.withdrawals != self._plan.roster.withdrawals
+            is_void = config.shares_model and has_withdrawals
+            node = Node(
+                config,
+                base_folder=self.trust.base_folder,
+                features=self._features,
+                subscriber=self._subscriber,
+                reload=self.trust.reload,
+                # The reference loop finds that it has finished, and takes in what new members bring. A script might begin
+                # anew.
+                has_trained=self._has_trained and config.has_own_training and not is_void,
+                stop=self._stop,
+            )
+        except BaseException:
+            self._stop.release()
+            raise
+        # A SIGHUP may have come too late for this node.
+        node.trust.reload_requested = self.trust.reload_requested
+        return node
+
+    def _next_config(self) -> ConfigT:
+        """The configuration of the node's successor. Raises UserError if a service allows no successor."""
+        config = self.trust.config
+        for service in self._services:
+            config = service.configure(config)
+        return config
+
+    def _page(self) -> str | None:
+        return next(filter(None, (service.page(self) for service in self._services)), None)
+
+    async def run(self) -> Outcome:
+        """Train and exchange checkpoints until the run is finished or stopped.
+
+        Raises UserError, for example if the port is in use, the disk is full or the workers keep crashing, and MachineError
+        for other failures of the system.
+        """
+        open_files.raise_limit()
+        keep_freed_buffers()
+        outcome = Outcome("failed", 1)
+        with self._stop.on_signals(self.trust.reload_requested.set if self.trust.reload else None):
+            try:
+                await self._transport.open()
+                self._metrics = open_metrics(self._config, self.state, self._folder.path, self._page)
+                self._events.write(
+                    NodeStarted(
+                        site=self._config.name,
+                        run=self._config.run,
+                        listen=self._transport.listen_address,
+                        incarnation=self._store.incarnation,
+                        neighbours=list(self._plan.neighbours),
+                        pid=os.getpid(),
+                        teachers=list(self._plan.teachers),
+                        students=list(self._plan.students),
+                        burn_in_steps=self._config.codistillation.burn_in_steps,
+                        only_relays=self._config.only_relays,
+                        has_global_model=self._config.shares_model,
+                    )
+                )
+                if self._awaited is not None:
+                    self._events.write(AdmissionAwaited(self._awaited))
+                await self.trust.begin()
+                outcome = await self._run_tasks()
+            except (OSError, BaseExceptionGroup) as error:
+                raise self._explain(_first_leaf(error)) from error
+            finally:
+                self._stop.stop_logging()
+                # The error that ended the tasks already reports a full disk.
+                with contextlib.suppress(OSError):
+                    self._site.flush()
+                    self._events.write(NodeStopped(site=self._config.name, reason=outcome.reason))
+                if self._metrics is not None:
+                    self._metrics.close()
+                await self._transport.close()
+                await asyncio.to_thread(self._store.close)  # it may wait for the disk
+                if outcome is RESTARTING and self._stop.is_pressed:  # the signal came while it closed
+                    outcome = Outcome("stopped", 128 + self._stop.signal)
+                    with contextlib.suppress(OSError):
+                        self._events.write(NodeStopped(site=self._config.name, reason=outcome.reason))
+                self._events.close()
+                self._folder.close()
+            self._stop.has_successor = outcome is RESTARTING
+        return outcome
+
+    async def _run_tasks(self) -> Outcome:
+        async with asyncio.TaskGroup() as tasks:
+            pumps = [
+                tasks.create_task(pump(), name=pump.__qualname__)
+                for pump in (
+                    self._pump_transport,
+                    self._pump_ticks,
+                    self.trust.follow_reloads,
+                    self._site.signer.run,
+                    self._pump_uploads,
+                    self._tell_who_is_out_of_reach,
+                    *([self._metrics.run] if self._metrics else []),
+                )
+            ]
+            pumps += [
+                tasks.create_task(service.run(self), name=type(service).__name__)
+                for service in self._services
+            ]
+            outcome = await self._train()
+            for pump in pumps:
+                pump.cancel()
+        return outcome
+
+    def _explain(self, error: BaseException) -> BaseException:
+        if not isinstance(error, OSError):
+            return error
+        if is_full_disk(error):
+            return RunFolderError(
+                f"the disk with the run folder {self._folder.path} is full: make room, then run the same command again; "
+                "nothing that was complete is lost"
+            )
+        what = ": ".join(str(part) for part in (error.filename, error.strerror or repr(error)) if part)
+        return MachineError(
+            f"a system error stopped the node with the run folder {self._folder.path} ({what}): run the same command again "
+            "to resume from the last checkpoint; if it fails again, check the disk"
+        )
+
+    # --- the workers -----------------------------------------------------------------------------------------------
+
+    async def _train(self) -> Outcome:
+        finished = await self._workers.run()
+        site = self._site
+        await _until(self._stop.at_once, site.signer.drained())
+        for service in self._services:  # before the others hear that this site has finished, and leave
+            await service.finish(self)
+        if finished:
+            self._has_trained = True
+            await site.feed(gossip.TrainingFinished())
+            # Only its own frames count: it may relay those of others for as long as they train.
+            delivered = functools.partial(site.uploads.delivered, self._config.name)
+            lingering = linger(site.gossip, site.moved, linger_s=self._config.linger_s, delivered=delivered)
+            await _until(self._stop.requested, lingering)
+            for service in self._services:
+                delivery = wait_until_delivered(
+                    service.is_delivered, site.moved, linger_s=self._config.linger_s
+                )
+                await _until(self._stop.requested, delivery)
+        self._folder.job_finished.unlink(missing_ok=True)  # the next start is meant for another job
+        if self._stop.is_pressed:
+            return Outcome("stopped", 128 + self._stop.signal)
+        if self.trust.has_stopped:
+            self._next_config()  # which raises ConfigError if there can be no successor
+            return RESTARTING
+        return Outcome("finished", UserError.exit_status if ending_of(self.state).is_fault else 0)
+
+    def _is_needed_as_relay(self) -> bool:
+        """A relay is needed until all sites have finished and left, also before a restart of this node."""
+        gone = self.trust.roster.having(Status.REVOKED, Status.RETIRED)
+        return not self.state.finished_peers.union(gone).issuperset(self._plan.neighbours)
+
+    async def _begin_launch(self) -> None:
+        await self._site.begin_launch()
+        for leftover in self._folder.outbox.iterdir():
+            leftover.unlink()
+
+    def _welcome(self) -> Welcome:
+        void = self.trust.roster.having(Status.KEYLESS, Status.REVOKED)
+        return Welcome(self._site.offers.newest(), self._site.offers.known(), void)
+
+    async def _hear(self, message: RankNews) -> None:
+        match message:
+            case EventHappened(record):
+                self._events.write_record(record)
+            case FrameReady() | ReferenceReady():
+                self._site.signer.submit(message, self._folder.outbox / Path(message.path).name)
+            case ChainBroken():
+                await self._site.break_chain(message)
+            case Left():
+                await self._site.feed(gossip.KeyframeUnavailable())
+            case _:
+                await self._site.pass_to_services(message)
+
+    # --- the site --------------------------------------------------------------------------------------------------
+
+    async def _pump_transport(self) -> None:
+        while True:
+            await self._site.receive(await self._transport.receive())
+
+    async def _pump_ticks(self) -> None:
+        while True:
+            await asyncio.sleep(TICK_S)
+            await self._site.tick()
+
+    async def _pump_uploads(self) -> None:
+        while True:
+            wait_s = await self._site.upload()
+            await asyncio.sleep(0)  # others get a turn between two bursts
+            if wait_s != 0:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(wait_s):
+                        await self._site.uploads.asked.wait()
+
+    async def _tell_who_is_out_of_reach(self) -> None:
+        """Report the neighbours that no address leads to, unless they connect soon, locally or through a tunnel."""
+        await asyncio.sleep(Timing().unanswered_s)
+        for name, why in self._plan.out_of_reach.items():
+            if name not in self.state.known_peers and self._awaited is None:
+                self._events.write(Refused(name, UnansweredError.reason, why))
+
+
+def on_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
+    """The `world.Executor` of a real node."""
+    return asyncio.get_running_loop().run_in_executor(None, functools.partial(work, *args, **kwargs))
+
+
+async def _until(stop: asyncio.Event, waiting: Coroutine[Any, Any, None]) -> None:
+    """Await `waiting`, unless `stop` is set first."""
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(waiting)
+        await first_of(task, stop)
+        task.cancel()
+
+
+def _first_leaf(error: BaseException) -> BaseException:
+    return _first_leaf(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error

@@ -1,0 +1,120 @@
+"""A site's state as metrics, in the text format that Prometheus reads.
+
+That format is so simple that its client library, which keeps counters of its own, would not make this shorter: everything
+here is read from the site's state when somebody asks.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+from p2pcodistill.core.telemetry.state.site import CoreState
+
+PREFIX = "p2pcodistill_"
+
+
+@dataclass(frozen=True, slots=True)
+class Metric:
+    """One metric, with a value for each set of labels. Values that are not known (None) are left out."""
+
+    name: str
+    kind: Literal["gauge", "counter"]
+    help: str
+    values: Mapping[tuple[tuple[str, str], ...], float | None]
+
+
+def render(metrics: Iterator[Metric]) -> str:
+    """The metrics in text format 0.0.4."""
+    lines: list[str] = []
+    for metric in metrics:
+        name = PREFIX + metric.name
+        samples = [
+            f"{name}{_labels(labels)} {_number(value)}"
+            for labels, value in metric.values.items()
+            if value is not None
+        ]
+        if samples:
+            lines += [f"# HELP {name} {metric.help}", f"# TYPE {name} {metric.kind}", *samples]
+    return "\n".join(lines) + "\n"
+
+
+def metrics_of(
+    state: CoreState, *, run: str, version: str, now_s: float, free_bytes: int | None
+) -> Iterator[Metric]:
+    """The metrics of a site. `now_s` is the time since the epoch, `free_bytes` what its disk has left."""
+
+    def single(name: str, text: str, value: float | None) -> Metric:
+        return Metric(name, "counter" if name.endswith("_total") else "gauge", text, {(): value})
+
+    def for_each(label: str, name: str, text: str, values: Mapping[str, float | None]) -> Metric:
+        kind: Literal["gauge", "counter"] = "counter" if name.endswith("_total") else "gauge"
+        return Metric(name, kind, text, {((label, key),): value for key, value in values.items()})
+
+    about = (("site", state.site), ("run", run), ("version", version))
+    yield Metric("info", "gauge", "The site, its run and its release.", {about: 1})
+    yield for_each("state", "state", "1 for what the site is doing now.", {state.state: 1})
+    yield single("step", "Steps trained.", state.step)
+    yield single("planned_steps", "Steps after which training ends.", state.num_steps)
+    yield single("steps_per_second", "Speed of training.", state.steps_per_s)
+    yield single("loss", "Training loss, averaged since the last report.", state.loss)
+    yield single("held_out_loss", "Loss on held-out data.", state.val_loss)
+    peers = {
+        peer: float(peer in state.connected_peers) for peer in {*state.neighbours, *state.connected_peers}
+    }
+    yield for_each("peer", "peer_connected", "Whether the peer is connected (1) or not (0).", peers)
+    teachers = state.learning.teachers
+    in_use = {name: teacher for name, teacher in teachers.items() if teacher.in_use is not None}
+    yield for_each(
+        "teacher",
+        "teacher_step",
+        "Step of the teacher's checkpoint in use.",
+        {name: teacher.in_use[1] for name, teacher in in_use.items() if teacher.in_use},
+    )
+    yield for_each(
+        "teacher",
+        "teacher_staleness_steps",
+        "Steps between that checkpoint and the newest one announced.",
+        dict(state.staleness_steps),
+    )
+    ages_s = {
+        name: max(0.0, now_s - teacher.in_use_since_s)
+        for name, teacher in in_use.items()
+        if teacher.in_use_since_s is not None
+    }
+    yield for_each(
+        "teacher", "teacher_age_seconds", "Time since the checkpoint in use was announced here.", ages_s
+    )
+    is_resting = {name: float(teacher.resting is not None) for name, teacher in in_use.items()}
+    yield for_each("teacher", "teacher_resting", "Whether the teacher is kept from teaching now.", is_resting)
+    for name, text, factor, key in (
+        ("link_upload_bits_per_second", "What the link carried to the peer recently.", 1e6, "upload_mbit"),
+        ("link_download_bits_per_second", "What it carried from there.", 1e6, "download_mbit"),
+        ("link_round_trip_seconds", "Round trip to the peer.", 1e-3, "round_trip_ms"),
+    ):
+        measured = {peer: getattr(link, key) for peer, link in state.links.items()}
+        scaled = {peer: None if value is None else factor * value for peer, value in measured.items()}
+        yield for_each("peer", name, text, scaled)
+    yield single("sent_bytes_total", "Bytes sent to other sites.", state.num_bytes_sent)
+    yield single("received_bytes_total", "Bytes received from other sites.", state.num_bytes_received)
+    yield single("checkpoints_published_total", "Checkpoints published.", state.num_published)
+    refused = {reason: float(count) for reason, count in state.refusals.by_reason.items()}
+    yield for_each("reason", "refusals_total", "What the site refused, or was refused.", refused)
+    yield single("disk_free_bytes", "Space left on the disk with the run folder.", free_bytes)
+
+
+def _labels(labels: tuple[tuple[str, str], ...]) -> str:
+    quoted = [f'{name}="{_escape(value)}"' for name, value in labels]
+    return f"{{{','.join(quoted)}}}" if quoted else ""
+
+
+def _escape(value: str) -> str:
+    return value.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
+
+
+def _number(value: float) -> str:
+    if math.isinf(value):
+        return "+Inf" if value > 0 else "-Inf"
+    return "NaN" if math.isnan(value) else repr(value)

@@ -1,0 +1,97 @@
+"""How a feature extends a node: as a `Service`, with topics of signed statements and hooks that the node calls.
+
+The node knows no service by name. Whoever starts a node passes it a list of `ServiceFactory`, and `assembly/services.py`
+has the list that the commands use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Generic, TypeAlias
+
+from p2pcodistill.core.config.site import ConfigT
+from p2pcodistill.core.telemetry.state.site import StateT
+
+if TYPE_CHECKING:
+    from p2pcodistill.core.config.roster import Status
+    from p2pcodistill.core.gossip import events as gossip
+    from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece
+    from p2pcodistill.core.gossip.statements import Topic
+    from p2pcodistill.core.group.link_messages import RankMessage
+    from p2pcodistill.core.node.process import Node
+    from p2pcodistill.core.node.site import Site
+    from p2pcodistill.core.telemetry.event import Event
+    from p2pcodistill.core.transport.base import Rejected
+
+
+class Service(Generic[ConfigT, StateT]):
+    """One feature's part of a node. Every hook does nothing unless a service overrides it."""
+
+    site: Site
+
+    @property
+    def topics(self) -> Mapping[str, Topic]:
+        """The kinds of statements that the node exchanges and stores for this service, by name."""
+        return {}
+
+    # --- called by the site, in real and in virtual time -------------------------------------------------------------
+    # The site holds its lock during these coroutines. So they run one at a time, and must not call `Site.feed`.
+
+    def attach(self, site: Site) -> None:
+        """The site has been made. This comes before the other hooks of this group."""
+        self.site = site
+
+    async def begin_launch(self) -> None:
+        """New ranks are about to join."""
+
+    async def tick(self) -> None:
+        """About a second has passed."""
+
+    async def observe(self, event: Event) -> None:
+        """Gossip has reported `event`, for example that a peer has connected."""
+
+    async def change_status(self, member: str, status: Status) -> None:
+        """`member` has this `status` from now on."""
+
+    async def hear_ranks(self, message: RankMessage) -> None:
+        """Rank 0 has sent a message that the node itself has no use for."""
+
+    async def hear_peer(self, peer: str, message: ServiceMessage | ServicePiece) -> list[gossip.Event] | None:
+        """Take a message of `peer`, and return the events that gossip has to hear of; None if this service takes none.
+
+        These messages name no service, so only one service of a node can take them."""
+        return None
+
+    def explain(self, rejected: Rejected) -> Rejected | None:
+        """The refusal as the user should read it; None to keep it out of the log."""
+        return rejected
+
+    # --- called by a real node only ----------------------------------------------------------------------------------
+
+    def configure(self, config: ConfigT) -> ConfigT:
+        """The configuration with which a node may start now, or its successor. Raises UserError if none may."""
+        return config
+
+    @property
+    def awaited(self) -> str | None:
+        """What has to happen before the site may train, as the end of a sentence; None if the site may train."""
+        return None
+
+    async def run(self, node: Node[ConfigT, StateT]) -> None:
+        """Work beside the node's own tasks, until done or cancelled."""
+
+    async def finish(self, node: Node[ConfigT, StateT]) -> None:
+        """The workers have ended, and the peers have not been told yet."""
+
+    def is_delivered(self) -> bool:
+        """Whether the peers have all that they need of this service. A finished node waits a while for this."""
+        return True
+
+    def page(self, node: Node[ConfigT, StateT]) -> str | None:
+        """The HTML that the node serves at `/`, if this service provides it."""
+        return None
+
+
+ServiceFactory: TypeAlias = Callable[[ConfigT, Path], Service[ConfigT, StateT] | None]
+"""Makes a service from a site's configuration and the folder of its file; None if the site does without the service."""

@@ -1,0 +1,368 @@
+"""What a site does: it passes events to gossip, and carries out what that decides.
+
+    transport ──events──▶ gossip ──actions──▶ store, transport, ranks, event log
+    ranks     ──frames──▶ sign, store ──▶ gossip                                   (signer.py)
+    peers     ──wants───▶ chunks, as caps and links allow                          (uploads.py)
+    all three ──hooks───▶ the services, which features add                         (service.py)
+
+A site has no task, timer, socket or file of its own: it acts on its `World`, and is called by a real node (`process`) or
+by one in virtual time (`simulation.virtual.node`). Its coroutines wait only for the world and for each other, so in a
+world where nothing takes time they need no event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Sequence
+from typing import Any, assert_never
+
+from p2pcodistill.core.checkpoint.manifest import (
+    DEFAULT_CHUNK_BYTES,
+    MIN_CHUNK_BYTES,
+    Part,
+    SignedManifest,
+    Version,
+)
+from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.gossip import events as gossip
+from p2pcodistill.core.gossip import withholding
+from p2pcodistill.core.gossip.protocol import Gossip
+from p2pcodistill.core.gossip.role import Role, StoredState
+from p2pcodistill.core.group.link_messages import (
+    ChainBroken,
+    FrameOffered,
+    KeyframeWanted,
+    LinksMeasured,
+    OwnFramesRecovered,
+    RankMessage,
+    TeachersFinished,
+    VersionKnown,
+)
+from p2pcodistill.core.node.copies import Copies
+from p2pcodistill.core.node.link_meter import LinkMeter, Measurements
+from p2pcodistill.core.node.offers import Offers
+from p2pcodistill.core.node.service import Service
+from p2pcodistill.core.node.signer import Signer
+from p2pcodistill.core.node.uploads import Uploads
+from p2pcodistill.core.node.world import Work, World
+from p2pcodistill.core.runfolder import FULL_DISK, is_full_disk
+from p2pcodistill.core.statement_store import StatementStore
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import PeerConnected, PeerDisconnected, Refused, VersionAnnounced
+from p2pcodistill.core.transport.base import Cause, Closed, Opened, Received, Rejected, TransportEvent
+from p2pcodistill.core.transport.refusals import RefusalLog
+from p2pcodistill.errors import MalformedError, NoRoomError, RefusedError, UnaskedError
+
+TICK_S = 1.0
+REFUSAL_INTERVAL_S = 1.0
+PRUNE_INTERVAL_S = 5.0
+"""How often to look for frames that were kept for a reader, while no new one supersedes any."""
+_FLUSH_BYTES = 32 << 20
+"""Flush chunks to disk after this many bytes: for fewer, the flush would cost more than writing them."""
+
+
+class Site:
+    """A site from one start of its node to the stop. It continues from what the world's store holds.
+
+    Its node has to pass on what arrives (`receive`), call `tick` every TICK_S and `upload` when that is due, and give the
+    ranks' frames to the `signer`. Nothing that a peer sends makes it raise; a failure of its own store raises OSError.
+    """
+
+    def __init__(
+        self,
+        role: Role,
+        world: World,
+        services: Sequence[Service[Any, Any]] = (),
+        kept: StatementStore | None = None,
+    ) -> None:
+        """The site exchanges signed statements on the topics of its `services`, and the newest are `kept` in that store.
+        Without such a store, it exchanges none."""
+        self.role, self.world, self._services, self._kept = role, world, services, kept
+        topics = {} if kept is None else {withholding.TOPIC_NAME: withholding.TOPIC}
+        for service in services:
+            topics.update(service.topics)
+        self._store = store = world.store
+        stored_state = StoredState(
+            incarnation=store.incarnation,
+            own_frames=[stored.signed for stored in store.frames(role.name)],
+            held={name: version for name in role.teachers if (version := store.held(name))},
+            chains={
+                name: [stored.signed for stored in store.frames(name) if not stored.is_local]
+                for name in role.teachers
+            },
+            pinned_schemas=store.pinned_schemas,
+            statements=kept.load() if kept else (),
+        )
+        self.gossip = Gossip(
+            role, stored_state, topics=topics, window_bytes=world.window_bytes, verify=world.verify
+        )
+        self._lock = asyncio.Lock()  # held while gossip is fed, and while frames become complete or go
+        self.moved = asyncio.Event()
+        """Set whenever gossip has been fed."""
+        self._refusals = RefusalLog(self._report_refusal, REFUSAL_INTERVAL_S)
+        self._reads_own = role.neighbours_of is not None
+        offered = [*role.teachers, *([role.name] if self._reads_own else [])]
+        self.offers = Offers(offered, store, world.clock, takes_series=self._reads_own)
+        self._through: dict[str, str] = {}  # the relay of each peer whose last session had one
+        self.uploads = Uploads(world, role.caps, self._refusals, self._through)
+        self._links = LinkMeter(
+            role.students,
+            role.caps,
+            world.transport.traffic,
+            lambda: self.gossip.links,
+            self.uploads.num_waiting_bytes,
+            lambda peer: peer in self.gossip.peers_ready,
+            self._through,
+        )
+        self.measurements = Measurements(world, self._links)
+        self._copies = Copies(world, self.feed)
+        self.signer = Signer(
+            role,
+            world,
+            gossip_lock=self._lock,
+            announce=self._announce,
+            chunk_bytes=self._chunk_bytes,
+            copies=self._copies,
+        )
+        self._finished_teachers: tuple[str, ...] = ()
+        self._pruned_s = -math.inf
+        self._num_unflushed_bytes = 0
+        self._flushing: Work[None] | None = None
+        for service in services:
+            service.attach(self)
+
+    # --- what happens to it ------------------------------------------------------------------------------------------
+
+    async def feed(self, event: gossip.Event) -> None:
+        """Pass one event to gossip and carry out what it decides, including everything that follows from it."""
+        async with self._lock:
+            await self._feed_locked(event)
+
+    async def receive(self, event: TransportEvent) -> None:
+        """Take an event of the transport."""
+        match event:
+            case Received(peer, _, payload):
+                await self.feed(gossip.PayloadReceived(peer, payload))
+            case Opened(peer, relay):
+                self._through.pop(peer, None)
+                if relay is not None:
+                    self._through[peer] = relay
+                await self.feed(gossip.PeerOpened(peer))
+            case Closed(peer, why):
+                self.uploads.forget(peer)
+                # Not a check of the link, nor a spare connection that follows the first as the peer leaves.
+                if peer in self.gossip.peers_ready:
+                    self._links.lose(peer)
+                await self.feed(gossip.PeerClosed(peer, why))
+            case Rejected(peer, reason, _, num_times):  # the transport limits the rate of these
+                self._report_refusal(event)
+                if peer is not None:
+                    await self.feed(gossip.TransportRefused(peer, reason, num_times))
+
+    async def tick(self) -> None:
+        """Let time pass: notice what has stalled, measure, and remove the frames that nobody needs any more."""
+        async with self._lock:
+            await self._feed_locked(gossip.Ticked())
+            for service in self._services:
+                await service.tick()
+            now_s = self.world.clock()
+            for begun in self._copies.give_up(now_s):
+                await self._feed_locked(begun)
+            self._refusals.flush(now_s)
+            self.uploads.charge(now_s)
+            if (rate_bytes_per_s := self.measurements.tick(now_s)) is not None:
+                await self.world.ranks.send(LinksMeasured(rate_bytes_per_s))
+            finished = self.gossip.finished_teachers
+            if finished or self._finished_teachers:
+                self._finished_teachers = finished
+                await self.world.ranks.send(TeachersFinished(finished))
+            if self._store.is_prunable or now_s - self._pruned_s >= PRUNE_INTERVAL_S:
+                await self._prune(now_s)
+
+    async def upload(self) -> float | None:
+        """Serve chunks. Call it again after the seconds that it returns (None: never), or when `uploads.asked` is set."""
+        lost, wait_s = self.uploads.serve_due()
+        for frame_id in lost:
+            await self.feed(gossip.FrameLost(frame_id))
+        return wait_s
+
+    async def begin_launch(self) -> None:
+        """Prepare for new ranks. They may repeat steps after a checkpoint: their versions must still be newer than those of
+        the last launch."""
+        async with self._lock:
+            incarnation = self._store.incarnation + 1
+            await self.world.aside(self._store.save_incarnation, incarnation)
+            await self._feed_locked(gossip.IncarnationRaised(incarnation))
+            self.signer.begin_launch()
+            for service in self._services:
+                await service.begin_launch()
+            # The last ranks may have been asked for a keyframe, and have ended without it.
+            await self._feed_locked(gossip.KeyframeUnavailable())
+
+    async def change_status(self, member: str, status: Status, why: str | None = None) -> None:
+        """`member` has this `status` from now on. `why` tells the user more than the status alone would."""
+        async with self._lock:
+            for service in self._services:
+                await service.change_status(member, status)
+            if status is Status.ACTIVE:
+                await self._feed_locked(gossip.MemberRestored(member))
+            else:
+                is_retired = status is Status.RETIRED
+                await self._feed_locked(gossip.MemberRevoked(member, why or status.in_words, is_retired))
+
+    async def break_chain(self, broken: ChainBroken) -> None:
+        """The ranks could not decode a teacher's checkpoint, or the site's own."""
+        if self.offers.is_broken_by(broken):
+            await self.feed(gossip.ChainBroken(broken.origin))
+
+    async def pass_to_services(self, message: RankMessage) -> None:
+        """Give the services a message of rank 0. If no service takes it, nothing of the message leaves the site."""
+        async with self._lock:
+            for service in self._services:
+                await service.hear_ranks(message)
+
+    def flush(self) -> None:
+        """Report all that has been counted and not reported yet."""
+        self._refusals.flush(math.inf)
+        self.measurements.flush()
+
+    # --- what it does ------------------------------------------------------------------------------------------------
+
+    async def _feed_locked(self, event: gossip.Event) -> None:
+        events, world = [event], self.world
+        while events:
+            for action in self.gossip.handle(events.pop(0), world.clock()):
+                if type(action) is gossip.SendPayload:  # by far the most frequent
+                    world.transport.send(action.peer, action.lane, action.payload)
+                else:
+                    events += await self.perform(action)
+        self.moved.set()
+
+    async def _announce(self, signed: SignedManifest) -> None:
+        """A frame of this site's ranks is in the store."""
+        await self._feed_locked(gossip.FramePublished(signed))
+        is_checkpoint = signed.part is not Part.FRAGMENT
+        if self._reads_own and is_checkpoint and (offer := self.offers.extend(self.role.name)):
+            await self.world.ranks.send(FrameOffered(offer))
+
+    async def perform(self, action: gossip.Action) -> Sequence[gossip.Event]:
+        """Carry out `action`, and return the events that gossip has to hear of."""
+        store, world = self._store, self.world
+        match action:
+            case gossip.Report(event, cause):
+                await self.report(event, cause)
+                for service in self._services:
+                    await service.observe(event)
+            case gossip.PassToService(peer, message):
+                for service in self._services:
+                    if (events := await service.hear_peer(peer, message)) is not None:
+                        return events
+                why = f"{peer} sends messages for a feature that this site's file does not turn on"
+                await self.report(Refused(peer, UnaskedError.reason, why))
+                return [gossip.TransportRefused(peer, MalformedError.reason)]
+            case gossip.ServeChunk():
+                self.uploads.serve(action.peer, action.frame_id, action.index)
+            case gossip.StoreChunk() | gossip.BeginFetch() | gossip.CompleteFrame():
+                return await self._fetch(action)
+            case gossip.OfferFrame(signed):
+                if signed.part is not Part.FRAGMENT and (offer := self.offers.extend(signed.manifest.origin)):
+                    await world.ranks.send(FrameOffered(offer))
+            case gossip.AbandonFrame(frame_id):
+                await world.aside(store.abandon, frame_id)  # it may wait for the disk
+            case gossip.PinSchema(origin, schema_hash):
+                await world.aside(store.pin_schema, origin, schema_hash)
+            case gossip.RaiseIncarnation(incarnation):
+                await world.aside(store.save_incarnation, incarnation)
+                return [gossip.FramePublished(signed) for signed in await self.signer.renew(incarnation)]
+            case gossip.RequestKeyframe():
+                if not (world.ranks.is_heard and self.signer.has_chain):
+                    return [gossip.KeyframeUnavailable()]
+                await world.ranks.send(KeyframeWanted())
+            case gossip.DropChain(origin):
+                self.offers.withdraw(origin)
+                store.drop(origin)
+            case gossip.DropOwnChain():
+                self.signer.mute()
+                self.offers.withdraw(self.role.name)
+                store.drop(self.role.name)
+            case gossip.OfferOwnChain():
+                self.offers.extend(self.role.name)
+                self.signer.unmute(at_once=not world.ranks.is_heard)
+                await world.ranks.send(OwnFramesRecovered())
+            case gossip.KeepStatement(statement):
+                if self._kept is not None:
+                    await world.aside(self._kept.keep, statement)
+            case gossip.SendPayload(peer, lane, payload):
+                world.transport.send(peer, lane, payload)
+            case _:
+                assert_never(action)
+        return []
+
+    async def _fetch(
+        self, action: gossip.BeginFetch | gossip.StoreChunk | gossip.CompleteFrame
+    ) -> Sequence[gossip.Event]:
+        """Put a fetched frame into the store. A full disk only costs this frame: training continues with what it has."""
+        store, aside = self._store, self.world.aside
+        frame_id = action.signed.frame_id if isinstance(action, gossip.BeginFetch) else action.frame_id
+        try:
+            if isinstance(action, gossip.StoreChunk):
+                store.put_chunk(frame_id, action.index, action.data)
+                self._flush_store(frame_id, len(action.data))
+                return []
+            if isinstance(action, gossip.BeginFetch):
+                begun = gossip.FetchBegun(frame_id, await aside(store.begin, action.signed))
+                return [] if self._reads_own and await self._copies.ask(action.signed, begun) else [begun]
+            with contextlib.suppress(ValueError):  # a chunk is missing, for which there was no room
+                stored = await aside(store.complete, frame_id)
+                return [gossip.FrameStored(frame_id, held=store.held(stored.signed.manifest.origin))]
+        except RefusedError as error:
+            return [gossip.FetchRefused(frame_id, error.reason, str(error))]
+        except OSError as error:
+            if not is_full_disk(error):
+                raise
+        return [gossip.FetchRefused(frame_id, NoRoomError.reason, FULL_DISK)]
+
+    def _flush_store(self, frame_id: str, num_bytes: int) -> None:
+        """Write to disk in the background while the rest of the frame arrives, so that little is left to do at the end."""
+        self._num_unflushed_bytes += num_bytes
+        if self._num_unflushed_bytes >= _FLUSH_BYTES and (self._flushing is None or self._flushing.done()):
+            self._num_unflushed_bytes = 0
+            self._flushing = self.world.aside(self._store.flush, frame_id)
+
+    async def _prune(self, now_s: float) -> None:
+        store, self._pruned_s = self._store, now_s
+        # Whatever is part of a teacher's chain stays in any case.
+        kept = self.gossip.frames_in_use(now_s) | self.offers.frame_ids(store.loose_origins)
+        relayed = store.origins.difference(self.role.teachers, [self.role.name])
+        for frame_id in store.prune(keep_frame_ids=kept, relayed_origins=relayed):
+            await self._feed_locked(gossip.FrameLost(frame_id))
+
+    async def report(self, event: Event, cause: Cause | None = None) -> None:
+        """Log `event`, and act on what it says of peers. Refusals are logged at a bounded rate."""
+        if isinstance(event, Refused):
+            self._refusals.note(event.peer, event.reason, event.why, self.world.clock(), cause)
+            return
+        if isinstance(event, PeerConnected):
+            event = PeerConnected(event.peer, self._through.get(event.peer))
+        self.world.report(event)
+        if isinstance(event, VersionAnnounced):
+            if self.offers.hear(event.origin, Version(event.incarnation, event.step)):
+                await self.world.ranks.send(VersionKnown(event.origin, event.incarnation, event.step))
+        elif isinstance(event, PeerDisconnected):  # in quarantine, it may remain connected
+            self.uploads.forget(event.peer)
+
+    def _report_refusal(self, rejected: Rejected) -> None:
+        for service in self._services:
+            if (explained := service.explain(rejected)) is None:
+                return
+            rejected = explained
+        self.world.report(Refused(rejected.peer, rejected.reason, rejected.why, rejected.num_times))
+
+    def _chunk_bytes(self, num_frame_bytes: int) -> int:
+        """The chunk size for a frame of the ranks."""
+        if num_frame_bytes <= MIN_CHUNK_BYTES:  # a single chunk in any case
+            return self.world.chunk_bytes
+        scale = DEFAULT_CHUNK_BYTES / self.world.chunk_bytes
+        return max(MIN_CHUNK_BYTES, int(self._links.chunk_bytes(int(num_frame_bytes * scale)) / scale))

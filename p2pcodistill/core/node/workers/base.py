@@ -1,0 +1,51 @@
+"""What a node and its workers need of each other."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Protocol, TypeAlias
+
+from p2pcodistill.core.group.link_messages import (
+    ChainBroken,
+    EventHappened,
+    FrameReady,
+    Left,
+    NodeOrder,
+    ReferenceReady,
+    ServiceRequest,
+    Welcome,
+)
+from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes
+
+RankNews: TypeAlias = EventHappened | FrameReady | ReferenceReady | ChainBroken | ServiceRequest | Left
+"""The messages of rank 0 that concern the node."""
+
+
+class Workers(Protocol):
+    """What a node needs of its workers."""
+
+    @property
+    def is_heard(self) -> bool:
+        """Whether rank 0 of the current launch has joined and not left."""
+
+    async def send(self, message: NodeOrder) -> None:
+        """Send a message to rank 0, or drop it if that has not joined: the welcome will tell it everything. Never waits."""
+
+    async def run(self) -> bool:
+        """Train, in as many launches as it takes. Returns True if training has finished, and False if the node's switch has
+        stopped it; by then, the node has heard all that the ranks had to say. Raises UserError and OSError."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeHooks:
+    """What workers need of their node."""
+
+    begin_launch: Callable[[], Awaitable[None]]
+    """Awaited before each launch is welcomed. It may repeat steps of the last one, and begins a new chain."""
+    welcome: Callable[[], Welcome]
+    """What ranks that join now have to know."""
+    hear: Callable[[RankNews], Awaitable[None]]
+    """Awaited for each message, in order."""
+    event_types: EventTypes = CORE_EVENTS
+    """The events that the ranks may report."""

@@ -1,0 +1,226 @@
+"""Starting, watching and ending the site's workers. They run under torchrun, which runs under a guard process, which runs
+under the node.
+
+torchrun never restarts anything by itself: a crash ends the whole group, and only the node decides whether and when to start
+it again from the last training checkpoint. A single rank has no others to meet, and runs without torchrun, which saves
+225 MB and some seconds of processor time per site. It may also start ranks of its own, which torchrun would keep from
+meeting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import math
+import os
+import random
+import re
+import shutil
+import signal
+import socket
+import sys
+from datetime import datetime
+from pathlib import Path
+
+from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, RUN_FOLDER_VARIABLE, LaunchSpec
+from p2pcodistill.errors import GroupError, MachineError
+
+MAX_RESTART_DELAY_S = 60.0
+BRIEF_SPINNING = {"GOMP_SPINCOUNT": "1000"}
+"""Environment for processes that train. Threads that spin for long while waiting take cores that others need (on two busy
+cores, 0.7 instead of 14 steps/s were seen). Spinning briefly is as fast when the cores are idle."""
+_ALONE = {
+    "RANK": "0",
+    "LOCAL_RANK": "0",
+    "WORLD_SIZE": "1",
+    "LOCAL_WORLD_SIZE": "1",
+    "MASTER_ADDR": "127.0.0.1",
+    "GROUP_RANK": "0",
+    "GROUP_WORLD_SIZE": "1",
+    "ROLE_RANK": "0",
+    "ROLE_WORLD_SIZE": "1",
+    "ROLE_NAME": "default",
+    "TORCHELASTIC_RESTART_COUNT": "0",
+    "TORCHELASTIC_MAX_RESTARTS": "0",
+    "TORCHELASTIC_USE_AGENT_STORE": "False",
+    # accelerate takes any LOCAL_RANK for one of several ranks, and would refuse a model that is spread over GPUs.
+    "ACCELERATE_BYPASS_DEVICE_MAP": "true",
+}
+"""What torchrun would tell a single rank, without its port, and without its run's id: libraries that find one do not let a
+script start ranks of its own. This overrides whatever the node itself was told, for example by Slurm."""
+_GROUP_PORTS = range(24_000, 32_768)
+"""Below those that the kernel picks from: it might give one of these to another connection while a script still imports."""
+MAX_LOG_BYTES = 32 << 20
+_LOG_TAIL_BYTES = 16_384
+_TORCHRUN = "torch/distributed/elastic/"
+"""What torchrun logs about itself names one of its files."""
+_TORCHRUN_EPITAPH = "failed (exitcode"
+"""The beginning of torchrun's own report on a failed rank, which is longer than the rank's last messages and less useful."""
+_RANK_WAS_KILLED = re.compile(re.escape(_TORCHRUN_EPITAPH) + r": -(\d+)\)")
+
+
+class Group:
+    """One launch of the workers."""
+
+    def __init__(self, process: asyncio.subprocess.Process, log_path: Path, log_offset_bytes: int) -> None:
+        self._process = process
+        self._log_path = log_path
+        self._log_offset_bytes = log_offset_bytes
+
+    @classmethod
+    async def start(cls, spec: LaunchSpec, spec_path: Path, log_path: Path) -> Group:
+        """Write `spec` to `spec_path` and launch the workers. Their output is appended to `log_path`.
+
+        Raises GroupError if the user's script does not exist, and MachineError if it was there at an earlier launch.
+        """
+        require_script(spec.group.script, spec_path)
+        spec_path.write_text(spec.model_dump_json(indent=2), encoding="utf-8")
+        for path in (spec.error_path, spec.machine_error_path, spec.begin_again_path, spec.terminated_path):
+            path.unlink(missing_ok=True)
+        environment = {
+            **BRIEF_SPINNING,
+            # How long torchrun lets the ranks save after SIGTERM.
+            "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(math.ceil(spec.group.stop_grace_s)),
+            **os.environ,
+            GROUP_SPEC_VARIABLE: str(spec_path),
+            RUN_FOLDER_VARIABLE: str(spec.model_path.parent.absolute()),
+            "OMP_NUM_THREADS": str(spec.group.num_threads),
+            "PYTHONUNBUFFERED": "1",
+        }
+        if (
+            spec.group.device == "cpu"
+        ):  # which scripts with accelerate, or the trainer of transformers, do not find out
+            environment.setdefault("ACCELERATE_USE_CPU", "true")
+        if spec.group.num_ranks == 1:
+            environment |= _ALONE | {"MASTER_PORT": str(_free_port())}
+        if sys.platform == "linux":  # keep the ranks' sockets off the network, as they share a machine
+            environment |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
+        with log_path.open("ab") as log:
+            log.write(f"--- {datetime.now().astimezone():%Y-%m-%d %H:%M:%S%z}: the workers start\n".encode())
+            log.flush()
+            log_offset_bytes = log.tell()
+            process = await asyncio.create_subprocess_exec(
+                *command_of(spec),
+                stdin=asyncio.subprocess.PIPE,
+                stdout=log,
+                stderr=log,
+                env=environment,
+                start_new_session=True,
+            )
+        return cls(process, log_path, log_offset_bytes)
+
+    @property
+    def pid(self) -> int:
+        """The process id of the guard."""
+        return self._process.pid
+
+    @property
+    def guard_was_killed(self) -> bool:
+        """Whether a signal ended the guard itself, so that it could not kill its process tree."""
+        return (self._process.returncode or 0) < 0
+
+    async def wait(self) -> int:
+        """Wait for the workers to end. Returns their exit status."""
+        status = await self._process.wait()
+        return status if status >= 0 else 128 - status
+
+    async def kill(self) -> int:
+        """Kill the whole process tree immediately, which the guard does when its pipe closes. Returns the exit status."""
+        if self._process.stdin is not None:
+            self._process.stdin.close()
+        return await self.wait()
+
+    def last_words(self) -> str:
+        """The last lines that this launch's ranks wrote, for the message about a failed group."""
+        return log_tail(self._log_path, from_bytes=self._log_offset_bytes)
+
+    def fatal_signal(self, status: int) -> str | None:
+        """The name of the signal that ended a worker, given the exit status of the group; None if none did."""
+        told = _RANK_WAS_KILLED.findall(_end_of(self._log_path, self._log_offset_bytes))
+        number = status - 128 if status > 128 else int(told[-1]) if status and told else 0
+        return signal.Signals(number).name if number in {*signal.Signals} else None
+
+
+def require_script(script: Path | None, spec_path: Path) -> None:
+    """Raise GroupError if the user's script does not exist, or MachineError if the last launch had it (`spec_path`)."""
+    if script is None or script.is_file():
+        return
+    missing = f"the training script {script} does not exist"
+    if spec_path.exists() and json.dumps(str(script), ensure_ascii=False) in spec_path.read_text(
+        encoding="utf-8"
+    ):
+        raise MachineError(f"{missing}, but this run has used it before: is its disk mounted?")
+    raise GroupError(f"{missing}: correct group.script")
+
+
+def command_of(spec: LaunchSpec) -> list[str]:
+    """The command line of the guard, followed by that of torchrun (if needed) and of the training script."""
+    guard = [sys.executable, "-m", "p2pcodistill.core.group.reaper", sys.executable]
+    if spec.group.script is not None:
+        training = [str(spec.group.script), *spec.group.script_arguments]
+    elif spec.default_module is not None:
+        training = ["-m", spec.default_module]
+    else:
+        raise GroupError("this node has nothing to launch: set group.script, or job.listen")
+    if spec.group.num_ranks == 1:
+        return [*guard, *training]
+    # torchrun unpickles what its rendezvous store holds, and a TCP store listens on every interface for anyone. So the
+    # rendezvous of a group is a file, in a folder that only this user can enter.
+    rendezvous = Path(spec.link_address.removeprefix("ipc://")).with_name(f"rendezvous-{spec.link_token}")
+    torchrun = ["-m", "torch.distributed.run", "--max-restarts", "0"]
+    torchrun += ["--nproc-per-node", str(spec.group.num_ranks), "--local-addr", "127.0.0.1"]
+    # Its folder for logs would stay empty, and in the temporary directory for ever.
+    torchrun += ["--log-dir", os.devnull]
+    # The file grows with each keep-alive message, which a single machine does not need.
+    torchrun += ["--rdzv-backend", "c10d", "--rdzv-conf", "store_type=file,keep_alive_interval=3600"]
+    torchrun += ["--rdzv-endpoint", str(rendezvous), "--rdzv-id", spec.link_token]
+    return [*guard, *torchrun, *training]
+
+
+def _free_port() -> int:
+    """A port at which a script may create a process group, even for a single rank. Raises MachineError if none is free."""
+    for port in random.SystemRandom().sample(_GROUP_PORTS, 100):
+        with contextlib.suppress(OSError), socket.socket() as probe:
+            probe.bind(("", port))
+            return port
+    raise MachineError(
+        f"no port from {_GROUP_PORTS[0]} to {_GROUP_PORTS[-1]} is free for the workers: free some"
+    )
+
+
+def restart_delay_s(initial_s: float, num_restarts: int) -> float:
+    """The delay before restart number `num_restarts` (from 0): doubles each time, up to a minute."""
+    return float(min(initial_s * 2 ** min(num_restarts, 16), MAX_RESTART_DELAY_S))
+
+
+def shorten_log(path: Path) -> None:
+    """If the log has grown to MAX_LOG_BYTES, move what it holds to `group.earlier.log`, in place of what that held.
+
+    Processes go on appending to the file that they have opened, so it is copied and emptied, not renamed.
+    """
+    with contextlib.suppress(OSError):  # a full disk, or a log that somebody has removed
+        if path.stat().st_size >= MAX_LOG_BYTES:
+            shutil.copyfile(path, path.with_suffix(f".earlier{path.suffix}"))
+            os.truncate(path, 0)
+
+
+def log_tail(path: Path, *, max_lines: int = 12, from_bytes: int = 0) -> str:
+    """The last lines of a log after offset `from_bytes`, without blank ones and torchrun's; empty if there is no log."""
+    lines = _end_of(path, from_bytes).splitlines()
+    epitaphs = [index for index, line in enumerate(lines) if _TORCHRUN_EPITAPH in line]
+    told = [
+        line for line in lines[: epitaphs[-1] if epitaphs else None] if line.strip() and _TORCHRUN not in line
+    ]
+    return "\n".join(told[-max_lines:])
+
+
+def _end_of(path: Path, from_bytes: int) -> str:
+    if not path.exists():
+        return ""
+    with path.open("rb") as log:
+        end_bytes = log.seek(0, os.SEEK_END)
+        if from_bytes > end_bytes:  # somebody has truncated it
+            from_bytes = 0
+        log.seek(max(from_bytes, end_bytes - _LOG_TAIL_BYTES))
+        return log.read().decode(errors="replace")

@@ -1,0 +1,112 @@
+"""Workers that the node launches on its own machine, restarts, and ends."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from typing import Any
+
+from p2pcodistill.core.config.site import CoreConfig, LaunchSpec
+from p2pcodistill.core.group.link import NodeLink
+from p2pcodistill.core.group.link_messages import (
+    Joined,
+    Left,
+    NodeOrder,
+    Stepping,
+    StopRequested,
+)
+from p2pcodistill.core.group.orphans import adopt_orphans
+from p2pcodistill.core.node.attempts import Attempts
+from p2pcodistill.core.node.plan import CorePlan
+from p2pcodistill.core.node.workers.base import NodeHooks
+from p2pcodistill.core.node.workers.supervise import StopSwitch, Supervisor, first_of
+from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.core.telemetry.node_events import GroupJoined, Refused
+from p2pcodistill.errors import MalformedError
+
+LAST_WORDS_TIMEOUT_S = 20.0
+
+
+class LaunchedWorkers:
+    """The reference loop or `config.group.script`, under a supervisor, and the link to their rank 0."""
+
+    def __init__(
+        self,
+        config: CoreConfig,
+        plan: CorePlan[Any],
+        folder: RunPaths,
+        events: EventLog,
+        stop: StopSwitch,
+        node: NodeHooks,
+    ) -> None:
+        self._plan, self._folder, self._events, self._stop, self._node = plan, folder, events, stop, node
+        self._has_script = config.group.script is not None
+        self._link = NodeLink(folder.link_pointer, node.event_types)
+        self._supervisor = Supervisor(config.group, events, folder.group_spec, folder.group_log, stop)
+        self._left = asyncio.Event()
+        self._attempts = Attempts(folder)
+
+    @property
+    def is_heard(self) -> bool:
+        """See `Workers`."""
+        return self._link.is_heard
+
+    async def send(self, message: NodeOrder) -> None:
+        """See `Workers`."""
+        await self._link.send(message)
+
+    async def run(self) -> bool:
+        """See `Workers`."""
+        adopt_orphans()
+        await asyncio.to_thread(self._attempts.enter, self._plan.stage)
+        try:
+            address = self._link.open()
+            async with asyncio.TaskGroup() as tasks:
+                pump = tasks.create_task(self._pump(), name="link")
+                finished = await self._supervisor.run(
+                    lambda: self._prepare(address), self._ask_to_stop, self._attempts.begin_again
+                )
+                if self._link.joined:  # the last messages of rank 0 may still be on their way
+                    await first_of(self._left, self._stop.at_once, timeout_s=LAST_WORDS_TIMEOUT_S)
+                pump.cancel()
+        finally:
+            self._link.close()
+        return finished
+
+    async def _prepare(self, link_address: str) -> LaunchSpec:
+        """Prepare the next launch, and return what its ranks are told."""
+        await self._node.begin_launch()
+        token = secrets.token_hex(8)
+        self._link.expect(token)
+        spec = self._plan.group_spec(self._folder, link_address=link_address, link_token=token)
+        return spec.model_copy(update={"attempt": self._attempts.number})
+
+    async def _ask_to_stop(self) -> bool:
+        """Ask the ranks to write a checkpoint and exit. False if none has joined, so that there is nothing to lose."""
+        await self._link.send(StopRequested())
+        return self._link.joined
+
+    async def _pump(self) -> None:
+        while True:
+            try:
+                message = await self._link.receive()
+            except MalformedError as error:
+                self._events.write(Refused(peer=None, reason=error.reason, why=f"from the ranks: {error}"))
+                continue
+            match message:
+                case Joined():
+                    self._left.clear()  # only now has all been heard of the launch before
+                    self._events.write(GroupJoined())
+                    await self._link.send(self._node.welcome())
+                    if self._stop.requested.is_set():
+                        await self._link.send(StopRequested())
+                case Stepping():
+                    self._supervisor.note_step()
+                case Left():
+                    # A script may go on for long, to evaluate its model. The reference loop has nothing left to do.
+                    self._supervisor.note_step(is_training=not self._has_script)
+                    await self._node.hear(message)
+                    self._left.set()
+                case _:
+                    await self._node.hear(message)

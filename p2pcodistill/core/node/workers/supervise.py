@@ -1,0 +1,263 @@
+"""Supervises a site's workers: launches them, restarts them with back-off, stops them at a step boundary, and leaves nothing
+behind."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from p2pcodistill.core.config.site import GroupConfig, LaunchSpec
+from p2pcodistill.core.group.orphans import kill_descendants
+from p2pcodistill.core.node.workers.group_process import Group, restart_delay_s, shorten_log
+from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.core.telemetry.node_events import (
+    GroupExited,
+    GroupHung,
+    GroupStalled,
+    GroupStarted,
+    NodeStopping,
+)
+from p2pcodistill.errors import CrashLoopError, GroupError, MachineError
+
+HANG_CHECK_INTERVAL_S = 1.0
+STALL_TOLD_S = 90.0
+"""Say so when workers have made no step for this long, and again each time that this has doubled since their launch."""
+ECHO_S = 2.0
+_HANDLED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STEADY_S = 3600.0
+"""Workers that have run for this long may be restarted as often as at the start."""
+
+
+class StopSwitch:
+    """Signals that stop the node: the first SIGINT, SIGTERM or SIGHUP sets `requested`, a second one `at_once`.
+
+    SIGHUP counts only if the terminal has gone, where it otherwise means something else. Within `ECHO_S`, only SIGINT counts
+    as a second one: a job script may forward what the batch system has sent to all processes, and both the shell and the
+    system tell a node that its terminal has gone.
+    """
+
+    def __init__(self, events: EventLog) -> None:
+        self._events: EventLog | None = events
+        self.requested = asyncio.Event()
+        self.at_once = asyncio.Event()
+        self.signal = signal.SIGTERM
+        self.is_pressed = False
+        """Whether a signal has come. The node may also set `requested` itself, to start again with other members."""
+        self.has_successor = False
+        """Whether the switch will `serve` another node. The handlers then stay, and the loop keeps signals until then."""
+        self._pressed_s = 0.0
+        self._had_terminal = _has_terminal()
+        self._outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+
+    def serve(self, events: EventLog) -> None:
+        """Begin with a node that has these `events`. Of a former node's stops, only one by a signal still holds."""
+        self._events, self.has_successor = events, False
+        if not self.is_pressed:
+            self.requested.clear()
+
+    def stop_logging(self) -> None:
+        """Write no more events for this node. It has logged its end, and would seem to be stopping for ever."""
+        self._events = None
+
+    def press(self, number: signal.Signals) -> None:
+        """Handle one signal."""
+        if self.is_pressed:
+            if number is signal.SIGINT or time.monotonic() - self._pressed_s >= ECHO_S:
+                self.at_once.set()
+            return
+        self.signal, self.is_pressed, self._pressed_s = number, True, time.monotonic()
+        self.requested.set()
+        if self._events is not None:
+            self._events.write(NodeStopping(number.name))
+
+    @contextlib.contextmanager
+    def on_signals(self, reload: Callable[[], None] | None = None) -> Iterator[None]:
+        """Within this context, these signals press the switch, except for a SIGHUP that means to call `reload`.
+
+        A SIGHUP that was ignored before, as under nohup, never presses it.
+        """
+        loop = asyncio.get_running_loop()
+
+        def hang_up() -> None:
+            if not self._outlives_terminal and (
+                reload is None or (self._had_terminal and not _has_terminal())
+            ):
+                self.press(signal.SIGHUP)
+            elif reload is not None:
+                reload()
+
+        for number in _HANDLED:
+            if number is signal.SIGHUP:
+                loop.add_signal_handler(number, hang_up)
+            else:
+                loop.add_signal_handler(number, self.press, number)
+        try:
+            yield
+        finally:
+            if not self.has_successor:
+                self.release()
+
+    def release(self) -> None:
+        """Give the signals their default effect again. A SIGHUP that was ignored before is ignored again."""
+        for number in _HANDLED:
+            asyncio.get_running_loop().remove_signal_handler(number)
+        if self._outlives_terminal:
+            signal.signal(signal.SIGHUP, signal.SIG_IGN)
+
+
+def _has_terminal() -> bool:
+    try:
+        os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NOCTTY))
+    except OSError:
+        return False
+    return True
+
+
+class GroupEnd(NamedTuple):
+    """How one launch of the workers ended. `signal`: the name of the one that killed a worker, unless the node sent it.
+    `were_starting`: they were told to stop before anyone was there to hear it, and so were killed at once."""
+
+    status: int
+    last_words: str
+    signal: str | None = None
+    were_starting: bool = False
+
+
+class Supervisor:
+    """Runs the workers until they finish, the switch is pressed, or they have failed too often."""
+
+    def __init__(
+        self, config: GroupConfig, events: EventLog, spec_path: Path, log_path: Path, stop: StopSwitch
+    ) -> None:
+        self._config, self._events, self._stop = config, events, stop
+        self._spec_path, self._log_path = spec_path, log_path
+        self._silent_s: float | None = None  # since the last sign of life; None while none is expected
+
+    def note_step(self, is_training: bool = True) -> None:
+        """Note a sign of life from the workers. While they train, each has to follow the last within the configured time."""
+        self._silent_s = 0.0 if is_training else None
+
+    async def run(
+        self,
+        prepare: Callable[[], Awaitable[LaunchSpec]],
+        ask_to_stop: Callable[[], Awaitable[bool]],
+        begin_again: Callable[[], None] = lambda: None,
+    ) -> bool:
+        """Run the workers. Returns True if they finished, and False if they were stopped.
+
+        `prepare` returns the specification of each launch. `ask_to_stop` asks the ranks to stop, and returns whether there
+        is anyone to wait for. Workers that have run for long (STEADY_S) start counting their restarts again from zero.
+        Workers that have to `begin_again` are launched anew after that call, unless they gave the same reason the last time.
+
+        Raises GroupError if a rank met a problem that only the user can fix, and MachineError if workers cannot be killed.
+        After `max_restarts` restarts, raises MachineError if the machine was at fault the last time, and otherwise
+        CrashLoopError, with the end of their log.
+        """
+        num_restarts, last_reason = 0, None
+        while True:
+            spec = await prepare()
+            begun_s = time.monotonic()
+            end = await self._run_once(spec, num_restarts, ask_to_stop)
+            status, last_words = end.status, end.last_words
+            if status != 0 and spec.begin_again_path.exists():
+                reason = spec.begin_again_path.read_text(encoding="utf-8").strip()
+                await asyncio.to_thread(begin_again)
+                if reason == last_reason:  # a script has checkpoints of its own
+                    self._events.write(GroupExited(exit_status=status, restart_in_s=None))
+                    raise GroupError(reason)
+                self._events.write(GroupExited(exit_status=0, restart_in_s=None))
+                if self._stop.requested.is_set():
+                    return False
+                last_reason = reason
+                continue
+            if status != 0 and spec.error_path.exists():  # another launch would fail in the same way
+                self._events.write(GroupExited(exit_status=status, restart_in_s=None))
+                # The file is empty if the disk was full.
+                raise GroupError(spec.error_path.read_text(encoding="utf-8").strip() or last_words)
+            if self._stop.requested.is_set() or status == 0:
+                self._events.write(GroupExited(status, None, were_starting=end.were_starting))
+                return not self._stop.requested.is_set()
+            if time.monotonic() - begun_s - (self._silent_s or 0.0) >= STEADY_S:
+                num_restarts = 0
+            if num_restarts >= self._config.max_restarts:
+                exited = GroupExited(status, None, signal=end.signal)
+                self._events.write(exited)
+                if spec.machine_error_path.exists():
+                    why = spec.machine_error_path.read_text(encoding="utf-8").strip()
+                    raise MachineError(
+                        f"the workers failed {num_restarts + 1} times: {why}; see {self._log_path}"
+                    )
+                raise CrashLoopError(
+                    f"the workers failed {num_restarts + 1} times, and last {exited.how}; their log "
+                    f"{self._log_path} ends with:\n{last_words}"
+                )
+            delay_s = restart_delay_s(self._config.restart_delay_s, num_restarts)
+            self._events.write(GroupExited(status, delay_s, last_words.rpartition("\n")[2], end.signal))
+            await first_of(self._stop.requested, timeout_s=delay_s)
+            if self._stop.requested.is_set():
+                return False
+            num_restarts += 1
+
+    async def _run_once(
+        self, spec: LaunchSpec, num_restarts: int, ask_to_stop: Callable[[], Awaitable[bool]]
+    ) -> GroupEnd:
+        self._silent_s = 0.0
+        group = await Group.start(spec, self._spec_path, self._log_path)
+        self._events.write(GroupStarted(attempt=num_restarts, num_ranks=spec.group.num_ranks, pid=group.pid))
+        ended = asyncio.create_task(group.wait(), name="group")
+        try:
+            hung = asyncio.create_task(self._wait_until_hung(group), name="hung")
+            await first_of(ended, self._stop.requested, hung)
+            hung.cancel()
+            is_to_stop = not ended.done() and not hung.done()
+            were_starting = is_to_stop and not await ask_to_stop()
+            if is_to_stop and not were_starting:
+                await first_of(ended, self._stop.at_once, timeout_s=self._config.stop_grace_s)
+            ended_by_itself = ended.done()
+            status = await group.kill()
+            if ended_by_itself and spec.terminated_path.exists():
+                # The status tells nothing then: a script that has stopped in order ends with 0, and torchrun with 1.
+                status = 0 if self._stop.requested.is_set() else 128 + signal.SIGTERM
+            fatal_signal = group.fatal_signal(status) if ended_by_itself else None
+            return GroupEnd(status, group.last_words(), fatal_signal, were_starting)
+        finally:
+            await group.kill()
+            await ended
+            if group.guard_was_killed:  # its processes are now children of this process
+                await asyncio.to_thread(kill_descendants)
+
+    async def _wait_until_hung(self, group: Group) -> None:
+        next_told_s = STALL_TOLD_S
+        while True:
+            await asyncio.sleep(HANG_CHECK_INTERVAL_S)
+            await asyncio.to_thread(shorten_log, self._log_path)
+            if self._silent_s is None:
+                continue
+            self._silent_s += (
+                HANG_CHECK_INTERVAL_S  # not measured with a clock, which goes on while a job is suspended
+            )
+            if 0 < self._config.hang_timeout_s < self._silent_s:
+                self._events.write(GroupHung(self._silent_s))
+                return
+            if self._silent_s >= next_told_s:
+                self._events.write(GroupStalled(self._silent_s, group.last_words().rpartition("\n")[2]))
+                next_told_s *= 2
+
+
+async def first_of(*things: asyncio.Task[Any] | asyncio.Event, timeout_s: float | None = None) -> None:
+    """Wait until a task is done, an event is set, or `timeout_s` is over. The tasks continue."""
+    waits = [
+        thing if isinstance(thing, asyncio.Task) else asyncio.create_task(thing.wait()) for thing in things
+    ]
+    try:
+        await asyncio.wait(waits, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for wait, thing in zip(waits, things, strict=True):
+            if wait is not thing:
+                wait.cancel()

@@ -1,0 +1,88 @@
+"""The world that a site runs in, which is real or simulated. All else that differs between sites is their `Role`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, ParamSpec, Protocol, TypeVar
+
+from p2pcodistill.core.checkpoint.manifest import (
+    DEFAULT_CHUNK_BYTES,
+    Manifest,
+    SignedManifest,
+    sign_manifest,
+    verify_manifest,
+)
+from p2pcodistill.core.checkpoint.store.store import AnyStore
+from p2pcodistill.core.gossip.protocol import DEFAULT_WINDOW_BYTES
+from p2pcodistill.core.group.link_messages import NodeOrder
+from p2pcodistill.core.identity import Identity, PublicIdentity
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.transport.bandwidth import Lane
+from p2pcodistill.core.transport.base import Traffic
+
+MEASURE_INTERVAL_S = 5.0
+
+P = ParamSpec("P")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class Work(Protocol[T_co]):
+    """Something slow that has been started. Await it for its result."""
+
+    def __await__(self) -> Generator[Any, None, T_co]: ...
+
+    def done(self) -> bool:
+        """Whether it is over."""
+
+
+class Executor(Protocol):
+    """Starts what waits for the disk or hashes whole frames, so that it holds up nothing else."""
+
+    def __call__(self, work: Callable[P, T_co], /, *args: P.args, **kwargs: P.kwargs) -> Work[T_co]: ...
+
+
+class Sender(Protocol):
+    """The part of a `Transport` that a site uses. What arrives is passed to the site."""
+
+    def send(self, peer: str, lane: Lane, payload: Sequence[bytes]) -> bool:
+        """See `Transport`."""
+
+    def traffic(self) -> Mapping[str, Traffic]:
+        """See `Transport`."""
+
+    def num_bytes_under_way(self, peer: str) -> int:
+        """See `Transport`."""
+
+
+class RankZero(Protocol):
+    """Rank 0 of the site's workers."""
+
+    @property
+    def is_heard(self) -> bool:
+        """See `Workers`."""
+
+    async def send(self, message: NodeOrder) -> None:
+        """See `Workers`."""
+
+
+@dataclass(frozen=True, slots=True)
+class World:
+    """What a site acts on. `clock` is monotonic, in seconds, and `report` adds an event to the site's log."""
+
+    clock: Callable[[], float]
+    aside: Executor
+    store: AnyStore
+    transport: Sender
+    ranks: RankZero
+    report: Callable[[Event], None]
+
+    # Only simulations change the rest, to fit many sites into one process.
+    bytes_scale: int = 1
+    """How many bytes on the links each byte of a frame stands for."""
+    chunk_bytes: int = DEFAULT_CHUNK_BYTES
+    """The size in the store of a chunk that stands for DEFAULT_CHUNK_BYTES."""
+    window_bytes: int = DEFAULT_WINDOW_BYTES
+    measure_interval_s: float = MEASURE_INTERVAL_S
+    sign: Callable[[Manifest, Identity], SignedManifest] = sign_manifest
+    verify: Callable[[bytes, bytes, PublicIdentity], SignedManifest] = verify_manifest

@@ -1,0 +1,254 @@
+"""The folder that holds everything of one run at one site. Only one node at a time can have it open.
+
+<run folder>/
+  config.json        what this run is; a node with another configuration is refused
+  events.jsonl       every event of the node and its ranks, one JSON object per line (telemetry/)
+  group.log          output of the ranks
+  group.json         what the node told its ranks at the last launch
+  group-error.txt    why a rank ended, if only the user can fix it; group-error-machine.txt: if the machine failed
+  job-finished       there from the end of a job's training until its node ends in order
+  lock               locked (flock) while a node is running
+  link               symbolic link to the private folder with the node's socket, while a node is running
+  outbox/            encoded frames on their way from rank 0 to the node
+  store/             signed frames of this site and its teachers (checkpoint/store.py)
+  training/          training checkpoints, from which restarted workers resume
+  model.safetensors  the final model
+  model/             the final model instead, if a pretrained one was fine-tuned: a folder for `from_pretrained`
+  global-model.json  which contributions went into a global model; inside of model/ if there is that folder
+  own-model          beside a global model, in the same form: its student, which is made for this site
+  recommendation.json  which model to use at this site, and the evidence
+  baseline/          with `trains_baseline`: the model that the site has trained alone
+  predictions.safetensors  its predictions on held-out examples
+  vocabulary.json    its word pieces, if it is a language model that has any
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import json
+import os
+import time
+from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
+from typing import IO, Any
+
+from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.errors import DataError, DeviceError, FolderInUseError, MachineError, RunFolderError
+
+BASELINE_FOLDER = "baseline"
+CONFIG_FILE = "config.json"
+EVENTS_FILE = "events.jsonl"
+OWN_MODEL_FILE = "own-model.safetensors"
+OWN_PROGRESS_FOLDER = "own-model"
+"""Among the training checkpoints: how far the own model has come."""
+GLOBAL_MODEL_FILE = "global-model.json"
+RECOMMENDATION_FILE = "recommendation.json"
+PREDICTIONS_FILE = "predictions.safetensors"
+_TRAINING = "training"
+_OF_A_LONGER_RUN = ("members", "stage", "task.data", "task.held_out", "training.num_steps")
+_FORMER_DEFAULTS = {"task.max_tokens": 256}
+"""Of keys that are now left open by default. A run that has begun with such a value keeps it without the key."""
+_GLANCE_S = 0.05
+FULL_DISK = "the disk with the run folder is full, or the quota on it"
+_NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+
+
+def is_full_disk(error: OSError) -> bool:
+    """Whether the disk, or the user's quota on it, is full."""
+    return error.errno in _NO_ROOM
+
+
+def lock_folder(path: Path, user: str) -> IO[bytes]:
+    """Lock the folder `path` until the returned file is closed or this process ends.
+
+    `user` says in messages who uses it. Raises FolderInUseError if the folder is locked already, RunFolderError if its
+    file system has no locks, OSError if it cannot be written to.
+    """
+    lock = (path / "lock").open("ab")
+    try:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:  # perhaps somebody has only looked whether it is locked (`is_locked`)
+            time.sleep(_GLANCE_S)
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        lock.close()
+        if error.errno in (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK):
+            raise RunFolderError(
+                f"cannot lock {path}, because its file system has no locks: choose a folder on another one, or mount this "
+                "one with locks (on Lustre: -o flock)"
+            ) from None
+        if not isinstance(error, BlockingIOError):
+            raise
+        raise FolderInUseError(
+            f"another {user} is running in {path}: stop it first, or choose another run folder"
+        ) from None
+    return lock
+
+
+def is_locked(path: Path) -> bool:
+    """Whether a process has locked the folder `path`, which need not exist. Changes nothing."""
+    try:
+        with (path / "lock").open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    except OSError:  # there is none, or its file system has no locks, which the start will say
+        return False
+    return False
+
+
+@contextlib.contextmanager
+def blame_machine_if_trained(path: Path) -> Iterator[None]:
+    """Turn errors about missing data or GPUs into a MachineError if the run in the folder `path` has trained before.
+
+    What it trained with may come back by itself, so another start may help.
+    """
+    try:
+        yield
+    except (DataError, DeviceError) as error:
+        if not any((path / _TRAINING).glob("step-*")):
+            raise
+        cause = "has a GPU failed?" if isinstance(error, DeviceError) else "is its disk mounted?"
+        raise MachineError(f"{error}; this run has trained here before: {cause}") from None
+
+
+class RunPaths:
+    """Where what is in the run folder `path`, which may not exist yet."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.events = path / EVENTS_FILE
+        self.group_log = path / "group.log"
+        self.group_spec = path / "group.json"
+        self.group_error = path / "group-error.txt"
+        self.job_finished = path / "job-finished"
+        self.link_pointer = path / "link"
+        self.outbox = path / "outbox"
+        self.store = path / "store"
+        self.training = path / _TRAINING
+        self.model = path / "model.safetensors"
+
+
+class RunFolder(RunPaths):
+    """An open run folder: its paths, and the lock that this process holds until `close`."""
+
+    def __init__(
+        self,
+        path: Path,
+        description: Mapping[str, Any],
+        *,
+        defaults: Mapping[str, Any] | None = None,
+        may_change: Collection[str] = (),
+    ) -> None:
+        """Create or reopen the folder `path`.
+
+        `description` must be the same at every start in one folder, except for the tables and keys in `may_change`. Keys
+        that an older release did not write are taken to have had their value in `defaults`. Raises RunFolderError if another
+        node uses the folder, if this user cannot change it, or if it belongs to another configuration (naming the first key
+        that differs), and MachineError if its disk is missing.
+        """
+        super().__init__(path)
+        try:
+            path.mkdir(parents=True, exist_ok=True, mode=0o700)  # it holds the weights of all peers
+            self._lock = lock_folder(path, "node")
+            try:
+                require_access(path)
+                if require_same_run(path, description, defaults=defaults or {}, may_change=may_change):
+                    write_durably(path / CONFIG_FILE, (json.dumps(description, indent=2) + "\n").encode())
+                for folder in (self.outbox, self.training):
+                    folder.mkdir(exist_ok=True)
+            except BaseException:
+                self._lock.close()
+                raise
+        except OSError as error:
+            if error.errno == errno.EROFS and (path / CONFIG_FILE).exists():
+                raise MachineError(f"the run folder {path} has become read-only: check its disk") from None
+            links = (path, *path.parents) if isinstance(error, FileExistsError) else ()
+            for link in links:
+                if link.is_symlink() and not link.exists():
+                    raise MachineError(
+                        f"the run folder {path} is on {link.readlink()}, which does not exist: is its disk mounted?"
+                    ) from None
+            raise RunFolderError(f"cannot use the run folder {path}: {error.strerror}") from None
+
+    def close(self) -> None:
+        """Release the lock."""
+        self._lock.close()
+
+
+def require_same_run(
+    path: Path, description: Mapping[str, Any], *, defaults: Mapping[str, Any], may_change: Collection[str]
+) -> bool:
+    """Raise RunFolderError if the folder `path` belongs to another configuration (see `RunFolder`). Returns whether
+    `description` is news to it."""
+    file = path / CONFIG_FILE
+    if not file.exists():
+        return True
+    ours = flatten(json.loads(json.dumps(description)))
+    try:
+        theirs = flatten(json.loads(file.read_text(encoding="utf-8")))
+    except (ValueError, AttributeError) as error:
+        raise RunFolderError(
+            f"{file} is damaged ({error}), and this run folder is left as it is: correct the file, or choose another folder"
+        ) from None
+    before = theirs | {key: value for key, value in flatten(defaults).items() if key not in theirs}
+    before |= {
+        key: None
+        for key, value in _FORMER_DEFAULTS.items()
+        if before.get(key) == value and ours.get(key) is None
+    }
+    for key in [*theirs, *ours]:
+        if before.get(key) != ours.get(key) and not {
+            key,
+            key.partition(".")[0],
+            ".".join(key.split(".")[:2]),
+        } & {*may_change}:
+            # Deeper tables have any keys that the user likes.
+            is_unknown = key not in ours and key.count(".") < 2
+            if is_unknown and ours.keys() < theirs.keys():
+                raise RunFolderError(
+                    f"{path} was last used by another release, which knows {key}: go back to that, or remove the key from "
+                    f"{CONFIG_FILE} there"
+                )
+            advice = f"If you are sure that the run can go on with the new value, change it in {CONFIG_FILE} there, too"
+            if ours.get("global_model") and key in _OF_A_LONGER_RUN:
+                advice = "To go on from its model with other rows, steps or members, see `p2pcodistill continue --help`"
+            raise RunFolderError(
+                f"{path} belongs to another configuration: {key} was {before.get(key)!r} and is now {ours.get(key)!r}; "
+                f"restore it, or choose another run folder. {advice}"
+            )
+    return theirs != ours
+
+
+def stage_of(path: Path) -> int:
+    """The stage of the global model in which the folder `path` was last used; 0 if it does not say."""
+    try:
+        return int(json.loads((path / CONFIG_FILE).read_bytes()).get("stage", 1))
+    except (OSError, ValueError, TypeError, AttributeError):
+        return 0
+
+
+def require_access(path: Path) -> None:
+    """Raise RunFolderError if this user cannot read and change what nodes write in the folder `path`."""
+    written = [path / name for name in (CONFIG_FILE, EVENTS_FILE, "group.log", "group.json")]
+    for name in (_TRAINING, "store", "outbox"):
+        written += [
+            Path(folder, inner) for folder, _, files in os.walk(path / name) for inner in ("", *files)
+        ]
+    for found in written:
+        if found.exists() and not os.access(found, os.R_OK | os.W_OK):
+            raise RunFolderError(
+                f"this user cannot read and change {found}: if the node was once started as another user, such as root, "
+                f"give {path} back with chown -R"
+            )
+
+
+def flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """The values of a nested table, by their dotted keys."""
+    flat: dict[str, Any] = {}
+    for key, value in table.items():
+        flat |= flatten(value, f"{prefix}{key}.") if isinstance(value, dict) else {f"{prefix}{key}": value}
+    return flat

@@ -1,0 +1,308 @@
+"""The seam for ways of learning: what a strategy is given, and when it is called.
+
+    class Decay(Strategy):
+        def setup(self, context):
+            self.model = context.model
+
+        def loss(self, batch, step):
+            return 1e-4 * sum(weight.square().sum() for weight in self.model.parameters())
+
+    codistiller = p2pcodistill.join(model, strategies=[Decay()])
+
+The codistiller publishes, loads teachers and keeps the ranks in agreement. What the student makes of its teachers is up to
+its strategies. Every `step` is the number of completed updates.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
+
+from torch import Tensor, nn
+
+from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.teachers.bank import Forward, TeacherBank
+from p2pcodistill.core.teachers.gate import Gate
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.teachers.staleness import Limits
+from p2pcodistill.core.telemetry.event import Event
+
+if TYPE_CHECKING:
+    from p2pcodistill.core.codistill.exchange import Exchange
+
+
+Evaluate: TypeAlias = Callable[[], float]
+"""Returns the student's loss on validation data as it is then; the value on rank 0 counts."""
+
+
+def unmeasured() -> float:
+    """The `Evaluate` of a site without validation data."""
+    return math.nan
+
+
+class Batch(NamedTuple):
+    """What the training loop has passed to `Codistiller.loss`. The `logits` need a gradient, and are not sharded."""
+
+    logits: Tensor
+    inputs: Any
+    targets: Any
+    mask: Tensor | None
+
+
+class Ranks(Protocol):
+    """The ranks of a site. Each method waits for all of them, and takes tensors on the CPU."""
+
+    @property
+    def place(self) -> tuple[int, int]:
+        """This rank, and the number of ranks."""
+
+    def repeat(self, numbers: Tensor) -> None:
+        """Give all ranks the numbers of rank 0.
+
+        Args:
+            numbers: They are replaced in place.
+        """
+
+    def add_up(self, numbers: Tensor) -> None:
+        """Give all ranks the sums of their numbers.
+
+        Args:
+            numbers: They are replaced in place.
+        """
+
+    def range_of(self, number: int) -> tuple[int, int]:
+        """Compare a number between the ranks.
+
+        Args:
+            number: That of this rank.
+
+        Returns:
+            The lowest and the highest.
+        """
+
+
+class Link(Protocol):
+    """A student's side of the exchange with its neighbours."""
+
+    @property
+    def start(self) -> Start:
+        """The weights that the student began with."""
+
+    @property
+    def newest(self) -> Mapping[str, Version]:
+        """The newest version that each teacher had announced at the last sync; the same on every rank."""
+
+    @property
+    def finished(self) -> frozenset[str]:
+        """On rank 0: the teachers that have finished, and whose last checkpoint has been loaded or refused."""
+
+    @property
+    def refused(self) -> frozenset[str]:
+        """The teachers whose last checkpoint that arrived was refused; the same on every rank."""
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether the ranks have agreed to stop."""
+
+    def sync(self, step: int) -> None:
+        """On every rank: agree on what has arrived, and load what is ready. Does not wait for the network.
+
+        Args:
+            step: The steps that the student has made.
+        """
+
+    def note_move(self, amounts: Mapping[str, Tensor]) -> None:
+        """Say that a strategy has changed the student's tensors, so that a published moving average follows at once.
+
+        Args:
+            amounts: What it has added, by the tensor's name.
+        """
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """What a strategy works with. Versions, the gate's verdicts and the limits are the same on every rank."""
+
+    model: nn.Module
+    """The student, without wrappers such as DDP."""
+    config: CodistillationConfig
+    schedule: Sequence[Mapping[str, float]]
+    """The teachers and their weights, in one table for each exchange interval. Empty without teachers."""
+    teachers: TeacherBank
+    """The neighbours' models, of which there may be none. Its `student` is the part of the model that travels."""
+    gate: Gate
+    limits: Limits
+    ranks: Ranks
+    link: Link | None
+    """None for a student on its own."""
+    clock: Callable[[], float]
+    """Monotonic seconds, which are virtual in simulations. Ranks read different times."""
+    report: Callable[[Event], None]
+    """Adds an event to the site's log. Does nothing on ranks other than 0."""
+    forward: Forward
+    """Runs a model like the student on the inputs of a batch."""
+    exchange: Exchange | None
+    """The connection to the node, if a strategy has replaced the exchange with teachers; otherwise None."""
+
+    def trusted_teachers(self) -> dict[str, nn.Module]:
+        """The loaded teachers with the student's definition that are not gated, expired or revoked.
+
+        Returns:
+            Their models by the site's name. Do not change them.
+        """
+        bank, left_out = self.teachers, self.gate.gated | self.limits.expired
+        if bank.student.module is not self.model:
+            return {}  # something else than weights travels
+        return {
+            name: bank.teachers[name].module
+            for name in bank.versions
+            if name not in left_out and bank.is_like_student(name)
+        }
+
+
+class StandIn(NamedTuple):
+    """A `part` that travels in place of the weights of a `student`. Teachers are then copies of that part."""
+
+    student: nn.Module
+    part: ModelPart
+
+
+class Strategy:
+    """A way of learning from other sites. Subclass it, and pass an instance to `join`; every method does nothing by default.
+
+    Each rank has an instance of its own. Except for `loss` and `before_last_publish`, all ranks make the same calls at the
+    same steps. Whatever changes the student's weights has to do the same on all of them.
+    """
+
+    tries_weights = False
+    """Whether it mixes the teachers' weights into the student's. Frames are then more exact and tell the student's start,
+    and there is a spare model for the gate to try weights in."""
+    stand_in: StandIn | None = None
+    """What travels, if not the student's weights."""
+    is_tied_to_run = False
+    """Whether its state is about the versions of other sites, and so is not loaded in a run of another name."""
+    gathers_logits: bool = False
+    """Whether `loss` takes the logits as the script has given them, sharded or as `HeadLogits`, and gathers them itself."""
+
+    @property
+    def name(self) -> str:
+        """Its key in the codistiller's `state_dict`; by default, the name of its class."""
+        return type(self).__name__
+
+    def setup(self, context: Context) -> None:
+        """Called once, before anything else.
+
+        Args:
+            context: The student, its teachers and the ranks. Keep what you need of it.
+        """
+
+    def loss(self, batch: Batch, step: int) -> Tensor | None:
+        """A scalar to add to the loss of this batch, or None. Not called while gradients are disabled.
+
+        Args:
+            batch: What the training loop has passed to `Codistiller.loss`.
+            step: The number of completed updates.
+
+        Returns:
+            A scalar that needs a gradient, or None to add nothing.
+        """
+        return None
+
+    def after_update(self, step: int) -> None:
+        """Called after each update, before anything is loaded or published.
+
+        Args:
+            step: The number of completed updates.
+        """
+
+    def before_publish(self, step: int) -> bool:
+        """Called when an exchange is due, also if nobody learns from this site.
+
+        Args:
+            step: The number of completed updates.
+
+        Returns:
+            False to skip this exchange.
+        """
+        return True
+
+    def before_last_publish(self, step: int) -> None:
+        """Called before the student is published at the end of training, perhaps on rank 0 alone.
+
+        Args:
+            step: The number of completed updates.
+        """
+
+    def after_load(self, teacher: str, step: int) -> None:
+        """A newer checkpoint of `teacher` has just been loaded. The gate has not judged it yet.
+
+        Args:
+            teacher: The site whose checkpoint it is.
+            step: The number of completed updates.
+        """
+
+    def after_sync(self, step: int) -> None:
+        """The ranks have agreed on which teachers are loaded, gated and expired. This happens every few steps.
+
+        Args:
+            step: The number of completed updates.
+        """
+
+    def restart(self, step: int, *, teacher: str | None) -> None:
+        """Called when training goes on from other weights than those of the last update.
+
+        Args:
+            step: The number of updates that count as completed.
+            teacher: The site whose weights the student now has; None if they are from a training checkpoint.
+        """
+
+    @property
+    def has_ending(self) -> bool:
+        """Whether `finish` is to be called; by default, if a subclass defines it."""
+        return type(self).finish is not Strategy.finish
+
+    def finish(self, evaluate: Evaluate, step: int) -> bool | None:
+        """Called after the last update and publication.
+
+        Args:
+            evaluate: Returns the student's loss on validation data as it is then; the value on rank 0 counts.
+            step: The number of completed updates.
+
+        Returns:
+            Whether this has changed the student, or None to be called again.
+        """
+        return False
+
+    def state_dict(self) -> dict[str, Any] | None:
+        """What this rank's training checkpoint keeps of the strategy.
+
+        Returns:
+            Plain data and tensors; None if there is nothing to save.
+        """
+        return None
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from a training checkpoint. Teachers are loaded afterwards.
+
+        Args:
+            state: What `state_dict` returned.
+        """
+
+
+class Teaching(Strategy):
+    """A strategy that runs teachers in the updates. The codistiller shows what the first of these does."""
+
+    last_loss: Tensor | None = None
+    """The distillation loss of the last batch, unweighted and detached; None if nobody taught."""
+
+    def teacher_weights(self, step: int) -> dict[str, float]:
+        """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank."""
+        return {}
+
+    def running(self, step: int) -> Collection[str]:
+        """The models besides the student that run in the next update; the same on every rank."""
+        return ()

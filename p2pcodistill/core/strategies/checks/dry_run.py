@@ -1,0 +1,214 @@
+"""Finds out at a student's first batch, not when a neighbour's checkpoint arrives, whether the student can be taught.
+
+It runs a teacher on the batch, compares its prediction with the student's, and computes the loss that the gate judges by. It
+also looks for several mistakes that would not fail, but teach nonsense.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.strategies.checks.inference import WHERE
+from p2pcodistill.core.teachers.bank import TeacherBank, map_tensors
+from p2pcodistill.core.teachers.gate import Gate
+from p2pcodistill.core.teachers.head_logits import HeadLogits, gather_like
+from p2pcodistill.core.teachers.outputs import Outputs
+from p2pcodistill.errors import ConfigError
+
+_logger = logging.getLogger("p2pcodistill")
+_PASSING = (torch.OutOfMemoryError, torch.AcceleratorError, MemoryError)
+_PASSING_TEXTS = (
+    "CUDA",
+    "CUBLAS",
+    "cuDNN",
+    "CUDNN",
+    "unable to find an engine",
+)  # also without memory for a workspace
+_REARRANGING = ("View", "Squeeze", "Select", "Slice", "Permute", "MaskedFill", "ToCopy")
+
+
+def dry_run(
+    student: nn.Module,
+    bank: TeacherBank,
+    gate: Gate,
+    config: CodistillationConfig,
+    *,
+    logits: Tensor,
+    inputs: Any,
+    targets: Any,
+) -> None:
+    """Run a teacher of each kind on this batch, whatever its weights are. Raises ConfigError, which tells what to change."""
+    # Between its two passes, a sharded student has other parameters than its own, and its state must not be read.
+    is_sharded = bank.student.is_sharded
+    if not is_sharded and not bank.fits_student():
+        raise ConfigError(
+            "the model has changed since p2pcodistill.join: call join after moving, casting, resizing or adapting the "
+            "model, and register buffers that change their shape with persistent=False"
+        )
+    if not gate.outputs.are_squared(config.loss):
+        _require_logits(gate.outputs, logits)
+    own = {id(parameter) for parameter in student.parameters()}
+    given = _tensors_in(inputs)
+    behind = _weights_behind(logits, given)
+    if (
+        not is_sharded and behind and not behind & own
+    ):  # which working copies of the weights would explain, too
+        _logger.warning(
+            "the logits given to loss do not depend on the weights given to p2pcodistill.join, which peers learn from: if "
+            "the model was replaced since, for example by loading it, call join after that"
+        )
+    for name in bank.kinds:
+        _run_teacher(bank, name, config, gate.outputs, logits=logits, inputs=inputs, own=own)
+    try:
+        gate.measure(logits, targets)
+    except Exception as error:
+        if _may_pass(error):
+            raise
+        raise ConfigError(
+            f"the gate cannot compute a loss from the logits and targets ({_in_one_line(error)}): pass the outputs= that "
+            f"they mean, or a criterion= that takes exactly these two, {WHERE}"
+        ) from error
+
+
+def _run_teacher(
+    bank: TeacherBank,
+    name: str,
+    config: CodistillationConfig,
+    outputs: Outputs,
+    *,
+    logits: Tensor,
+    inputs: Any,
+    own: set[int],
+) -> None:
+    """Run the teacher `name`. `own` are the ids of the student's parameters."""
+    given = _tensors_in(inputs)
+    versions = [_version_of(tensor) for tensor in given]
+    try:
+        with torch.no_grad():
+            theirs = gather_like(bank.dry_run(inputs, name), logits)
+        if outputs.kind != "none":
+            # With its gradient, because the memory for it must not be missing only after burn-in.
+            psi = outputs.distillation_loss(logits.detach().requires_grad_(), [theirs], [1.0], config)
+            psi.backward()  # type: ignore[no-untyped-call]
+        elif theirs.shape != logits.shape:
+            raise ValueError(f"it returns the shape {tuple(theirs.shape)}, the student {tuple(logits.shape)}")
+    except Exception as error:  # whatever it is, the message quotes it
+        if _may_pass(error):
+            raise
+        if not bank.is_like_student(name):
+            raise ConfigError(
+                f"the model given for {name} cannot teach this one on this batch ({_in_one_line(error)}): it has to take "
+                "the same inputs, and to know the same classes"
+            ) from error
+        raise ConfigError(
+            f"the model cannot be run as a teacher on this batch ({_in_one_line(error)}): give p2pcodistill.join a forward= "
+            "that gets the student's logits from the inputs given to loss"
+        ) from error
+    if (
+        outputs.are_classes
+        and config.loss != "squared-error"
+        and not isinstance(theirs, HeadLogits)
+        and are_probabilities(outputs.classes_last(theirs))
+    ):
+        raise ConfigError(
+            "teachers run in eval mode, in which the model returns probabilities: give p2pcodistill.join a forward= that "
+            "returns logits"
+        )
+    if [_version_of(tensor) for tensor in given] != versions:
+        raise ConfigError(
+            "the model changes its inputs in place, and its teachers would change them again: let it work on a copy, for "
+            "example with inplace=False in its first layer"
+        )
+    foreign = _foreign_weights(bank, name, inputs)
+    if foreign & own:
+        raise ConfigError(
+            "a copy of the model computes with the weights of the original, and so would its teachers: do not store "
+            "functions in the model that refer to its modules, such as a lambda or a compiled model.forward; methods and "
+            "torch.compile(model) are fine"
+        )
+    if foreign:
+        raise ConfigError(
+            "the forward= given to p2pcodistill.join also computes with weights outside of the model, and teachers would "
+            "use yours: join an nn.ModuleDict with all modules that take part"
+        )
+
+
+def _may_pass(error: Exception) -> bool:
+    """Whether this may not happen again after a restart, because the script is not at fault."""
+    of_device = isinstance(error, RuntimeError) and any(text in str(error) for text in _PASSING_TEXTS)
+    return of_device or isinstance(error, _PASSING)
+
+
+def _tensors_in(inputs: Any) -> list[Tensor]:
+    tensors: list[Tensor] = []
+
+    def note(tensor: Tensor) -> Tensor:
+        tensors.append(tensor)
+        return tensor
+
+    map_tensors(note, inputs)
+    return tensors
+
+
+def _version_of(tensor: Tensor) -> int:
+    """How often the tensor has been changed in place, as far as PyTorch counts it."""
+    return 0 if tensor.is_inference() else tensor._version
+
+
+def _require_logits(outputs: Outputs, logits: Tensor) -> None:
+    """Raise ConfigError if the outputs cannot be what they are said to be."""
+    if outputs.kind == "classes" and (logits.ndim < 2 or logits.shape[outputs.class_axis] < 2):
+        raise ConfigError(
+            f"outputs of the shape {tuple(logits.shape)} have no two classes on axis {outputs.class_axis}: correct "
+            'class_axis=, or pass outputs="multi-label" for a single logit with a sigmoid'
+        )
+    function = logits.grad_fn
+    while function is not None and function.name().startswith(_REARRANGING):
+        function = function.next_functions[0][0]
+    if outputs.kind == "multi-label" and function is not None and function.name().startswith("Sigmoid"):
+        raise ConfigError(
+            'outputs="multi-label" are logits, but these have been through a sigmoid: take it out of the model, and train '
+            "with BCEWithLogitsLoss"
+        )
+
+
+def are_probabilities(logits: Tensor) -> bool:
+    """Whether the first positions have distributions instead of logits."""
+    first_PC = logits.flatten(0, -2)[:64].float()
+    return len(first_PC) > 0 and bool((first_PC >= 0).all() and ((first_PC.sum(-1) - 1).abs() < 0.01).all())
+
+
+def _foreign_weights(bank: TeacherBank, name: str, inputs: Any) -> set[int]:
+    """The ids of the parameters into which a gradient would flow from a teacher's logits. Its own need none."""
+    try:
+        with torch.enable_grad():
+            logits = bank.dry_run(inputs, name)
+    except Exception:  # it did run without gradients, as teachers do
+        return set()
+    return _weights_behind(logits, _tensors_in(inputs))
+
+
+def _weights_behind(logits: Tensor, given: list[Tensor]) -> set[int]:
+    """The ids of the parameters into which a gradient would flow from `logits`, other than through the `given` inputs."""
+    found: set[int] = set()
+    waiting, seen = [logits.grad_fn], {tensor.grad_fn for tensor in given}
+    while waiting:
+        function = waiting.pop()
+        if function is None or function in seen:
+            continue
+        variable = getattr(function, "variable", None)
+        if isinstance(variable, nn.Parameter):  # reentrant checkpointing also passes dummies
+            found.add(id(variable))
+        seen.add(function)
+        waiting.extend(before for before, _ in function.next_functions)
+    return found - {id(tensor) for tensor in given}
+
+
+def _in_one_line(error: Exception) -> str:
+    reason = str(error).partition("\n")[0]
+    return f"{type(error).__name__}: {reason}"

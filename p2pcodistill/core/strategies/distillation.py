@@ -1,0 +1,216 @@
+"""Codistillation, also known as online distillation (Anil et al. 2018, Algorithm 1).
+
+    loss += weight * psi(mean over teachers j of p_j(x), p_i(x))    for x in the student's own batch
+
+The teachers in an update are those whose turn it is in the schedule, provided that their checkpoints have arrived, are
+within the limits on staleness and age (`teachers.staleness`), and are not gated (`teachers.gate`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.core.strategies.base import Batch, Context, Teaching
+from p2pcodistill.core.strategies.checks.dry_run import dry_run
+from p2pcodistill.core.strategies.checks.inference import Inference
+from p2pcodistill.core.strategies.offers import TakesShare
+from p2pcodistill.core.teachers.bank import State, map_tensors
+from p2pcodistill.core.teachers.batch_checks import keep_sound
+from p2pcodistill.core.teachers.head_logits import gather_like
+from p2pcodistill.core.teachers.outputs import Outputs
+from p2pcodistill.core.teachers.schedule import distillation_weight, teachers_due
+from p2pcodistill.core.teachers.staleness import weigh_by_age
+from p2pcodistill.errors import ConfigError
+
+
+def first_rows(inputs: Any, num_taken: int, *, of: int) -> Any:
+    """`inputs` with only the first rows of all tensors that have `of` rows. Raises ConfigError if none has."""
+    num_cut = 0
+
+    def take(tensor: Tensor) -> Tensor:
+        nonlocal num_cut
+        num_cut += _has_rows(tensor, of)
+        return tensor[:num_taken] if _has_rows(tensor, of) else tensor
+
+    taken = map_tensors(take, inputs)
+    if not num_cut:
+        raise ConfigError(
+            f"codistillation.teacher_batch_share needs inputs with a row for each of the {of} rows of logits: pass both "
+            "with the batch on the first axis, or remove the key"
+        )
+    return taken
+
+
+def _has_rows(tensor: Tensor, num_rows: int) -> bool:
+    return tensor.ndim > 0 and tensor.shape[0] == num_rows
+
+
+def _blank_out(logits: Tensor, mask: Tensor) -> Tensor:
+    """The logits, set to 0 outside of the mask, so that nothing there, not even NaN, affects a gradient."""
+    return logits.masked_fill(~mask, 0.0)
+
+
+def distil_from(teacher: nn.Module, context: Context, batch: Batch, state: State) -> tuple[Tensor, State]:
+    """The psi of a batch for a single teacher that needs no gate, and the state that this teacher carries on."""
+    with torch.no_grad():
+        theirs, state = context.forward(teacher, batch.inputs, state)
+    outputs, logits = context.gate.outputs, context.gate.comparable(batch.logits)
+    theirs = gather_like(theirs, logits)
+    mask = None if batch.mask is None else outputs.spread(batch.mask, logits)
+    if mask is not None:
+        logits, theirs = _blank_out(logits, mask), _blank_out(theirs, mask)
+    return outputs.distillation_loss(logits, [theirs], [1.0], context.config, mask=mask), state
+
+
+class _Batch(NamedTuple):
+    """The rows of a batch on which teachers run. If its `logits` are just the first rows of others, these are `uncut`.
+
+    The `mask` has the axes of the logits.
+    """
+
+    logits: Tensor
+    inputs: Any
+    targets: Any
+    mask: Tensor | None
+    uncut: Tensor | None
+
+    @classmethod
+    def of(cls, logits: Tensor, inputs: Any, targets: Any, mask: Tensor | None, share: float) -> _Batch:
+        """The first `share` of a batch, always the same number of rows: teachers may carry a state for each."""
+        uncut = None
+        if share < 1:
+            num_rows = len(logits)
+            if isinstance(inputs, TakesShare):
+                inputs, num_taken = inputs.take_share(share)
+            else:
+                num_taken = max(1, round(num_rows * share))
+                inputs = first_rows(inputs, num_taken, of=num_rows)
+            targets = map_tensors(
+                lambda tensor: tensor[:num_taken] if _has_rows(tensor, num_rows) else tensor, targets
+            )
+            uncut, logits, mask = logits, logits[:num_taken], None if mask is None else mask[:num_taken]
+        if mask is not None:
+            uncut, logits = None, _blank_out(logits, mask)
+        return cls(logits, inputs, targets, mask, uncut)
+
+
+class Distillation(Teaching):
+    """The student learns from its teachers' predictions on its own batches. This also runs weights that are on trial."""
+
+    name = "distillation"
+    gathers_logits = True
+
+    def setup(self, context: Context) -> None:
+        self._student, self._config, self._schedule = context.model, context.config, context.schedule
+        self._bank, self._gate, self._limits = context.teachers, context.gate, context.limits
+        self._has_dry_run = not context.teachers.teachers
+        self._inference = Inference(context, distils=context.config.weight > 0)
+
+    def teacher_weights(self, step: int) -> dict[str, float]:
+        """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank.
+
+        This leaves aside burn-in, the ramp, and teachers that the gate keeps out of a single batch.
+        """
+        return self._weigh(self._eligible(step))
+
+    def running(self, step: int) -> set[str]:
+        """The teachers that teach, those that are probed, and the mean of weights that is on trial, if there is one."""
+        return self._cast(step)[1]
+
+    def _cast(self, step: int) -> tuple[dict[str, float], set[str]]:
+        """The weights of those who teach in the next update, and all who run in it."""
+        eligible = self._eligible(step) if self._weight(step) > 0 else {}
+        weights = self._weigh(eligible)
+        return weights, {*weights, *self._gate.probed.intersection(eligible), *self._gate.on_trial}
+
+    def _weight(self, step: int) -> float:
+        return 0.0 if self._gate.outputs.kind == "none" else distillation_weight(self._config, step)
+
+    def _eligible(self, step: int) -> dict[str, float]:
+        """The teachers whose turn it is, and whose checkpoint has been loaded and is within the limits, gated or not; with
+        their weights in the schedule."""
+        expired = self._limits.expired
+        return {
+            name: weight
+            for name, weight in teachers_due(self._config, self._schedule, step).items()
+            if self._bank.teachers[name].version is not None and name not in expired and self._admits(name)
+        }
+
+    def _admits(self, teacher: str) -> bool:
+        """For subclasses that judge teachers before the gate does."""
+        return True
+
+    def _weigh(self, eligible: Mapping[str, float]) -> dict[str, float]:
+        gated = self._gate.gated
+        ages_s = {name: self._limits.age_s(name) for name in eligible if name not in gated}
+        return weigh_by_age(eligible, ages_s, self._config.age_half_life_s)
+
+    def loss(self, batch: Batch, step: int) -> Tensor | None:
+        """The weighted psi of this batch; see `Codistiller.loss`."""
+        outputs = self._gate.outputs
+        if not self._has_dry_run:
+            _require_axis(outputs, batch.logits, self._config.teacher_batch_share)
+        mask = None if batch.mask is None else outputs.spread(batch.mask, batch.logits)
+        logits, inputs, targets, _ = self._inference.check(batch) if self._bank.teachers else batch
+        weight = self._weight(step)
+        is_due = bool(self._bank.teachers and (weight > 0 or self._gate.on_trial))
+        psi = None
+        if is_due or not self._has_dry_run:
+            # What is not compared may be anything, such as the loss of the whole batch.
+            share = 1.0 if self._gate.outputs.kind == "none" else self._config.teacher_batch_share
+            if self._has_dry_run and not self.running(step):  # nothing is compared, so nothing is gathered
+                rows = _Batch(logits, inputs, targets, None, None)
+            else:
+                rows = _Batch.of(self._gate.comparable(logits), inputs, targets, mask, share)
+            if not self._has_dry_run:
+                parts = (self._student, self._bank, self._gate, self._config)
+                dry_run(*parts, logits=rows.logits, inputs=rows.inputs, targets=rows.targets)
+                self._has_dry_run = self._gate.has_batches = True
+            if is_due:
+                psi = self._distil(rows, step)
+        self.last_loss = None if psi is None else psi.detach()
+        return None if psi is None else weight * psi
+
+    def after_update(self, step: int) -> None:
+        self._inference.after_update(step)
+
+    def _distil(self, batch: _Batch, step: int) -> Tensor | None:
+        """The psi of this batch; None if nobody teaches. Also runs the teachers that are being probed."""
+        weights, running = self._cast(step)
+        predicted = self._bank.predict(batch.inputs, running)
+        predicted = {name: gather_like(theirs, batch.logits) for name, theirs in predicted.items()}
+        if batch.mask is not None:
+            predicted = {name: _blank_out(theirs, batch.mask) for name, theirs in predicted.items()}
+        watched = self._gate.watch(batch.logits, predicted, batch.targets, batch.mask)
+        if not weights:
+            return None
+        teachers = [watched[name] for name in weights]
+        sound_weights, is_any_sound = keep_sound(
+            list(weights.values()), [teacher.is_sound for teacher in teachers]
+        )
+        psi = self._gate.outputs.distillation_loss(
+            batch.logits if batch.uncut is None else batch.uncut,
+            [teacher.logits for teacher in teachers],
+            sound_weights,
+            self._config,
+            mask=batch.mask,
+            num_rows=None if batch.uncut is None else batch.logits.shape[0],
+        )
+        return psi * is_any_sound
+
+
+def _require_axis(outputs: Outputs, logits: Tensor, share: float) -> None:
+    """Raise ConfigError if the class axis is none of `logits`, or is the one that a `share` is cut from."""
+    axis = outputs.class_axis
+    if axis != -1 and not -logits.ndim <= axis < logits.ndim:
+        raise ConfigError(
+            f"class_axis={axis} is no axis of outputs of the shape {tuple(logits.shape)}: correct it"
+        )
+    if share < 1 and logits.ndim > 1 and axis % logits.ndim == 0:
+        raise ConfigError(
+            "codistillation.teacher_batch_share needs the batch on the first axis: remove the key"
+        )

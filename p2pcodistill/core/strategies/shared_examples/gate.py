@@ -1,0 +1,99 @@
+"""Judges a neighbour's predictions on the shared examples as a whole, before they teach.
+
+A table can be judged as soon as it arrives, since it has all that its sender will say. What counts is whether it knows
+anything of the classes that is also true here: whether its log odds go with the labels or, if too few examples have one,
+with the student's own predictions. Sites whose classes are differently frequent agree in this, though not in their
+probabilities, and so do unlike models. Predictions that are inverted or ruined do not.
+
+Tables are judged again whenever the student's own is renewed. Until it has one, nobody teaches.
+
+Axes of tensors: N shared examples, C classes.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from p2pcodistill.core.strategies.shared_examples.predictions import SharedPredictions
+from p2pcodistill.core.teachers.bank import TeacherBank
+from p2pcodistill.core.teachers.criterion import IGNORED_CLASS, are_classes
+from p2pcodistill.core.teachers.gate import Verdict
+
+MIN_CORRELATION = 0.05
+"""Sites with the same classes have 0.25 or more after burn-in; those that mostly know different ones, 0.06 to 0.2."""
+MIN_LABEL_CORRELATION = 0.1
+"""Even these go with labels by 0.15 or more. Asking more keeps out more of the ruined models that correlate by chance."""
+CHANCE_DEVIATIONS = 2.0
+"""With few examples, the correlation also has to be this many standard deviations above 0, where chance would put it."""
+MIN_LABELS = 50
+"""With fewer labels, or only those of one class, the student's predictions say more."""
+
+
+class TableJudge:
+    """Judges the tables in `bank`. `margin` is how much more than the student's their loss on labels may be; 0: any."""
+
+    def __init__(self, own: SharedPredictions, bank: TeacherBank, margin: float) -> None:
+        self._own, self._bank, self._margin = own, bank, margin
+        labels = own.examples.labels
+        if labels is None:
+            labels = torch.full((own.examples.num_examples,), IGNORED_CLASS, device="cpu")
+        self._labelled = are_classes(labels, own.table.logits_NC).nonzero().flatten()
+        self._labels = labels[self._labelled]
+        self._verdicts: dict[str, Verdict] = {}
+
+    def admits(self, teacher: str) -> bool:
+        """Whether the table of this teacher may teach."""
+        verdict = self._verdicts.get(teacher)
+        return verdict is not None and not verdict.is_gated
+
+    def judge(self, teacher: str) -> Verdict | None:
+        """Judge the table that the teacher has now. Returns what has changed."""
+        if not self._own.is_renewed:
+            return None
+        own_NC = self._own.table.logits_NC.cpu().double()
+        with self._bank.opened(teacher) as tensors:
+            [theirs] = tensors.values()
+            theirs_NC = theirs.cpu().double()
+        verdict = self._compare(teacher, theirs_NC, own_NC)
+        before = self._verdicts.get(teacher)
+        self._verdicts[teacher] = verdict
+        was_gated = before is not None and before.is_gated
+        return None if verdict.is_gated == was_gated else verdict
+
+    def _compare(self, teacher: str, theirs_NC: Tensor, own_NC: Tensor) -> Verdict:
+        loss = student_loss = None
+        what, least, reference_NC, compared_NC = "this site's", MIN_CORRELATION, own_NC, theirs_NC
+        if len(self._labels):
+            labelled_NC = theirs_NC[self._labelled]
+            loss = float(functional.cross_entropy(labelled_NC, self._labels))
+            student_loss = float(functional.cross_entropy(own_NC[self._labelled], self._labels))
+            if len(self._labels) >= MIN_LABELS and self._labels.min() < self._labels.max():
+                what, least, compared_NC = "the labels", MIN_LABEL_CORRELATION, labelled_NC
+                reference_NC = functional.one_hot(self._labels, theirs_NC.shape[1]).double()
+        correlation = correlate(compared_NC, reference_NC)
+        num_free = compared_NC.shape[0] * (compared_NC.shape[1] - 1)
+        needed = max(least, CHANCE_DEVIATIONS * num_free**-0.5)
+        why = ""
+        if not correlation >= needed:
+            why = (
+                f"its predictions on the shared examples do not go with {what} (correlation {correlation:.2f}, {needed:.2f} "
+                "or more is needed)"
+            )
+        elif loss is not None and student_loss is not None and 0 < self._margin < loss - student_loss:
+            why = f"its loss on labelled shared examples is {loss:.3f}, the student's {student_loss:.3f}"
+        return Verdict(teacher, bool(why), loss, student_loss, why)
+
+
+def correlate(theirs_NC: Tensor, reference_NC: Tensor) -> float:
+    """The correlation of log odds, whatever the classes' shares are; 0 if one of both says the same of all examples.
+
+    Each of `theirs` counts the same, however sure it is: otherwise, a few huge ones could hide that the others are wrong.
+    """
+    theirs_NC = theirs_NC - theirs_NC.mean(1, keepdim=True)
+    theirs_NC = functional.normalize(theirs_NC - theirs_NC.median(0).values)
+    reference_NC = reference_NC - reference_NC.mean(1, keepdim=True)
+    theirs_NC, reference_NC = theirs_NC - theirs_NC.mean(0), reference_NC - reference_NC.mean(0)
+    norm = float(theirs_NC.norm() * reference_NC.norm())
+    return float((theirs_NC * reference_NC).sum()) / norm if norm else 0.0

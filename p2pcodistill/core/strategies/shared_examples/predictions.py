@@ -1,0 +1,262 @@
+"""Shared examples: all sites know them, and exchange what their models predict there instead of weights.
+
+    shared = p2pcodistill.Shared(inputs)
+    codistiller = p2pcodistill.join(model, shared=shared)
+
+The models may differ. What a site exchanges is a table: a small module that holds one prediction for each example, and that
+travels in frames as any other model does. The name of its only tensor has a digest of the examples.
+
+Axes of tensors: N shared examples, B of a batch, C classes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
+from p2pcodistill.core.checkpoint.snapshot import PREDICTIONS, unwrap
+from p2pcodistill.core.strategies.base import Ranks
+from p2pcodistill.core.strategies.checks.dry_run import are_probabilities
+from p2pcodistill.core.teachers.bank import Forward, forward_stateless, map_tensors
+from p2pcodistill.core.teachers.copying import in_eval_mode, to_device
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.errors import ConfigError
+
+Read: TypeAlias = Callable[[Tensor], Any]
+"""(rows) -> what `forward` takes for the shared examples with these indices."""
+
+RENEWAL_BATCH_SIZE = 128
+MAX_RENEWAL_SHARE = 0.05
+"""The share of the time that renewing the table may take. Exchanges that come too soon for that are left out."""
+_LOWEST_LOG_PROBABILITY = -20.0
+"""Masked classes may have a probability of 0, whose logarithm could not travel."""
+_LOWEST_LOGIT = -1000.0
+"""The same for the student, relative to its highest logit: its neighbours' tables give masked classes some probability."""
+
+
+class Shared:
+    """Examples that all sites know, in the same order.
+
+    Sites tell by a digest whether they have the same examples. It is that of `made_from` or else of `inputs`, and of the
+    `classes`.
+
+    Args:
+        inputs: What the model takes for all examples: a tensor, or tensors in tuples, lists and dicts, each with the
+            examples on its first axis. With `made_from`, it may also be a function that is given row numbers.
+        labels: The class of each example, with -100 for those without one. They stay at home, and only help to judge the
+            neighbours' predictions.
+        batch_size: The examples that each step learns from.
+        classes: The names of the classes.
+        made_from: A text or bytes for each example, if sites prepare them differently, such as with tokenizers of their
+            own.
+
+    Raises:
+        ConfigError: There are fewer than two examples, the arguments differ in their number, the labels are not integers,
+            or `batch_size` is below 1.
+
+    Examples:
+        ```python
+        codistiller = p2pcodistill.join(model, shared=p2pcodistill.Shared(public_inputs))
+        ```
+    """
+
+    def __init__(
+        self,
+        inputs: Any,
+        labels: Tensor | None = None,
+        *,
+        batch_size: int = 8,
+        classes: Sequence[str] = (),
+        made_from: Iterable[str | bytes] | None = None,
+    ) -> None:
+        hashed = hashlib.sha256()
+        lengths = set()
+
+        def note(tensor: Tensor) -> Tensor:
+            lengths.add(len(tensor) if tensor.ndim else 0)
+            if made_from is None:
+                hashed.update(f"{tensor.dtype}{tuple(tensor.shape)}".encode())
+                hashed.update(raw_bytes(tensor.detach().cpu().contiguous()).numpy().tobytes())
+            return tensor
+
+        if not callable(inputs):
+            map_tensors(note, inputs)
+        if made_from is not None:
+            items = [item.encode() if isinstance(item, str) else item for item in made_from]
+            lengths.add(len(items))
+            for item in items:
+                hashed.update(hashlib.sha256(item).digest())
+        if labels is not None:
+            lengths.add(len(labels))
+        if len(lengths) != 1 or (num_examples := lengths.pop()) < 2:
+            raise ConfigError(
+                "shared examples need tensors with the same number of examples on their first axis, two at least"
+                + (f", not {', '.join(map(str, sorted(lengths)))}" if lengths else "")
+            )
+        if labels is not None and (labels.ndim != 1 or labels.is_floating_point()):
+            raise ConfigError(
+                "the labels of shared examples are integer classes, with -100 for those without one"
+            )
+        if batch_size < 1:
+            raise ConfigError(f"the batch_size of shared examples is {batch_size}: it has to be 1 or more")
+        for name in classes:
+            hashed.update(hashlib.sha256(name.encode()).digest())
+        self.num_examples = num_examples
+        """N."""
+        self.labels = None if labels is None else labels.long().cpu()
+        """The classes of those that have one; -100 for the others."""
+        self.batch_size = min(batch_size, num_examples)
+        """B."""
+        self.digest = hashed.hexdigest()[:32]
+        """Of the examples, their order, and the names of the classes."""
+        self.read: Read = inputs if callable(inputs) else _Rows(inputs)
+        """The inputs of some of the examples."""
+
+
+class _Rows:
+    """Picks rows of all tensors in `inputs`."""
+
+    def __init__(self, inputs: Any) -> None:
+        self._inputs = inputs
+
+    def __call__(self, rows: Tensor) -> Any:
+        return map_tensors(lambda tensor: tensor[to_device(rows, tensor.device)], self._inputs)
+
+
+class PredictionTable(nn.Module):
+    """Predictions on shared examples: called with rows, it returns their logits.
+
+    Its only tensor is named after the `digest` of the examples and the number of classes.
+    """
+
+    def __init__(self, digest: str, num_examples: int, num_classes: int, device: torch.device) -> None:
+        super().__init__()
+        self._name = f"{PREDICTIONS}{num_classes}_{digest}"
+        empty_NC = torch.zeros(num_examples, num_classes, device=device)
+        self.register_parameter(self._name, nn.Parameter(empty_NC, requires_grad=False))
+
+    @property
+    def logits_NC(self) -> Tensor:
+        """All predictions, as centred log-probabilities."""
+        logits_NC: Tensor = getattr(self, self._name)
+        return logits_NC
+
+    def forward(self, rows_B: Tensor) -> Tensor:
+        """The predictions in these rows."""
+        return self.logits_NC[to_device(rows_B, self.logits_NC.device)]
+
+
+class SharedPredictions:
+    """What `model` predicts on `shared` examples, kept in a `table`.
+
+    Creating it runs the model on two of them, to see how many classes there are. Raises ConfigError if that fails.
+    """
+
+    def __init__(self, model: nn.Module, shared: Shared, forward: Forward | None = None) -> None:
+        # Not the wrapped one: DDP would broadcast buffers that the batch before still needs.
+        self.student, self._forward = unwrap(model), forward or forward_stateless
+        """The model, as the user made it."""
+        self.examples = shared
+        self._device = next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
+        try:
+            logits_BC = self._predict_all(torch.arange(2, device="cpu"), 2)
+        except Exception as error:
+            reason = str(error).partition("\n")[0]
+            raise ConfigError(
+                f"the model cannot be run on the shared examples ({type(error).__name__}: {reason}): "
+                "give them as your model takes its inputs, or give p2pcodistill.join a forward="
+            ) from error
+        self.table = PredictionTable(shared.digest, shared.num_examples, logits_BC.shape[1], logits_BC.device)
+        """The model's predictions when they were last renewed."""
+        self.part = ModelPart.of(self.table)
+        """All that leaves the site."""
+        self.is_renewed = False
+        """Whether the table has any predictions."""
+        self._generator = torch.Generator()
+        self._took_s, self._renewed_s = 0.0, 0.0
+
+    def draw(self) -> Tensor:
+        """The rows of the next batch, at random; others on each rank."""
+        examples = self.examples
+        return torch.randint(
+            examples.num_examples, (examples.batch_size,), generator=self._generator, device="cpu"
+        )
+
+    def predict(self, rows_B: Tensor) -> Tensor:
+        """The model's logits_BC for these examples, in its present mode."""
+        inputs = map_tensors(lambda tensor: to_device(tensor, self._device), self.examples.read(rows_B))
+        logits_BC, _ = self._forward(self.student, inputs, None)
+        return torch.maximum(logits_BC, logits_BC.detach().amax(-1, keepdim=True) + _LOWEST_LOGIT)
+
+    def renew(self, ranks: Ranks, clock: Callable[[], float]) -> bool:
+        """Fill the table with what the model predicts now, in eval mode. Each rank computes a part of it.
+
+        Does nothing and returns False if that would take more than `MAX_RENEWAL_SHARE` of the time, judging by the last one.
+        """
+        start_s = clock()
+        is_due = self._took_s <= MAX_RENEWAL_SHARE * (start_s - self._renewed_s)
+        if ranks.range_of(is_due)[0] == 0:
+            return False
+        self._fill(*ranks.place, ranks.add_up)
+        self._renewed_s = clock()
+        self._took_s = self._renewed_s - start_s
+        return True
+
+    def renew_alone(self) -> None:
+        """Fill the table without the other ranks."""
+        self._fill(0, 1, lambda _numbers: None)
+
+    def _fill(self, rank: int, num_ranks: int, add_up: Callable[[Tensor], None]) -> None:
+        rows = torch.arange(rank, self.examples.num_examples, num_ranks, device="cpu")
+        logits_NC = torch.zeros(self.table.logits_NC.shape, device="cpu")
+        if len(rows):
+            logits_NC[rows] = self._predict_all(rows, RENEWAL_BATCH_SIZE).cpu()
+        add_up(logits_NC)
+        self.table.logits_NC.copy_(logits_NC)
+        self.is_renewed = True
+
+    @torch.no_grad()
+    def _predict_all(self, rows: Tensor, batch_size: int) -> Tensor:
+        """Centred log-probabilities, on the device of the model's last layer."""
+        with in_eval_mode(self.student):
+            logits_BC = torch.cat([self.predict(rows_B).float() for rows_B in torch.split(rows, batch_size)])
+        if logits_BC.ndim != 2 or logits_BC.shape[1] < 2 or len(logits_BC) != len(rows):
+            raise ValueError(
+                f"it returns {tuple(logits_BC.shape)} for {len(rows)} examples, not logits of two or more classes for each"
+            )
+        if are_probabilities(logits_BC):
+            raise ValueError("it returns probabilities in eval mode, not logits")
+        log_probabilities_BC = logits_BC.log_softmax(1).clamp_min(_LOWEST_LOG_PROBABILITY)
+        return log_probabilities_BC - log_probabilities_BC.mean(1, keepdim=True)
+
+    def seed(self, rank: int) -> None:
+        """Let each rank draw other examples."""
+        self._generator.manual_seed(rank)
+
+    def state_dict(self) -> dict[str, Any]:
+        """The table and the position in the random numbers, for a training checkpoint."""
+        return {
+            "examples": self.examples.digest,
+            "logits": self.table.logits_NC.cpu() if self.is_renewed else None,
+            "generator": self._generator.get_state(),
+        }
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        """Continue from what `state_dict` returned, unless the examples are others."""
+        self._generator.set_state(saved["generator"])
+        logits_NC, is_same = saved["logits"], saved.get("examples") == self.examples.digest
+        if logits_NC is not None and is_same and logits_NC.shape == self.table.logits_NC.shape:
+            self.table.logits_NC.copy_(logits_NC)
+            self.is_renewed = True
+
+
+def predictions_of(
+    model: nn.Module, shared: Shared | None, forward: Forward | None
+) -> SharedPredictions | None:
+    """The model's side of `shared`, if there are such examples."""
+    return None if shared is None else SharedPredictions(model, shared, forward)

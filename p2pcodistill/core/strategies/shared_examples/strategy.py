@@ -1,0 +1,69 @@
+"""Distillation on shared examples, also known as federated distillation (FedMD, Li and Wang 2019).
+
+    loss += weight * psi(mean over teachers j of p_j(x), p_i(x))    for x drawn from the shared examples
+
+Only the predictions p_j on those examples travel (`predictions`), so the models may differ. Each table of predictions is
+judged as a whole before it teaches (`gate`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+
+from p2pcodistill.core.strategies.base import Batch, Context, StandIn
+from p2pcodistill.core.strategies.distillation import Distillation
+from p2pcodistill.core.strategies.shared_examples.gate import TableJudge
+from p2pcodistill.core.strategies.shared_examples.predictions import SharedPredictions
+
+
+class SharedDistillation(Distillation):
+    """What `shared=` selects, in the place of distillation on the student's own batches. `own` are its predictions."""
+
+    name = "shared"
+
+    def __init__(self, own: SharedPredictions) -> None:
+        self._own = own
+        self.stand_in = StandIn(own.student, own.part)
+
+    def setup(self, context: Context) -> None:
+        super().setup(context)
+        self._context = context
+        self._judge = TableJudge(self._own, context.teachers, context.config.gate_margin)
+        self._own.seed(context.ranks.place[0])
+
+    def _admits(self, teacher: str) -> bool:
+        return self._judge.admits(teacher)
+
+    def loss(self, batch: Batch, step: int) -> Tensor | None:
+        """The term of some shared examples instead of `batch`. The student only runs on them if somebody teaches."""
+        if self._context.teachers.teachers:
+            self._inference.check_beside_shared(batch)
+        if self._has_dry_run and not self.running(step):
+            self.last_loss = None
+            return None
+        rows = self._own.draw()
+        return super().loss(Batch(self._own.predict(rows), rows, None, None), step)
+
+    def before_publish(self, step: int) -> bool:
+        """Renew the student's table, unless that would take too long, and judge those of its teachers by it."""
+        if not self._own.renew(self._context.ranks, self._context.clock):
+            return False
+        for teacher in self._context.teachers.versions:
+            self.after_load(teacher, step)
+        return True
+
+    def before_last_publish(self, step: int) -> None:
+        self._own.renew_alone()
+
+    def after_load(self, teacher: str, step: int) -> None:
+        if (verdict := self._judge.judge(teacher)) is not None:
+            self._context.report(self._context.teachers.event_of(verdict, step))
+
+    def state_dict(self) -> dict[str, Any]:
+        return self._own.state_dict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._own.load_state_dict(state)

@@ -1,0 +1,329 @@
+"""The teacher bank: one frozen, stale copy of the model for each neighbour.
+
+Each slot is a copy of the student's module. A neighbour's checkpoint is loaded into it in place, including buffers, and it
+runs in eval mode without gradients: a teacher that updated its batch statistics, or kept its own, would not be the model
+that was saved. Its weights may take fewer bytes than the student's (see `precision`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping
+from dataclasses import dataclass, field
+from types import MappingProxyType
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.shards import own_part, whole
+from p2pcodistill.core.checkpoint.snapshot import START, Schema
+from p2pcodistill.core.teachers.copying import in_training_mode
+from p2pcodistill.core.teachers.gate import MEAN, Verdict
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.teachers.precision import PackedTensor, Precision, copy_packed
+from p2pcodistill.core.telemetry.training_events import TeacherGated, TeacherReadmitted
+from p2pcodistill.errors import MalformedError
+
+State: TypeAlias = Any
+"""What a model carries from one batch to the next: tensors in (named) tuples, lists and dicts, or None."""
+
+Forward: TypeAlias = Callable[[nn.Module, Any, State], tuple[Tensor, State]]
+"""(model, inputs, state) -> (logits, next state). The first state is None."""
+
+
+def forward_stateless(model: nn.Module, inputs: Any, state: State) -> tuple[Tensor, State]:
+    """The default `Forward`: returns the logits of `model(*inputs)` for a tuple, otherwise of `model(inputs)`, and no
+    state. The model may also return them beside a loss, or under the key `logits`."""
+    output: Any = model(*inputs) if isinstance(inputs, tuple) else model(inputs)
+    if isinstance(output, Mapping):
+        return output.get("logits", output), None
+    if isinstance(output, tuple | list):
+        others = [
+            part for part in output if not (part is None or (isinstance(part, Tensor) and not part.ndim))
+        ]
+        if len(others) == 1:  # anything more may be a state, which only the script's own `forward` can carry
+            return others[0], None
+    return output, None
+
+
+def map_tensors(function: Callable[[Tensor], Tensor], state: State) -> State:
+    """Apply `function` to every tensor in `state`."""
+    if isinstance(state, Tensor):
+        return function(state)
+    if isinstance(state, Mapping):
+        return {key: map_tensors(function, value) for key, value in state.items()}
+    if isinstance(state, tuple | list):
+        values = [map_tensors(function, value) for value in state]
+        return type(state)(*values) if hasattr(state, "_fields") else type(state)(values)
+    return state
+
+
+@dataclass(frozen=True)
+class Kind:
+    """What the models of teachers have in common that share a definition: that of the student, or one of their own."""
+
+    schema: Schema
+    indices: dict[str, Tensor]
+    """Integer buffers that hold lists of indices, for example: the forward pass would fail with others, on a GPU for good.
+    Counters are not among them, because they begin at zero."""
+
+    @classmethod
+    def of(cls, part: ModelPart) -> Kind:
+        """The kind of model that `part` belongs to."""
+        indices = {
+            name: tensor.to("cpu", torch.int64, copy=True)  # most unsigned ones cannot be compared
+            for name, tensor in part.integers().items()
+            if len(torch.unique(tensor)) > 1
+        }
+        return cls(part.schema(), indices)
+
+
+@dataclass(slots=True)
+class Teacher:
+    """One slot of the bank: the `part` of a frozen model that a neighbour's checkpoint replaces.
+
+    `version` is None until a checkpoint has been loaded. `start` is the tensor of that name in it, if any.
+    """
+
+    part: ModelPart
+    kind: Kind = field(repr=False)
+    packed: Mapping[str, PackedTensor] = field(repr=False)
+    version: Version | None = None
+    start: Tensor | None = field(default=None, repr=False)
+    state: State = field(default=None, repr=False)
+
+    @property
+    def module(self) -> nn.Module:
+        """The model, in eval mode."""
+        return self.part.module
+
+
+class TeacherBank:
+    """The teachers of one student, by name.
+
+    `precision` is how teachers' weights are stored; `float32` means in the student's own dtypes. Those in `models` have a
+    definition of their own, of which this is an instance. With `tries_means`, there is one more copy of the student, for a
+    mean of weights on trial.
+    """
+
+    def __init__(
+        self,
+        student: nn.Module | ModelPart,
+        names: Collection[str],
+        forward: Forward,
+        *,
+        precision: Precision = "float32",
+        tries_means: bool = False,
+        models: Mapping[str, ModelPart] = MappingProxyType({}),
+    ) -> None:
+        self._forward = forward
+        self.student = student = ModelPart.of(student)
+        self._device = _device_of(student.module)
+        self._kind = Kind.of(student) if names else None
+        self.teachers: dict[str, Teacher] = {}
+        for name in names:
+            part, packed = copy_packed(
+                models.get(name, student), precision, self._device if name in models else None
+            )
+            kind = Kind.of(models[name]) if name in models else self._kind
+            assert kind is not None, "there is a teacher"
+            self.teachers[name] = Teacher(part, kind, packed)
+        self._slots = dict(self.teachers)
+        if tries_means and self._kind is not None:
+            part, _ = copy_packed(student, "float32", None)
+            self._slots[MEAN] = Teacher(part, self._kind, {})
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the teachers: that of the student when the bank was created."""
+        return self._device
+
+    @property
+    def versions(self) -> dict[str, Version]:
+        """The version of each teacher that has a checkpoint."""
+        return {
+            name: teacher.version for name, teacher in self.teachers.items() if teacher.version is not None
+        }
+
+    @property
+    def num_bytes(self) -> int:
+        """Memory used by all copies' weights and buffers, without those that they share with the student."""
+        own = {tensor.data_ptr() for tensor in _tensors_of(self.student.module)}
+        plain = {
+            tensor.data_ptr(): tensor.nbytes
+            for teacher in self._slots.values()
+            for tensor in _tensors_of(teacher.module)
+            if tensor.data_ptr() not in own
+        }
+        packed = {
+            id(packed): packed for teacher in self.teachers.values() for packed in teacher.packed.values()
+        }
+        return sum(plain.values()) + sum(tensor.num_bytes for tensor in packed.values())
+
+    def fits_student(self) -> bool:
+        """Whether the student still has the tensors and the device that it had when the bank was created."""
+        is_same = self._kind is not None and self.student.schema() == self._kind.schema
+        return is_same and _device_of(self.student.module) == self._device
+
+    def is_like_student(self, name: str) -> bool:
+        """Whether the student could have the weights of the teacher `name`."""
+        return self.teachers[name].kind is self._kind
+
+    @property
+    def kinds(self) -> list[str]:
+        """One teacher for each definition."""
+        return list({id(self.teachers[name].kind): name for name in reversed(self.teachers)}.values())
+
+    def check(self, name: str, reference: Reference) -> None:
+        """Raise SchemaMismatchError unless names, shapes, dtypes and ties match those of the teacher `name`. Raise
+        MalformedError for integers beyond those that the student, or a model of the teacher's own kind, has always had."""
+        kind = self.teachers[name].kind
+        kind.schema.check(reference.schema)
+        state = self.student.integers() if kind.indices and kind is self._kind else kind.indices
+        for name, before in kind.indices.items():
+            theirs = reference.tensors.get(name, before).long()  # tied ones travel once
+            is_within = before.min() <= theirs.min() and theirs.max() <= before.max()
+            if not is_within and torch.equal(state[name].cpu().long(), before):
+                raise MalformedError(
+                    f"the buffer {name!r} has values that it cannot have, judging by this site's: if it holds something "
+                    "about a site's own data, such as counts, register it with persistent=False at all sites"
+                )
+
+    def counters(self) -> list[str]:
+        """The integer buffers that training changes, as far as it shows: `check` accepts any values for them."""
+        if self._kind is None:
+            return []
+        indices = self._kind.indices
+        return [
+            name
+            for name, tensor in self.student.integers().items()
+            if not (name in indices and torch.equal(tensor.cpu().long(), indices[name]))
+        ]
+
+    def note_counters(self, names: Iterable[str]) -> None:
+        """Remember what `counters` returned before a restart, whose counts this student may have begun with."""
+        if self._kind is not None:
+            for name in names:
+                self._kind.indices.pop(name, None)
+
+    def load(self, name: str, reference: Reference, version: Version) -> None:
+        """Load a checked reference into the teacher `name`, in the teachers' precision. Its carried state stays.
+
+        The reference may then change, unless it is in pinned memory: that is copied in the background.
+        """
+        teacher, start = self.teachers[name], reference.tensors.get(START)
+        self._fill(teacher, teacher.part.cut(reference.tensors, but=reference.whole_shapes))
+        teacher.version, teacher.start = version, None if start is None else start.clone()
+
+    def set_mean(self, amounts: Mapping[str, Tensor], *, like: str) -> None:
+        """Put the student's tensors on trial, with these amounts added to some. They begin in the state that the teacher
+        `like` carries."""
+        mean, own = self._slots[MEAN], self.student.state().items()
+        self._fill(mean, own)
+        with torch.no_grad(), in_training_mode(mean.module):
+            targets = mean.part.state()
+            for name, amount in amounts.items():
+                targets[name].add_(amount.to(targets[name]))
+        mean.state = self.teachers[like].state
+
+    def _fill(self, teacher: Teacher, tensors: Iterable[tuple[str, Tensor]]) -> None:
+        with torch.no_grad(), in_training_mode(teacher.module):
+            targets = teacher.part.state()
+            for tensor_name, tensor in tensors:
+                if tensor_name not in targets and tensor_name not in teacher.packed:
+                    continue  # it only tells something about the model
+                packed = teacher.packed.get(tensor_name)
+                if packed is None and targets[tensor_name].shape != tensor.shape:
+                    # A buffer that the forward pass has resized: `copy_` needs one of the old shape.
+                    path, _, buffer_name = tensor_name.rpartition(".")
+                    resized = targets[tensor_name].new_empty(tensor.shape)
+                    setattr(teacher.module.get_submodule(path), buffer_name, resized)
+                    targets[tensor_name] = resized
+                target = targets[tensor_name] if packed is None else packed
+                # Tensors are mostly fp16: they are copied to the device as they are and cast there. The next delta frame may
+                # change them, unless they are pinned: only then does this not wait for the copy.
+                target.copy_(tensor.to(target.device, non_blocking=tensor.is_pinned()))
+
+    @contextlib.contextmanager
+    def opened(self, name: str) -> Iterator[dict[str, Tensor]]:
+        """The tensors of the teacher `name` that travel, as exactly as they are stored here; only valid within this
+        context."""
+        teacher = self.teachers[name]
+        with in_training_mode(teacher.module):
+            unpacked = {tensor_name: packed.unpack() for tensor_name, packed in teacher.packed.items()}
+            yield {**teacher.part.state(), **unpacked}
+
+    @torch.no_grad()
+    def copy_to_student(self, name: str) -> None:
+        """Copy the weights and buffers of the teacher `name` into the student."""
+        with self.opened(name) as kept:
+            for tensor_name, target in self.student.state().items():
+                target.copy_(kept[tensor_name])
+
+    def dry_run(self, inputs: Any, name: str | None = None) -> Tensor:
+        """The logits of one slot, by default the first, whatever its weights are, starting without a state. Its own carried
+        state stays."""
+        teacher = self.teachers[name or next(iter(self.teachers))]
+        logits, _ = self._forward(teacher.module, _own_containers(inputs), None)
+        return whole(logits)
+
+    @torch.no_grad()
+    def predict(self, inputs: Any, names: Collection[str]) -> dict[str, Tensor]:
+        """The logits of the copies with these names, which must have their weights. Advances their carried states.
+
+        The carried states of the others are dropped, as they would not fit the next batch.
+        """
+        logits = {}
+        for name, teacher in self._slots.items():
+            if name in names:
+                own_inputs = _own_containers(inputs)
+                predicted, teacher.state = self._forward(teacher.module, own_inputs, teacher.state)
+                logits[name] = whole(predicted)
+            else:
+                teacher.state = None
+        return logits
+
+    def event_of(self, verdict: Verdict, step: int) -> TeacherGated | TeacherReadmitted:
+        """What reports a verdict on the version of a teacher that is in use after `step` updates."""
+        name, losses = verdict.teacher, (verdict.loss, verdict.student_loss)
+        version = self.versions.get(name, Version(0, 0))
+        if verdict.is_gated:
+            return TeacherGated(step, name, *version, *losses, verdict.why, verdict.is_outdated)
+        return TeacherReadmitted(step, name, *version, *losses)
+
+    def forget_state(self, name: str) -> None:
+        """Drop a teacher's carried state, which may be as ruined as its weights were."""
+        self.teachers[name].state = None
+
+    def state_dict(self) -> dict[str, Any]:
+        """The teachers' versions and carried states. The weights themselves are in the node's store."""
+        return {
+            name: {"version": list(teacher.version), "state": teacher.state}
+            for name, teacher in self.teachers.items()
+            if teacher.version is not None
+        }
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        """Restore the carried states of those that are still teachers. Their weights have to be loaded again."""
+        for name, teacher in self.teachers.items():
+            if name in saved:
+                teacher.state = map_tensors(lambda tensor: tensor.to(self._device), saved[name]["state"])
+
+
+def _own_containers(inputs: Any) -> Any:
+    """`inputs` for one run of a teacher, whose `Forward` may take entries out of a batch or replace them."""
+    if type(inputs) is tuple:
+        return tuple(_own_containers(part) for part in inputs)
+    return copy.copy(inputs) if isinstance(inputs, MutableMapping | list) else inputs
+
+
+def _device_of(model: nn.Module) -> torch.device:
+    return next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
+
+
+def _tensors_of(model: nn.Module) -> list[Tensor]:
+    return [own_part(tensor) for tensor in (*model.parameters(), *model.buffers())]

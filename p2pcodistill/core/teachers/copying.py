@@ -1,0 +1,160 @@
+"""Copies of the student's module, for its teachers and for the average of its weights."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from collections.abc import Iterable, Iterator, Mapping
+from types import MappingProxyType
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.core.checkpoint.codec.rate import NUM_SAMPLES, sample_places
+from p2pcodistill.errors import ConfigError
+
+_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+
+
+def copy_frozen(
+    model: nn.Module, *, shared: Iterable[Tensor] = (), replaced: Mapping[int, Tensor] = MappingProxyType({})
+) -> nn.Module:
+    """A copy of `model` whose parameters need no gradient, and that has only the `shared` tensors in common with it. It has
+    other tensors in the place of those whose ids are in `replaced`.
+
+    Hooks that the user's script has registered are not copied: they are not meant to log, steer or clip the copy. Raises
+    ConfigError if the model holds something that cannot be copied.
+    """
+    # The older weight and spectral norms store what they compute in the module, with an autograd history that cannot be
+    # copied.
+    memo: dict[int, Any] = {
+        id(value): value.detach().clone()
+        for part in model.modules()
+        for value in vars(part).values()
+        if isinstance(value, Tensor) and not value.is_leaf
+    }
+    # Nor can the objects that hooks belong to, such as an open log.
+    foreign = {id(hook): hook for _, _, hook in _hooks(model) if not _is_part_of(model, hook)}
+    common: dict[int, Any] = {id(tensor): tensor for tensor in shared}
+    if common:
+        common |= _packed_state(model, common)
+        for parameter in merged_by_eval(model):
+            common.pop(id(parameter), None)
+    try:
+        copied = copy.deepcopy(model, memo=memo | common | foreign | dict(replaced)).requires_grad_(False)
+    except TypeError as error:  # "cannot pickle '_io.TextIOWrapper' object"
+        raise ConfigError(
+            f"the model cannot be copied for its teachers ({error}): keep files, loggers and locks out of it"
+        ) from error
+    for table, key, hook in list(_hooks(copied)):
+        if id(hook) in foreign:
+            del table[key]
+    for part in copied.modules():
+        # `transformers` adds hooks with the first pass, to return hidden states or router logits: let it do so again.
+        vars(part).pop("_output_capturing_hooks_installed", None)
+        # After copying, the weights are no longer in the single chunk that cuDNN asks for.
+        if isinstance(part, nn.RNNBase):
+            part.flatten_parameters()
+    return copied
+
+
+def _packed_state(model: nn.Module, shared: Mapping[int, Any]) -> dict[int, Tensor]:
+    """The tensors that 8-bit layers of bitsandbytes keep in an object of their own, by id, if their weights are shared."""
+    found: dict[int, Tensor] = {}
+    for part in model.modules():
+        weight, state = getattr(part, "weight", None), vars(part).get("state")
+        if id(weight) not in shared or not hasattr(part, "init_8bit_state"):
+            continue
+        if getattr(weight, "CB", None) is not None:
+            part.init_8bit_state()  # type: ignore[operator] # otherwise, only the first to run would get them
+        found |= {id(value): value for value in vars(state).values() if isinstance(value, Tensor)}
+    return found
+
+
+def merged_by_eval(model: nn.Module) -> list[nn.Parameter]:
+    """The parameters that eval mode changes: some modules merge others into them (LoRA, LeViT)."""
+    suspects = [
+        parameter
+        for part in model.modules()
+        if type(part).train is not nn.Module.train
+        for owner in (part, *part.children())
+        for parameter in owner._parameters.values()
+        if parameter is not None and type(parameter.data) is Tensor and not parameter.is_meta
+    ]
+    if not suspects:
+        return []
+    modes = {module: module.training for module in model.modules()}
+    model.train()
+    before = [_some_of(parameter) for parameter in suspects]
+    model.eval()
+    after = [_some_of(parameter) for parameter in suspects]
+    restore_modes(modes)
+    return [
+        parameter for parameter, *both in zip(suspects, before, after, strict=True) if not torch.equal(*both)
+    ]
+
+
+def _some_of(parameter: nn.Parameter) -> Tensor:
+    flat = parameter.detach().reshape(-1)
+    return flat[sample_places(len(flat), NUM_SAMPLES).to(flat.device)]
+
+
+@contextlib.contextmanager
+def in_training_mode(model: nn.Module) -> Iterator[None]:
+    """Use this where weights are read or written: in eval mode, some modules have merged or cached theirs (LoRA, LeViT).
+
+    Afterwards, each module returns to its previous mode.
+    """
+    modes = {module: module.training for module in model.modules()}
+    model.train()
+    try:
+        yield
+    finally:
+        restore_modes(modes)
+
+
+@contextlib.contextmanager
+def in_eval_mode(model: nn.Module) -> Iterator[None]:
+    """Put `model` into eval mode. Afterwards, each of its modules returns to its previous mode, as some may be frozen."""
+    modes = {module: module.training for module in model.modules()}
+    model.eval()
+    try:
+        yield
+    finally:
+        restore_modes(modes)
+
+
+def restore_modes(modes: Mapping[nn.Module, bool]) -> None:
+    """Put each module into its mode. `train` is called first, because some modules need the call."""
+    for module, is_training in modes.items():
+        module.train(is_training)
+    # `train` also changes submodules, which two modules may share.
+    for module, is_training in modes.items():
+        module.training = is_training
+
+
+def _hooks(model: nn.Module) -> Iterator[tuple[dict[int, Any], int, Any]]:
+    """Yield (table, key, hook) for each hook of the model's modules."""
+    for part in model.modules():
+        for table in (getattr(part, name) for name in _HOOKS):
+            for key, hook in table.items():
+                yield table, key, hook
+
+
+def _is_part_of(model: nn.Module, hook: Any) -> bool:
+    """Whether teachers need the hook: methods of the model's modules, and PyTorch's older weight and spectral norms, which
+    compute the weight before each pass."""
+    owner = getattr(hook, "__self__", None)
+    if isinstance(owner, nn.Module):
+        return owner in set(model.modules())
+    return type(hook).__module__.startswith("torch.")
+
+
+def to_device(tensor: Tensor, device: torch.device) -> Tensor:
+    """Copy a batch to `device`. Training goes on meanwhile: from pageable memory, the copy would wait for all work that has
+    been queued on a GPU."""
+    if device.type != "cuda" or tensor.device.type != "cpu":
+        return tensor.to(device)
+    # Strided copies are not asynchronous.
+    return tensor.contiguous().pin_memory().to(device, non_blocking=True)

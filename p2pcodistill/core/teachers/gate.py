@@ -1,0 +1,391 @@
+"""The gate: a teacher that does worse than the student on the student's own batches does not teach until it has recovered.
+
+A teacher's weights may be valid, signed and finite, and still be ruined by a diverged run, a mistake or malice. There are
+two guards. The first acts without delay; the second decides the same on all ranks:
+
+- *Within a step.* A teacher is left out of the target of this batch on this rank if its predictions are not finite, or if
+  its loss on the batch exceeds the student's by more than twice the margin, or more than that if the batch is small (see
+  `soundness`). Where weights are averaged, one margin is enough: the teacher still teaches by its weights, and a few
+  batches with one that knows other classes undo much of that.
+- *In a round of agreement.* The measurements of all steps since the last round are added up over the ranks. A teacher is
+  gated if its predictions were not finite in any step, or if its mean loss exceeds the student's by more than the margin,
+  once enough predictions have been compared. If its versions change faster than that, they are judged together.
+
+*Samples.* Whether predictions are finite is checked on every batch. Losses cost more, so a version that has been judged and
+has never given cause for doubt is only measured on a sample of the batches: on the others, its gradient is no larger than
+that of wrong labels. That of a squared error has no such limit, so there all batches are measured.
+
+*Trials.* Before the student's weights move towards a teacher's, the gate looks at what they would become (see
+`mean_trials`). Weights that are taken cannot be given back, so it is stricter: the loss of that mean may exceed the
+student's by half the margin, and not by more than a quarter of what the student is better than guessing.
+
+*Outdated teachers*, which have made far fewer steps than the student (see `staleness.is_outdated`), hold it back long before
+they are worse by the margin. They are gated as soon as they are worse at all, and teach again once they are no worse.
+
+A gated teacher does not run, except for probes: a round's steps in which it runs and is measured without teaching. It is
+probed when a newer version arrives, and every few rounds. As soon as a probe is within the margin, it teaches again.
+
+Without targets, losses are unknown, and only predictions that are not finite count. The default losses of labels
+and numbers are relative to that of guessing (see `outputs.Baseline`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.teachers.batch_checks import Watched, compare_losses
+from p2pcodistill.core.teachers.criterion import Criterion
+from p2pcodistill.core.teachers.gate_stats import NUM_COLUMNS, Counts, Tally, count_as_earlier, read_counts
+from p2pcodistill.core.teachers.head_logits import gather_logits
+from p2pcodistill.core.teachers.losses import DistillationLoss
+from p2pcodistill.core.teachers.outputs import Baseline, Outputs
+
+MIN_PREDICTIONS = 256
+"""Mean losses over fewer predictions are not compared."""
+SAMPLE_INTERVAL_BATCHES = 7
+"""A trusted teacher is measured on one of so many batches. It is prime, because kinds of batches may take turns."""
+DOUBT_MARGINS = 0.5
+"""A version is not trusted once its mean loss has exceeded the student's by more, on however few predictions."""
+MEAN = "a mean of weights"
+"""What is on trial, among the names of teachers; no site can have this name."""
+MIN_TRIAL_PREDICTIONS = 64
+"""Enough to admit a mean of weights that is on trial. To refuse one takes `MIN_PREDICTIONS`."""
+MIN_TRIAL_MARGINS = 0.05
+"""A student that is hardly better than guessing is noisy, too."""
+OUTDATED_MARGINS = 0.05
+"""An outdated teacher may be worse by this much before it is gated, so that noise does not send it in and out."""
+PROBE_INTERVAL_ROUNDS = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """A change that a round has brought. Losses are means, and None if they were not measured. `why` is set for gated
+    teachers."""
+
+    teacher: str
+    is_gated: bool
+    loss: float | None
+    student_loss: float | None
+    why: str = ""
+    is_outdated: bool = False
+
+
+class Gate:
+    """Watches `teachers`, the same on every rank. `margin` is in the unit of `criterion`; with 0, losses are not compared.
+
+    `loss` and `outputs` are how the student is compared with its teachers. With `tries_means`, means of weights can be on
+    trial, too.
+    """
+
+    def __init__(
+        self,
+        teachers: Sequence[str],
+        margin: float,
+        device: torch.device,
+        *,
+        criterion: Criterion | None = None,
+        loss: DistillationLoss = "soft-cross-entropy",
+        outputs: Outputs | None = None,
+        tries_means: bool = False,
+    ) -> None:
+        self.outputs = outputs or Outputs()
+        """What the model's outputs mean. Like the `criterion`, it may be replaced until the first batch is watched."""
+        self.criterion = criterion
+        """The script's own; None for the default one of the `outputs`."""
+        self._distillation_loss = loss
+        self._baseline = Baseline()
+        self._teachers = tuple(teachers)
+        self._rows = {name: row for row, name in enumerate((*teachers, *((MEAN,) if tries_means else ())))}
+        self._margin = margin
+        self._gated: dict[str, int] = {}  # rounds left until each is probed
+        self._is_trusted: dict[
+            str, bool
+        ] = {}  # of the versions in use, as far as they have been judged or doubted
+        self.outdated: frozenset[str] = frozenset()
+        """The teachers that have made far fewer steps than the student; the same on every rank."""
+        self._num_batches = 0
+        self.has_batches = False
+        """Whether the training loop shows its batches. One that compares no outputs need not: then no mean is refused."""
+        self._tally = Tally(len(self._rows), device)
+        self.on_trial: frozenset[str] = frozenset()
+        """`MEAN`, while a mean of weights is on trial; the same on every rank."""
+        self._guessing_loss: float | None = None
+        self.held_out_loss: float | None = None
+        """The student's last held-out loss, the same on every rank; None while it is unknown.
+
+        On batches that it has seen before, a student may be far better than any teacher, however good. So teachers are never
+        measured against less than this loss. But for classes, a teacher that knows nothing about them is never good enough.
+        """
+        # The sums over the ranks since each teacher was last judged; the same on every rank.
+        self._evidence = torch.zeros((len(self._rows), NUM_COLUMNS), dtype=torch.int64, device="cpu")
+
+    @property
+    def gated(self) -> frozenset[str]:
+        """The gated teachers, which do not teach."""
+        return frozenset(self._gated)
+
+    @property
+    def probed(self) -> frozenset[str]:
+        """The gated teachers that have to run and be measured now."""
+        return frozenset(teacher for teacher, rest_rounds in self._gated.items() if rest_rounds == 0)
+
+    def comparable(self, logits: Any) -> Any:
+        """The student's logits as they can be compared: whole, or as `HeadLogits` if those can be taken chunk by chunk."""
+        outputs = self.outputs
+        are_plain = outputs.are_classes and outputs.class_axis == -1 and self.criterion is None
+        return gather_logits(
+            logits, keeps_head=are_plain and not outputs.are_squared(self._distillation_loss)
+        )
+
+    @torch.no_grad()
+    def measure(self, logits: Tensor, targets: Any) -> Tensor | None:
+        """The loss of `logits` on this batch, a float32 scalar; None without targets, or if losses are not compared.
+
+        Raises whatever the criterion raises, and ValueError if its result is not a scalar.
+        """
+        return self._loss(logits, self._labels(targets, logits, None)) if self._can_measure(targets) else None
+
+    def _can_measure(self, targets: Any) -> bool:
+        has_criterion = self.criterion is not None or self.outputs.kind != "none"
+        return targets is not None and self._margin > 0 and has_criterion
+
+    def _labels(self, targets: Any, logits: Tensor, mask: Tensor | None) -> Any:
+        """The targets as the criterion takes them."""
+        if self.criterion is not None:
+            return targets
+        are_numbers = isinstance(targets, Tensor) and targets.is_floating_point()
+        if are_numbers and self.outputs.kind is None and self._distillation_loss == "squared-error":
+            raise ValueError("the targets are numbers, and the default criterion is for classes")
+        return self.outputs.labels(targets, logits, mask)
+
+    def _loss(self, logits: Tensor, labels: Any) -> Tensor:
+        loss = (self.criterion or self.outputs.label_loss)(logits.detach(), labels)
+        if not isinstance(loss, Tensor) or loss.numel() != 1:
+            raise ValueError("the criterion does not return a scalar tensor")
+        return loss.detach().float().reshape(())
+
+    def watch(
+        self,
+        logits: Tensor,
+        teacher_logits: dict[str, Tensor],
+        targets: Any,
+        mask: Tensor | None = None,
+    ) -> dict[str, Watched]:
+        """Check one batch, given the student's logits and those of each teacher that ran. Waits for nothing.
+
+        Empties `teacher_logits`, so that the memory of each tensor can be freed as soon as there is a finite copy.
+        With a `mask`, only the positions where it is True or 1 count as predictions.
+        """
+        has_targets = self._can_measure(targets)
+        self._num_batches += 1
+        is_squared = self.outputs.are_squared(self._distillation_loss)
+        measures_all = is_squared or self._num_batches % SAMPLE_INTERVAL_BATCHES == 0
+        watched, measured = {}, []
+        for teacher in list(teacher_logits):
+            theirs = teacher_logits.pop(teacher)
+            is_finite = self.outputs.are_finite(theirs, logits, self._distillation_loss)
+            is_known_finite = is_finite.is_cpu and bool(is_finite)  # looking at a GPU's would wait for it
+            watched[teacher] = Watched(theirs if is_known_finite else theirs.where(is_finite, 0.0), is_finite)
+            if has_targets and (
+                measures_all or teacher in self.outdated or not self._is_trusted.get(teacher)
+            ):
+                measured.append(teacher)
+            elif not (has_targets and is_known_finite):
+                self._tally.add_unmeasured(self._rows[teacher], is_finite, has_targets=has_targets)
+        if measured:
+            watched |= self._compare(
+                logits, {teacher: watched[teacher] for teacher in measured}, targets, mask
+            )
+        return watched
+
+    @torch.no_grad()
+    def _compare(
+        self, logits: Tensor, finite: Mapping[str, Watched], targets: Any, mask: Tensor | None
+    ) -> dict[str, Watched]:
+        """Judge by their losses, too, the teachers of which it is known whether they are `finite`."""
+        outputs = self.outputs
+        mask = None if mask is None else outputs.spread(mask, logits)
+        labels = self._labels(targets, logits, mask)
+        unit = None
+        if outputs.are_classes and not outputs.are_squared(self._distillation_loss):
+            self._guessing_loss = math.log(logits.shape[outputs.class_axis])
+        elif not outputs.are_classes and self.criterion is None:
+            self._baseline.add(labels)
+            unit, self._guessing_loss = self._baseline.loss(outputs), 1.0
+
+        def loss_of(predicted: Tensor) -> Tensor:
+            loss = self._loss(predicted, labels)
+            return loss if unit is None else loss / unit
+
+        student_loss = loss_of(logits)
+        num_predictions = self._count_predictions(logits, labels, mask)
+        watched = {}
+        for teacher, theirs in finite.items():
+            is_sound, counts = compare_losses(
+                loss_of(theirs.logits),
+                self._floored(student_loss, teacher, unit),
+                theirs.is_sound,
+                num_predictions,
+                self._margin,
+                is_strict=MEAN in self._rows,
+            )
+            self._tally.add(self._rows[teacher], counts)
+            watched[teacher] = Watched(theirs.logits, is_sound)
+        return watched
+
+    def _floored(self, student_loss: Tensor, teacher: str, unit: Tensor | None) -> Tensor:
+        """What this teacher is measured against: see `held_out_loss`. Losses have been divided by `unit`, if any."""
+        least = -math.inf if self.held_out_loss is None else self.held_out_loss
+        most = math.inf
+        if teacher in self.outdated:
+            most = math.inf if self._guessing_loss is None else self._guessing_loss
+        elif teacher != MEAN and self._guessing_loss is not None:
+            most = self._guessing_loss - self._margin
+            # Without a held-out loss, nobody knows whether the student has learnt its batches by heart. Then only teachers
+            # that are worse than guessing are too bad.
+            if self.held_out_loss is None and self.criterion is None:
+                least = math.inf
+        if unit is None:
+            return student_loss.clamp_min(min(least, most))
+        return student_loss.clamp_min((least / unit).clamp_max(most))
+
+    def _count_predictions(self, logits: Tensor, labels: Any, mask: Tensor | None) -> Tensor:
+        """The number of predictions that this batch's losses are averaged over, as far as is known; a float32 scalar on the
+        device."""
+        if self.criterion is None:
+            return self.outputs.count(logits, labels)
+        if logits.ndim < 2:
+            count = logits.new_full((), logits.numel(), dtype=torch.float32)
+            return count if mask is None else mask.sum(dtype=torch.float32)
+        if mask is not None:
+            return mask.any(self.outputs.class_axis).sum(dtype=torch.float32)
+        return logits.new_full((), self.outputs.positions(logits).numel(), dtype=torch.float32)
+
+    # --- rounds of agreement -----------------------------------------------------------------------------------------
+
+    def take_tally(self) -> Tensor:
+        """What this rank has counted since the last call, as int64, to be summed over the ranks and passed to `judge`.
+
+        Counts that a device has not finished computing are returned by a later call.
+        """
+        return self._tally.take()
+
+    def judge(self, tally: Tensor) -> list[Verdict]:
+        """Judge the teachers by the sum of all ranks' tallies. Returns what has changed, the same on every rank."""
+        self._evidence += tally
+        verdicts = (self._judge(teacher) for teacher in self._teachers)
+        return [verdict for verdict in verdicts if verdict is not None]
+
+    def begin_trial(self) -> None:
+        """From now on, measure a mean of weights."""
+        self._forget(MEAN)
+        self.on_trial = frozenset((MEAN,))
+
+    def end_trial(self) -> None:
+        """There is no mean to be measured any more."""
+        self.on_trial = frozenset()
+
+    def conclude_trial(self, *, is_last_chance: bool) -> Verdict | None:
+        """The result of the present trial. None if nothing has been measured or, except at the last chance, too little."""
+        if self.outputs.kind == "none" and not self.has_batches:
+            return Verdict(MEAN, False, None, None)
+        counts, _ = read_counts(self._evidence[self._rows[MEAN]])
+        if counts.num_broken:
+            return Verdict(MEAN, True, None, None, "the predictions of their mean are not finite")
+        if not counts.num_measured:
+            return Verdict(MEAN, False, None, None) if counts.num_run else None
+        loss, student_loss = counts.loss, counts.student_loss
+        is_good = loss <= student_loss + self._trial_margin(student_loss)
+        if (
+            counts.num_predictions < (MIN_TRIAL_PREDICTIONS if is_good else MIN_PREDICTIONS)
+            and not is_last_chance
+        ):
+            return None
+        why = f"the loss of their mean on local batches is {loss:.3f}, the student's {student_loss:.3f}"
+        return Verdict(MEAN, not is_good, loss, student_loss, "" if is_good else why)
+
+    def _trial_margin(self, student_loss: float) -> float:
+        half = self._margin / 2
+        if self._guessing_loss is None:
+            return half
+        return min(half, max((self._guessing_loss - student_loss) / 4, MIN_TRIAL_MARGINS * self._margin))
+
+    def _judge(self, teacher: str) -> Verdict | None:
+        is_gated = teacher in self._gated
+        if self._gated.get(teacher):
+            self._gated[teacher] -= 1
+            return None
+        evidence = self._evidence[self._rows[teacher]]
+        own, with_earlier = read_counts(evidence)
+        self._note_trust(teacher, own)
+        counts = own if _are_enough(own) else with_earlier
+        if not _are_enough(counts):
+            return None
+        evidence.zero_()
+        loss, student_loss = (counts.loss, counts.student_loss) if counts.num_measured else (None, None)
+        why, is_outdated = None, teacher in self.outdated and not counts.num_broken
+        margins = (0.0 if is_gated else OUTDATED_MARGINS) if is_outdated else 1.0
+        if counts.num_broken:
+            why = "its predictions are not finite"
+        elif loss is not None and student_loss is not None and loss > student_loss + margins * self._margin:
+            why = f"its loss on local batches is {loss:.3f}, the student's {student_loss:.3f}"
+            why = f"it has made less than half of the student's steps, and {why}" if is_outdated else why
+        if why is not None:
+            self._gated[teacher], self._is_trusted[teacher] = PROBE_INTERVAL_ROUNDS, False
+            self._forget(teacher)
+            return None if is_gated else Verdict(teacher, True, loss, student_loss, why, is_outdated)
+        if not is_gated:
+            return None
+        del self._gated[teacher]
+        return Verdict(teacher, False, loss, student_loss)
+
+    def _note_trust(self, teacher: str, own: Counts) -> None:
+        """A version is trusted once enough of its `own` predictions were good, and never again after any doubt."""
+        if own.num_left_out or (
+            own.num_measured and own.loss > own.student_loss + DOUBT_MARGINS * self._margin
+        ):
+            self._is_trusted[teacher] = False
+        elif own.num_predictions >= MIN_PREDICTIONS:
+            self._is_trusted.setdefault(teacher, True)
+
+    def renew(self, teacher: str) -> None:
+        """A newer version has replaced the last one.
+
+        Measurements of the old version that have not been judged yet count only while there are too few of newer ones.
+        """
+        row = self._rows[teacher]
+        self._tally.renew(row)
+        count_as_earlier(self._evidence, [row])
+        self._is_trusted.pop(teacher, None)
+        if teacher in self._gated:
+            self._gated[teacher] = 0
+
+    def _forget(self, teacher: str) -> None:
+        row = self._rows[teacher]
+        self._tally.clear(row)
+        self._evidence[row] = 0
+
+    def state_dict(self) -> dict[str, Any]:
+        """Plain data: the gated teachers. Measurements are left out, because after a resume teachers are loaded and measured
+        again."""
+        return {teacher: {"rest_rounds": rest_rounds} for teacher, rest_rounds in self._gated.items()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from `state`, ignoring former teachers."""
+        self._gated = {
+            teacher: saved["rest_rounds"] for teacher, saved in state.items() if teacher in self._rows
+        }
+        self._is_trusted.clear()
+
+
+def _are_enough(counts: Counts) -> bool:
+    """Whether a teacher can be judged by these counts."""
+    if counts.num_broken:
+        return True
+    return counts.num_predictions >= MIN_PREDICTIONS if counts.num_measured else counts.num_run > 0

@@ -1,0 +1,269 @@
+"""The part of a model that sites exchange: all of it, or only what is trained.
+
+What trains, what travels and what teaches are separate things. If only the trained part travels, frozen weights stay at
+home: a teacher is a copy of the model that shares them with the student, and the schema has a digest of them instead.
+Teachers, publishers and averages all work on a part, so each may have a model of its own.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal, TypeAlias
+
+import msgpack
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.utils.parametrize import ParametrizationList
+
+from p2pcodistill.core.checkpoint.base_note import BaseNote
+from p2pcodistill.core.checkpoint.codec.decoder import worth_cutting
+from p2pcodistill.core.checkpoint.shards import Cut, cut_like, cut_of, own_part, whole
+from p2pcodistill.core.checkpoint.snapshot import (
+    FROZEN,
+    Schema,
+    Snapshot,
+    copy_state,
+    own_names,
+    own_state,
+    own_tensors,
+    read_state,
+    unwrap,
+)
+from p2pcodistill.core.teachers.copying import copy_frozen
+from p2pcodistill.core.teachers.frozen import describe_frozen
+from p2pcodistill.core.teachers.sharding import copy_sharded, has_shards, make_like, reshard
+from p2pcodistill.errors import ConfigError
+
+Published: TypeAlias = Literal["all", "trained"]
+"""What of a model travels."""
+_SMALL_BUFFER_BYTES = 1 << 16
+"""Frozen modules may count or cache in small buffers, so that each copy needs its own. The large ones are packed weights."""
+
+
+@dataclass(frozen=True)
+class ModelPart:
+    """A module, and the names of those of its tensors that travel; None for all. `module` is not wrapped itself.
+
+    `digest` describes the frozen weights; "" if all travel. `make_copy` builds another such module, if it cannot be copied.
+    """
+
+    module: nn.Module
+    names: frozenset[str] | None = None
+    digest: str = ""
+    _versions: dict[str, int] = field(default_factory=dict, repr=False)
+    make_copy: Callable[[], nn.Module] | None = None
+    marks: tuple[str, ...] = ()
+    """Names of empty tensors in its snapshots, which hold digests of what else all sites must have in common."""
+    note: BaseNote | None = None
+    """What the digest does not say of frozen weights and adapters."""
+
+    @classmethod
+    def of(cls, model: nn.Module | ModelPart, published: Published = "all") -> ModelPart:
+        """The part of `model` that travels. Raises ConfigError if nothing is trained."""
+        if isinstance(model, ModelPart):
+            return model
+        module = unwrap(model)
+        reshard(module)
+        if published == "all" or all(parameter.requires_grad for parameter in module.parameters()):
+            return cls(module, note=describe_frozen(module, {})[1])
+        own_name = own_names(module)
+        names = frozenset(own_name(name) for name in _trained_names(module))
+        if not any(parameter.requires_grad for parameter in module.parameters()):
+            raise ConfigError(
+                "no weight of the model is trained: let those that should be have requires_grad=True, and call "
+                "p2pcodistill.join after that"
+            )
+        frozen = dict(_frozen_tensors(module, names))
+        digest, note = describe_frozen(module, frozen)
+        part = cls(module, names, digest, _versions_of(frozen), note=note)
+        part.schema()  # raises if the trained part cannot travel
+        return part
+
+    def meaning(self, *, classes: Sequence[str] | None, vocabulary: Mapping[str, int] | None) -> ModelPart:
+        """The same part, whose schema also says what the model's classes and tokens are, as far as they are known."""
+        known = {
+            "classes": classes and [*map(str, classes)],
+            "tokenizer": vocabulary and sorted(vocabulary.items()),
+        }
+        digests = {
+            kind: hashlib.sha256(msgpack.packb(value)).hexdigest() for kind, value in known.items() if value
+        }
+        return replace(
+            self, marks=tuple(f"p2pcodistill.{kind}_{digest[:32]}" for kind, digest in digests.items())
+        )
+
+    @property
+    def knows_vocabulary(self) -> bool:
+        """Whether its schema says what its tokens are, or the module has this attribute: its task tokenizes text."""
+        return vars(self.module).get("knows_vocabulary") is True or any(
+            mark.startswith("p2pcodistill.tokenizer_") for mark in self.marks
+        )
+
+    def with_digest_of(self, repeat: Callable[[Tensor], None]) -> ModelPart:
+        """The same part, with the digest of rank 0. `repeat` puts the numbers of rank 0 in the place of a rank's own."""
+        if not self.digest or self.note is None:
+            return self
+        numbers = torch.tensor(
+            [*self.digest.encode(), *self.note.to_bytes()], dtype=torch.uint8, device="cpu"
+        )
+        repeat(numbers)
+        told, length = bytes(numbers.tolist()), len(self.digest)
+        return replace(self, digest=told[:length].decode(), note=BaseNote.from_bytes(told[length:]))
+
+    @functools.cached_property
+    def is_sharded(self) -> bool:
+        """Whether each rank only holds a part of the weights. Then all ranks have to run it, and take its snapshots."""
+        return has_shards(self.module)
+
+    def state(self, *, keep_vars: bool = False) -> dict[str, Any]:
+        """The tensors that travel, by name: the module's own, as they are now. Of sharded ones, this rank's parts.
+
+        With `keep_vars`, other parameters are not detached, so they follow the module to another device or dtype.
+        """
+        return {name: own_part(tensor) for name, tensor in self._state(keep_vars=keep_vars).items()}
+
+    def parameters(self) -> dict[str, Tensor]:
+        """All parameters of the module, as its optimizer knows them. Not between the two passes of a sharded module."""
+        if self.is_sharded:
+            reshard(self.module)
+        own_name = own_names(self.module)
+        return {own_name(name): parameter for name, parameter in self.module.named_parameters()}
+
+    def integers(self) -> dict[str, Tensor]:
+        """Those of `state` that hold whole numbers. Unlike the others, one rank of FSDP2 may read these alone."""
+        tensors = self.state().items() if not self.is_sharded else own_tensors(self.module)
+        return {
+            name: own_part(tensor)
+            for name, tensor in tensors
+            if not (tensor.is_floating_point() or tensor.is_complex())
+            and (self.names is None or name in self.names)
+        }
+
+    def cut(self, tensors: Mapping[str, Tensor], *, but: Container[str] = ()) -> Iterator[tuple[str, Tensor]]:
+        """Of each of these whole tensors, the part that is this rank's. Those in `but` are such parts already."""
+        own = self._state() if self.is_sharded else {}
+        for name, tensor in tensors.items():
+            yield name, tensor if name in but else cut_like(tensor, own.get(name))
+
+    def cuts(self) -> dict[str, Cut]:
+        """Where this rank's shards lie in those large tensors of a checkpoint of which it needs no more."""
+        tensors = self.read().tensors if self.is_sharded else {}
+        cuts = {name: cut_of(tensor) for name, tensor in tensors.items() if worth_cutting(tensor)}
+        return {name: cut for name, cut in cuts.items() if cut is not None}
+
+    def _state(self, *, keep_vars: bool = False) -> dict[str, Any]:
+        if self.is_sharded:
+            reshard(self.module)
+        if self.names is None:
+            return own_state(self.module, keep_vars=keep_vars)
+        return {
+            name: tensor if keep_vars else tensor.detach()
+            for name, tensor in own_tensors(self.module)
+            if name in self.names
+        }
+
+    def read(self, step: int = 0) -> Snapshot:
+        """A snapshot with the module's own tensors instead of copies. Raises like `checkpoint.snapshot.take_snapshot`."""
+        snapshot = read_state(self._state(), self.module, step)
+        names = (FROZEN + self.digest, *self.marks) if self.digest else self.marks
+        marks = {name: torch.empty(0, dtype=torch.uint8, device="cpu") for name in names}
+        return replace(
+            snapshot,
+            tensors=snapshot.tensors | marks,
+            buffers=snapshot.buffers | frozenset(marks),
+            note=self.note,
+        )
+
+    def take_snapshot(self, step: int, *, on_device: bool = False) -> Snapshot:
+        """A snapshot of this part, whose copies may still be in progress (see `checkpoint.snapshot.copy_state`)."""
+        return copy_state(self.read(step), on_device=on_device)
+
+    def help_with_snapshot(self) -> None:
+        """What the other ranks do while one takes a snapshot of a sharded model."""
+        for tensor in self.read().tensors.values():
+            whole(tensor)
+
+    def schema(self) -> Schema:
+        """What another site's part must have in common with this one."""
+        return self.read().schema
+
+    def copy(self, shard_dtype: torch.dtype | None = None) -> ModelPart:
+        """The same part of a frozen copy, which shares with this module what does not travel. A sharded one keeps its own
+        matrices in `shard_dtype`."""
+        reshard(self.module)
+        if self.make_copy is not None:
+            return ModelPart(
+                make_like(self.module, self.make_copy),
+                self.names,
+                self.digest,
+                marks=self.marks,
+                note=self.note,
+            )
+        if any(isinstance(module, torch.jit.ScriptModule) for module in self.module.modules()):
+            raise ConfigError(
+                "the model is a TorchScript module, which cannot be copied for teachers: use the Python module"
+            )
+        shared = [
+            tensor
+            for _, tensor in (() if self.names is None else _frozen_tensors(self.module, self.names))
+            if isinstance(tensor, nn.Parameter) or tensor.nbytes >= _SMALL_BUFFER_BYTES
+        ]
+        if self.is_sharded:
+            copied = copy_sharded(self.module, shared=shared, dtype=shard_dtype)
+        else:
+            copied = copy_frozen(self.module, shared=shared)
+        return ModelPart(copied, self.names, self.digest, marks=self.marks, note=self.note)
+
+    def check_frozen(self) -> None:
+        """Raise ConfigError if weights that do not travel have changed since `of`: teachers share them.
+
+        Cheap, unless something has been written to them since the last call.
+        """
+        if self.names is None:
+            return
+        if self.is_sharded:
+            reshard(self.module)
+        frozen = dict(_frozen_tensors(self.module, self.names))
+        if any(isinstance(tensor, nn.Parameter) and tensor.requires_grad for tensor in frozen.values()):
+            why = "now train"
+        elif (versions := _versions_of(frozen)) != self._versions and describe_frozen(self.module, frozen)[
+            0
+        ] != self.digest:
+            why = "have changed"
+        else:
+            self._versions.update(versions)
+            return
+        raise ConfigError(
+            f"weights that were frozen when p2pcodistill.join was called {why}: call it when the model is as it will be "
+            'trained, or with published="all"'
+        )
+
+
+def _trained_names(module: nn.Module) -> Iterator[str]:
+    """Parameters that need a gradient, and the buffers that may change with them: those of the same modules and of their
+    parametrizations, and the statistics that any norm measures."""
+    for path, part in module.named_modules(remove_duplicate=False):
+        trained = [
+            name
+            for name, parameter in part._parameters.items()
+            if parameter is not None and parameter.requires_grad
+        ]
+        if isinstance(part, ParametrizationList) and trained:
+            trained += [name for name, _ in part.named_buffers()]
+        elif trained or (isinstance(part, _NormBase) and part.track_running_stats):
+            trained += part._buffers
+        for name in trained:
+            yield f"{path}.{name}".lstrip(".")
+
+
+def _frozen_tensors(module: nn.Module, names: frozenset[str]) -> Iterator[tuple[str, Tensor]]:
+    return ((name, tensor) for name, tensor in own_tensors(module) if name not in names)
+
+
+def _versions_of(tensors: Mapping[str, Tensor]) -> dict[str, int]:
+    """How often each tensor has been written to, as far as PyTorch counts it."""
+    return {name: 0 if tensor.is_inference() else tensor._version for name, tensor in tensors.items()}

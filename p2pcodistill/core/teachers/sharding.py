@@ -1,0 +1,262 @@
+"""Teachers of a student whose weights are spread over its ranks: they are sharded in the same way.
+
+So a rank holds the same share of each teacher as of the student, and weights are loaded and averaged part by part, without
+any collective. FSDP2 has no public way to copy a model or to ask how it was sharded: all that is private to it is used in
+this file, and `join(make_teacher=...)` does without most of it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import inspect
+import sys
+from collections.abc import Callable, Collection, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.core.checkpoint.shards import is_sharded, own_part
+from p2pcodistill.core.checkpoint.snapshot import own_state, unwrap
+from p2pcodistill.core.teachers.copying import copy_frozen
+from p2pcodistill.errors import ConfigError
+
+_FSDP = "torch.distributed.fsdp"
+_COMPOSABLE_KEYS = "__composable_api_"
+"""Begins the names under which a module keeps the state of `fully_shard`."""
+
+
+def has_shards(model: nn.Module) -> bool:
+    """Whether the ranks have to run `model`, and read its weights, together."""
+    return bool(_fsdp_modules(model)) or any(map(is_sharded, model.parameters()))
+
+
+def reshard(model: nn.Module) -> None:
+    """Let the parameters of `model` be this rank's parts again: after a forward pass, FSDP2 keeps some of them gathered."""
+    for module in _fsdp_modules(model):
+        module.reshard()
+
+
+def copy_sharded(model: nn.Module, *, shared: Collection[Tensor], dtype: torch.dtype | None) -> nn.Module:
+    """A frozen copy of `model`, to which `fully_shard` has been applied, sharded over the same ranks. No rank ever holds
+    more than its own part of it.
+
+    It has the `shared` tensors in common with `model`. With a `dtype`, it keeps its other matrices in that, and computes
+    like `model` all the same. Raises ConfigError if `model` is also sharded in another way.
+    """
+    from torch.distributed.fsdp import fully_shard
+
+    reshard(model)
+    units = _units(model)
+    sharded: list[Any] = [parameter for parameter in model.parameters() if is_sharded(parameter)]
+    if {id(parameter) for parameter in sharded} != {id(own) for unit in units for own in unit.parameters}:
+        raise _needs_maker()
+    shared_ids = {id(tensor) for tensor in shared}
+    dtypes = {id(parameter): parameter.dtype for parameter in sharded}
+    if dtype is not None:
+        dtypes |= {id(own): dtype for unit in units for own in unit.matrices if id(own) not in shared_ids}
+    blanks = {
+        id(parameter): nn.Parameter(
+            torch.empty(parameter.shape, dtype=dtypes[id(parameter)], device="meta"), requires_grad=False
+        )
+        for parameter in sharded
+    }
+    with _as_plain_modules(model):
+        copied = copy_frozen(model, shared=[t for t in shared if not is_sharded(t)], replaced=blanks)
+    _forget_hooks_of_fsdp(copied)
+    twins = dict(zip(model.modules(), copied.modules(), strict=True))
+    placements = {id(blanks[id(own)]): own.placements[-1] for unit in units for own in unit.parameters}
+    ignored = {parameter for parameter in copied.parameters() if id(parameter) not in placements}
+    for unit in units:
+        fully_shard(
+            [twins.get(module, copied) for module in unit.modules],  # a copy has no wrapper
+            mesh=unit.parameters[0].device_mesh if unit.parameters else sharded[0].device_mesh,
+            reshard_after_forward=True,  # otherwise, the outermost stays gathered until a backward pass
+            shard_placement_fn=lambda blank: placements[id(blank)],
+            mp_policy=unit.policy if dtype is None else unit.policy_for_matrices,
+            offload_policy=unit.offload_policy,
+            ignored_params=ignored,
+        )
+    values = {
+        id(parameter): nn.Parameter(
+            parameter.detach().to(dtypes[id(parameter)], copy=id(parameter) not in shared_ids),
+            requires_grad=False,
+        )
+        for parameter in sharded
+    }
+    for module, twin in twins.items():  # FSDP2 takes these over before its first pass
+        twin._parameters |= {
+            name: values[id(own)] for name, own in module._parameters.items() if id(own) in values
+        }
+    return _for_inference(copied)
+
+
+def make_like(model: nn.Module, make_teacher: Callable[[], nn.Module]) -> nn.Module:
+    """A frozen model from `make_teacher`, with the weights of `model`. Raises ConfigError unless both are laid out alike."""
+    with torch.random.fork_rng(devices=list({own.device for own in model.parameters() if own.is_cuda})):
+        made = make_teacher()
+    if not isinstance(made, nn.Module) or unwrap(made) is model:
+        raise ConfigError("make_teacher= has to build and return a new model each time that it is called")
+    made = unwrap(made).requires_grad_(False)
+    own, theirs = own_state(model), own_state(made)
+    for name in own | theirs:
+        if (there := _layout(theirs.get(name))) != (here := _layout(own.get(name))):
+            raise ConfigError(
+                f"{name!r} is {there} in the model from make_teacher=, but {here} in the student: build and parallelise "
+                "both in the same way"
+            )
+    with torch.no_grad():
+        for name, tensor in theirs.items():
+            own_part(tensor).copy_(own_part(own[name]))
+    for module in _fsdp_modules(made):
+        module.set_reshard_after_forward(True, recurse=False)
+    return _for_inference(made)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Unit:
+    """What one call of `fully_shard` was given, and the parameters that it gathers together."""
+
+    modules: list[nn.Module]
+    parameters: list[Any]
+    policy: Any
+    offload_policy: Any
+
+    @property
+    def compute_dtype(self) -> torch.dtype | None:
+        """The one dtype in which all its parameters are gathered, if there is one."""
+        dtypes = {self.policy.param_dtype or parameter.dtype for parameter in self.parameters}
+        return dtypes.pop() if len(dtypes) == 1 else None
+
+    @property
+    def matrices(self) -> list[Tensor]:
+        """The parameters that may be kept in fewer bytes, and cast when they are gathered."""
+        wide = [
+            own for own in self.parameters if own.ndim > 1 and own.is_floating_point() and own.itemsize > 2
+        ]
+        return wide if self.compute_dtype is not None else []
+
+    @property
+    def policy_for_matrices(self) -> Any:
+        """The policy that casts them."""
+        if self.policy.param_dtype is not None:
+            return self.policy
+        return dataclasses.replace(self.policy, param_dtype=self.compute_dtype, cast_forward_inputs=False)
+
+
+def _units(model: nn.Module) -> list[_Unit]:
+    """In an order in which `fully_shard` can be applied: those within a module come before it."""
+    from torch.distributed.fsdp import OffloadPolicy
+
+    units: dict[int, _Unit] = {}
+    for module in _fsdp_modules(model):
+        state = module._get_fsdp_state()
+        groups = _groups_of(state)
+        if len(groups) > 1 or any(own.is_dtensor for group in groups for own in group.fsdp_params):
+            raise _needs_maker()
+        parameters = [own.sharded_param for group in groups for own in group.fsdp_params]
+        offload_policy = groups[0].offload_policy if groups else OffloadPolicy()
+        units[id(state)] = _Unit(list(state._modules), parameters, state._mp_policy, offload_policy)
+    return sorted(
+        units.values(), key=lambda unit: len({part for own in unit.modules for part in own.modules()})
+    )
+
+
+def _groups_of(state: Any) -> list[Any]:
+    if hasattr(state, "_fsdp_param_groups"):
+        return list(state._fsdp_param_groups)
+    return [state._fsdp_param_group] if state._fsdp_param_group else []  # torch 2.11
+
+
+def _fsdp_modules(model: nn.Module) -> list[Any]:
+    kind = getattr(sys.modules.get(_FSDP), "FSDPModule", ())
+    if not kind:
+        return []
+    return [module for module in (*_wrappers_of(model), *model.modules()) if isinstance(module, kind)]
+
+
+def _wrappers_of(model: nn.Module) -> list[nn.Module]:
+    """The wrapper of `torch.compile` around `model`, if `fully_shard` was applied to the wrapper, as accelerate does.
+    Nothing leads from a model to its wrapper, but PyTorch lists all modules that it has sharded."""
+    from torch.distributed._composable_state import _module_state_mapping
+
+    return [module for module in _module_state_mapping if module._modules.get("_orig_mod") is model]
+
+
+@contextlib.contextmanager
+def _as_plain_modules(model: nn.Module) -> Iterator[None]:
+    """Meanwhile, modules are without the class and the state of FSDP2, which refuse to be copied."""
+    wrappers = _wrappers_of(model)
+    hidden = [
+        (
+            module,
+            type(module),
+            {key: value for key, value in vars(module).items() if key.startswith(_COMPOSABLE_KEYS)},
+        )
+        for module in _fsdp_modules(model)
+        if module not in wrappers
+    ]
+    for module, kind, states in hidden:
+        module.__class__ = kind.__bases__[-1]
+        for key in states:
+            del vars(module)[key]
+    # Methods that were registered on the wrapper, as the `Trainer` does with `generate`, are kept by the model.
+    methods = {
+        key: vars(model).pop(key)
+        for key, value in [*vars(model).items()]
+        if inspect.ismethod(value) and value.__self__ in wrappers
+    }
+    try:
+        yield
+    finally:
+        vars(model).update(methods)
+        for module, kind, states in hidden:
+            module.__class__ = kind
+            vars(module).update(states)
+
+
+def _forget_hooks_of_fsdp(copied: nn.Module) -> None:
+    """With these, reading the copy's state would reshard the student."""
+    for module in copied.modules():
+        for table in (
+            module._state_dict_pre_hooks,
+            module._load_state_dict_pre_hooks,
+            module._load_state_dict_post_hooks,
+        ):
+            for key, hook in list(table.items()):
+                if getattr(hook, "hook", hook).__module__.startswith(_FSDP):
+                    del table[key]
+
+
+def _for_inference(model: nn.Module) -> nn.Module:
+    """FSDP2 lists each forward pass for the backward pass to come. Without one, these lists would grow for ever."""
+    groups = [group for module in _fsdp_modules(model) for group in _groups_of(module._get_fsdp_state())]
+    if groups:
+        model.register_forward_hook(functools.partial(_forget_passes, groups))
+    return model
+
+
+def _forget_passes(groups: list[Any], *_: Any) -> None:
+    for group in groups:
+        group._post_forward_indices.clear()
+        group.comm_ctx.post_forward_order = []
+
+
+def _layout(tensor: Any) -> str:
+    if tensor is None:
+        return "missing"
+    shape = f"of the shape {tuple(tensor.shape)}"
+    return (
+        f"{shape} with {tensor.placements} on {tensor.device_mesh.mesh.tolist()}"
+        if is_sharded(tensor)
+        else shape
+    )
+
+
+def _needs_maker() -> ConfigError:
+    return ConfigError(
+        "the model is sharded in another way than by fully_shard alone, and cannot be copied for its teachers: give "
+        "p2pcodistill.join a make_teacher= that builds and parallelises such a model"
+    )

@@ -1,0 +1,197 @@
+"""The log that a site's events are written to, and read from while it grows.
+
+The newest events are in one JSONL file, `events.jsonl`. When that has grown to MAX_FILE_BYTES, it is set aside as
+`events-000001.jsonl`, which is then compressed to `events-000001.jsonl.gz`, and a new one begins. Nothing is ever dropped:
+readers start from the first of these files.
+
+A log with a `recap` holds, every RECAP_INTERVAL_BYTES and at the start of each file, an event that sums up everything before
+it. So the present state of a site is known from the end of its log alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gzip
+import io
+import json
+import os
+import re
+import shutil
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import IO, TextIO
+
+from pydantic_core import from_json
+
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.records import Record, to_record
+
+MAX_FILE_BYTES = 32 << 20
+RECAP_INTERVAL_BYTES = 1 << 20
+_MAX_RECAP_DISTANCE_BYTES = 4 * RECAP_INTERVAL_BYTES
+_BLOCK_BYTES = 1 << 20
+
+
+class EventLog:
+    """Appends events to a log and hands each to subscribers, in order.
+
+    Lines are flushed one by one, so that a reader (the live view of `simulate`, `tail -F`) is never far behind and a killed
+    node loses at most the line being written. Only a log with a `recap` is split into several files.
+    """
+
+    def __init__(
+        self, path: Path, *subscribers: Callable[[Record], object], recap: Callable[[], Event] | None = None
+    ) -> None:
+        self._path, self._recap = path, recap
+        self._file: TextIO = path.open("a+", encoding="utf-8")
+        self._subscribers = list(subscribers)
+        self._packing: threading.Thread | None = None
+        self._num_bytes = self._num_bytes_since_recap = path.stat().st_size
+        if _ends_within_a_line(path):  # a killed writer left its last line incomplete
+            self._file.write("\n")
+
+    def write(self, event: Event) -> None:
+        """Append one event."""
+        self.write_record(to_record(event))
+
+    def write_record(self, record: Record) -> None:
+        """Append a record that was stamped elsewhere (a rank's)."""
+        self._append(record)
+        for subscriber in list(self._subscribers):
+            try:
+                subscriber(record)
+            except OSError:  # it prints into a pipe that nobody reads any more: the site goes on without it
+                self._subscribers.remove(subscriber)
+        if self._recap is not None and self._num_bytes_since_recap >= RECAP_INTERVAL_BYTES:
+            if self._num_bytes >= MAX_FILE_BYTES:
+                self._begin_file()
+            self._append(to_record(self._recap()))
+            self._num_bytes_since_recap = 0
+
+    def _append(self, record: Record) -> None:
+        line = json.dumps(record, separators=(",", ":"), allow_nan=False) + "\n"
+        self._file.write(line)
+        self._file.flush()
+        self._num_bytes += len(line)  # all of it is ASCII
+        self._num_bytes_since_recap += len(line)
+
+    def _begin_file(self) -> None:
+        if self._packing is not None:
+            self._packing.join()
+        earlier = _earlier_files(self._path)
+        self._file.close()
+        self._path.rename(_earlier_file(self._path, max(earlier, default=0) + 1))
+        self._file, self._num_bytes = self._path.open("a+", encoding="utf-8"), 0
+        self._packing = threading.Thread(target=_pack_all, args=(self._path,), name="pack-events")
+        self._packing.start()
+
+    def close(self) -> None:
+        """Close the file; further writes raise ValueError. If the disk is full, `write` has already said so."""
+        if self._packing is not None:
+            self._packing.join()
+        with contextlib.suppress(OSError):
+            self._file.close()
+
+
+def _ends_within_a_line(path: Path) -> bool:
+    with path.open("rb") as file:
+        return file.seek(0, os.SEEK_END) > 0 and file.seek(-1, os.SEEK_END) >= 0 and file.read(1) != b"\n"
+
+
+def _earlier_file(path: Path, number: int) -> Path:
+    return path.with_name(f"{path.stem}-{number:06}{path.suffix}")
+
+
+def _earlier_files(path: Path) -> dict[int, Path]:
+    """The files of the log that are complete, by number. One that is being compressed counts as it was."""
+    name = re.compile(rf"{re.escape(path.stem)}-(\d+){re.escape(path.suffix)}(\.gz)?")
+    found = {}
+    for entry in sorted(path.parent.iterdir(), reverse=True):  # so that the uncompressed one wins
+        if match := name.fullmatch(entry.name):
+            found[int(match[1])] = entry
+    return dict(sorted(found.items()))
+
+
+def _pack_all(path: Path) -> None:
+    """Compress what is complete. If the disk is full, it stays as it is."""
+    for file in _earlier_files(path).values():
+        if file.suffix != ".gz":
+            packed, staged = file.with_name(f"{file.name}.gz"), file.with_name(f"{file.name}.new")
+            try:
+                with file.open("rb") as source, gzip.open(staged, "wb", compresslevel=6) as target:
+                    shutil.copyfileobj(source, target, _BLOCK_BYTES)
+                staged.rename(packed)
+                file.unlink()
+            except OSError:
+                with contextlib.suppress(OSError):
+                    staged.unlink(missing_ok=True)
+
+
+class EventTail:
+    """Reads a growing log of events from where it left off. An incomplete last line is left for later."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._num_files_read = 0
+        self._offset_bytes = 0
+
+    def read(self) -> Iterator[Record]:
+        """Yield the records that have been completed since the last call; nothing while the file does not exist."""
+        while True:
+            try:
+                # Opened before looking for others: if it is set aside meanwhile, this is still the same file.
+                newest = self._path.open("rb")
+            except FileNotFoundError:
+                if not self._path.parent.exists():
+                    return
+                newest = None
+            with newest or contextlib.nullcontext():
+                earlier = [number for number in _earlier_files(self._path) if number > self._num_files_read]
+                if not earlier:
+                    if newest is not None:
+                        yield from self._read_lines(newest)
+                    return
+            with _open_earlier(self._path, earlier[0]) as file:
+                yield from self._read_lines(file)
+            self._num_files_read, self._offset_bytes = earlier[0], 0
+
+    def _read_lines(self, file: IO[bytes]) -> Iterator[Record]:
+        file.seek(self._offset_bytes)
+        for line in file:
+            if not line.endswith(b"\n"):
+                return
+            self._offset_bytes += len(line)
+            if (record := _parse(line)) is not None:
+                yield record
+
+
+def _open_earlier(path: Path, number: int) -> IO[bytes]:
+    plain = _earlier_file(path, number)
+    try:
+        return plain.open("rb")
+    except FileNotFoundError:  # it is compressed by now
+        return io.BufferedReader(gzip.GzipFile(f"{plain}.gz"))  # whose lines are read much faster
+
+
+def _parse(line: bytes) -> Record | None:
+    try:
+        record = from_json(line, cache_strings="keys")  # five times as fast as the standard library
+    except ValueError:  # a killed writer's partial line, ended by the next writer's newline
+        return None
+    return record if isinstance(record, dict) else None
+
+
+def read_since(path: Path, name: str) -> list[Record]:
+    """The last record of the event `name` and everything after it, if it is near the end of a log, as a recap is; otherwise
+    nothing."""
+    mark = b'\n{"event":' + json.dumps(name).encode() + b","  # text within a record cannot hold a line break
+    try:
+        with path.open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - _MAX_RECAP_DISTANCE_BYTES))
+            end = b"\n" + file.read()
+    except FileNotFoundError:
+        return []
+    found = end.rfind(mark)
+    lines = end[found + 1 :].splitlines(keepends=True) if found >= 0 else []
+    return [record for line in lines if line.endswith(b"\n") and (record := _parse(line)) is not None]

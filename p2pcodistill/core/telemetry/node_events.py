@@ -1,0 +1,401 @@
+"""Events of a node: itself, its peers and links, the frames that move, its workers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, ClassVar
+
+from p2pcodistill.core.telemetry.event import Event
+
+
+@dataclass(frozen=True, slots=True)
+class NodeStarted(Event):
+    """The node listens. `neighbours` are the members that this site exchanges with: its `teachers` and its `students`, which
+    logs of older versions and simulations without nodes do not tell apart. It learns from the former after `burn_in_steps`.
+    The neighbours of a member that `only_relays` are all sites that train.
+    """
+
+    name: ClassVar[str] = "node-started"
+    site: str
+    run: str
+    listen: str
+    incarnation: int
+    neighbours: list[str]
+    pid: int
+    teachers: list[str] = field(default_factory=list)
+    students: list[str] = field(default_factory=list)
+    burn_in_steps: int = 0
+    only_relays: bool = False
+    has_global_model: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class StateSaved(Event):
+    """Sums up everything before it: the `state` of the site (see state/saving.py) in a `format` that may change with each
+    version. It is there for speed, and says nothing new."""
+
+    name: ClassVar[str] = "state-saved"
+    format: int
+    state: dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigReloaded(Event):
+    """The site's file was read again while the node ran. Keys in `changed` took effect, those in `needs_restart` did not."""
+
+    name: ClassVar[str] = "config-reloaded"
+    changed: list[str]
+    needs_restart: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class NodeStopping(Event):
+    """A first SIGINT or SIGTERM arrived: the ranks are asked to stop at a step boundary. A second one ends them at once."""
+
+    name: ClassVar[str] = "node-stopping"
+    signal: str
+
+
+@dataclass(frozen=True, slots=True)
+class NodeStopped(Event):
+    """The node has shut down. `reason` is `finished`, `stopped` (a signal), `failed`, or `restarting` with other members."""
+
+    name: ClassVar[str] = "node-stopped"
+    site: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class PeerConnected(Event):
+    """A neighbour's hello was accepted. The connection runs through `relay`, which cannot read it; None: it is direct."""
+
+    name: ClassVar[str] = "peer-connected"
+    peer: str
+    relay: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class PeerDisconnected(Event):
+    """The last connection with a neighbour is gone; the transport keeps trying. `has_finished`: the neighbour had said that
+    its training is over, so nothing is amiss."""
+
+    name: ClassVar[str] = "peer-disconnected"
+    peer: str
+    why: str
+    has_finished: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class PeerSuspected(Event):
+    """A neighbour with a session has not answered pings for `silent_s`: others are asked before it."""
+
+    name: ClassVar[str] = "peer-suspected"
+    peer: str
+    silent_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class PeerRecovered(Event):
+    """A suspected neighbour was heard again, after `silent_s`."""
+
+    name: ClassVar[str] = "peer-recovered"
+    peer: str
+    silent_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class PeerQuarantined(Event):
+    """A peer was refused too often, most recently for `reason`: it is ignored for `duration_s`."""
+
+    name: ClassVar[str] = "peer-quarantined"
+    peer: str
+    reason: str
+    num_refusals: int
+    duration_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class MemberTrustChanged(Event):
+    """This site's allow-list has changed: `member` is now trusted, or no longer is."""
+
+    name: ClassVar[str] = "member-trust-changed"
+    member: str
+    is_trusted: bool
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionAwaited(Event):
+    """The site cannot train before the lead has admitted it, or somebody else. `in_words` is the end of a sentence."""
+
+    name: ClassVar[str] = "admission-awaited"
+    in_words: str
+
+
+@dataclass(frozen=True, slots=True)
+class MembersChanged(Event):
+    """The lead's list `number` counts from now on. Unless only addresses have changed, the node `restarts` with it."""
+
+    name: ClassVar[str] = "members-changed"
+    number: int
+    admitted: list[str]
+    revoked: list[str]
+    restarts: bool
+
+    @property
+    def in_words(self) -> str:
+        """What has happened, as a sentence."""
+        changes = [
+            f"{verb} {', '.join(names)}"
+            for verb, names in (("admits", self.admitted), ("revokes", self.revoked))
+            if names
+        ]
+        return f"the lead's list {self.number} {' and '.join(changes) or 'has the same members'}"
+
+
+@dataclass(frozen=True, slots=True)
+class TeacherRelayed(Event):
+    """This site cannot connect to `teacher`, and now hears of its frames through `relay`; None: through nobody."""
+
+    name: ClassVar[str] = "teacher-relayed"
+    teacher: str
+    relay: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class RelayStarted(Event):
+    """This site fetches frames of `origin`, which does not teach it, for `student`, which cannot connect to `origin`."""
+
+    name: ClassVar[str] = "relay-started"
+    origin: str
+    student: str
+
+
+@dataclass(frozen=True, slots=True)
+class RelayStopped(Event):
+    """Nobody needs this site to relay `origin` any more."""
+
+    name: ClassVar[str] = "relay-stopped"
+    origin: str
+
+
+@dataclass(frozen=True, slots=True)
+class ContributionSought(Event):
+    """`peer` holds a contribution of this site that its own disk lacks, and which the site now fetches."""
+
+    name: ClassVar[str] = "contribution-sought"
+    peer: str
+
+
+@dataclass(frozen=True, slots=True)
+class RelayReads(Event):
+    """The member `relay`, which only relays, has to read what it passes on for the `older` members, as their release cannot
+    encrypt through it. It may be among them itself; if there are none, that is over. `is_refused`: this site
+    does not let it."""
+
+    name: ClassVar[str] = "relay-reads"
+    relay: str
+    older: list[str]
+    is_refused: bool = False
+
+    def in_words(self, site: str) -> str:
+        """What this means for `site`, as a sentence."""
+        if not self.older:
+            return f"no member needs {self.relay} to read what it passes on any more"
+        names = ", ".join(self.older)
+        cause = f"{names} {'runs' if len(self.older) == 1 else 'run'} a version before 0.2.0"
+        if site == self.relay:
+            return f"{cause}, so this relay can read and stores what it passes on for that: update {names}"
+        if self.is_refused:
+            whom = "nothing" if self.relay in self.older else f"nothing with {names}"
+            return (
+                f"{cause}, and this site has [sums] or relays_may_read = false, so it exchanges {whom} through "
+                f"{self.relay}: update {names}"
+            )
+        return (
+            f"{cause}, so the relay {self.relay} can read this site's checkpoints and card: update {names}, or refuse "
+            "that with relays_may_read = false"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Refused(Event):
+    """Something from outside was refused. `reason` is a word of `errors.RefusedError`, `why` the sentence.
+
+    One event may stand for `num_times` refusals of a kind.
+    """
+
+    name: ClassVar[str] = "refused"
+    peer: str | None
+    reason: str
+    why: str
+    num_times: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class VersionAnnounced(Event):
+    """A verified manifest of `origin` arrived: this is the newest version known here."""
+
+    name: ClassVar[str] = "version-announced"
+    origin: str
+    incarnation: int
+    step: int
+    num_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class FrameFetched(Event):
+    """A frame (`kind`: keyframe or delta) is complete, verified and stored. `num_resent_bytes` arrived more than once."""
+
+    name: ClassVar[str] = "frame-fetched"
+    origin: str
+    incarnation: int
+    step: int
+    kind: str
+    num_bytes: int
+    num_resent_bytes: int
+    duration_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class FrameRelayed(Event):
+    """Like `FrameFetched`, for a frame that this site, not being a student of `origin`, fetched to pass it on."""
+
+    name: ClassVar[str] = "frame-relayed"
+    origin: str
+    incarnation: int
+    step: int
+    kind: str
+    num_bytes: int
+    num_resent_bytes: int
+    duration_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class FramePublished(Event):
+    """This site's frame was encoded, signed, stored and announced. `num_fp16_bytes`: the same tensors as raw fp16.
+
+    `kind` is keyframe or delta. A keyframe may have the same step as the delta before it: it was made because a student
+    needed one.
+    """
+
+    name: ClassVar[str] = "frame-published"
+    incarnation: int
+    step: int
+    kind: str
+    num_bytes: int
+    num_fp16_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class TrafficMeasured(Event):
+    """Bytes handed to and received from the transport since the node started, envelopes included."""
+
+    name: ClassVar[str] = "traffic-measured"
+    num_bytes_sent: int
+    num_bytes_received: int
+    num_bytes_sent_by_peer: dict[str, int]
+    num_bytes_received_by_peer: dict[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class LinkMeasured(Event):
+    """What the link with a neighbour carried recently, at best, each way, and its round trip; None: not measured yet.
+
+    `num_connection_losses` counts sessions that have ended since the node started. `queued_bytes` of chunks have been asked
+    of this site and have not reached the peer.
+    """
+
+    name: ClassVar[str] = "link-measured"
+    peer: str
+    upload_mbit: float | None
+    download_mbit: float | None
+    round_trip_ms: float | None
+    num_connection_losses: int
+    queued_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class JobAwaited(Event):
+    """The node launches nothing, and waits for a job at `listen`. `why` says what became of the last one, if any."""
+
+    name: ClassVar[str] = "job-awaited"
+    listen: str
+    why: str = ""
+
+    @property
+    def in_words(self) -> str:
+        """What the site does, as the end of a sentence."""
+        return (
+            f"waits for a job to attach at {self.listen}: {self.why or 'launch yours (docs/how-to/jobs.md)'}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class GroupStarted(Event):
+    """The site's workers were launched. `attempt` counts their restarts since the node was started."""
+
+    name: ClassVar[str] = "group-started"
+    attempt: int
+    num_ranks: int
+    pid: int
+
+
+@dataclass(frozen=True, slots=True)
+class GroupJoined(Event):
+    """Rank 0 has joined the exchange: a user's own script has called `p2pcodistill.join`."""
+
+    name: ClassVar[str] = "group-joined"
+
+
+@dataclass(frozen=True, slots=True)
+class GroupStalled(Event):
+    """The workers have made no step for a while, and the node goes on waiting. `last_line` is what they printed last."""
+
+    name: ClassVar[str] = "group-stalled"
+    silent_s: float
+    last_line: str
+
+    @property
+    def last_words(self) -> str:
+        """What the workers printed last, as the end of a sentence; empty if that is nothing."""
+        return _last_words(self.last_line)
+
+
+@dataclass(frozen=True, slots=True)
+class GroupHung(Event):
+    """The workers have completed no step for so long that the node ends them."""
+
+    name: ClassVar[str] = "group-hung"
+    silent_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class GroupExited(Event):
+    """The workers ended. `restart_in_s` is None if the node will not start them again. `last_line` is what they printed
+    last before a crash, and `signal` the name of the one that killed a worker, unless the node sent it. `were_starting`:
+    the node had to stop before they had joined it, and has ended them without waiting."""
+
+    name: ClassVar[str] = "group-exited"
+    exit_status: int
+    restart_in_s: float | None
+    last_line: str = ""
+    signal: str | None = None
+    were_starting: bool = False
+
+    @property
+    def how(self) -> str:
+        """What happened to the workers, if they have not finished."""
+        if self.signal is None:
+            return f"failed (status {self.exit_status})"
+        hint = " (perhaps the machine ran out of memory: see `dmesg`)" if self.signal == "SIGKILL" else ""
+        return f"were killed by {self.signal}{hint}"
+
+    @property
+    def last_words(self) -> str:
+        """What the workers printed last, as the end of a sentence; empty if that is nothing."""
+        return _last_words(self.last_line)
+
+
+def _last_words(line: str) -> str:
+    return f"; the last line of group.log: {line}" if line else ""

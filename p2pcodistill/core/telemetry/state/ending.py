@@ -1,0 +1,150 @@
+"""What came of a site's exchange once its training is over: whom it never learnt from, whom it never taught, and why.
+
+An absent peer is not a fault as long as there was somebody to learn from: sites join and leave as they like. The user has to
+correct something if a site has learnt from nobody or taught nobody although it was meant to, or if what keeps a teacher out
+is a setting or a model that does not fit.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from p2pcodistill.core.telemetry.state.refusals import ABSENCES
+from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall, printable
+from p2pcodistill.core.telemetry.state.teachers import TeacherState
+from p2pcodistill.errors import HelloMismatchError, NoRoomError, ProxyError, RevokedError, UnknownPeerError
+
+_TO_CORRECT = frozenset(
+    error.reason for error in (HelloMismatchError, NoRoomError, RevokedError, UnknownPeerError)
+)
+"""What is refused for these reasons will be until somebody corrects a file, or makes room on the disk."""
+_MIN_TAUGHT_RATIO = 0.1
+"""A gated teacher that has taught in a smaller share of the steps was kept out for good."""
+
+
+@dataclass(frozen=True, slots=True)
+class Ending:
+    """What came of the exchange. `is_fault`: the node ends with the status of what the user has to correct."""
+
+    shortfalls: tuple[str, ...] = ()
+    is_fault: bool = False
+
+
+def tell_endings(site: str, state: CoreState) -> list[str]:
+    """A sentence for each thing that did not come about at `site`."""
+    return [f"{site} has finished, but {shortfall}" for shortfall in ending_of(state).shortfalls]
+
+
+def ending_of(state: CoreState) -> Ending:
+    """What came of the exchange of a site whose training has finished; nothing is missing before that.
+
+    Logs that do not say who was to teach whom have no shortfalls.
+    """
+    if not state.has_finished:
+        return Ending()
+    ending, others = _of_exchange(state), state.other_shortfalls()
+    return Ending(
+        (*(shortfall.text for shortfall in others), *ending.shortfalls),
+        ending.is_fault or any(shortfall.is_fault for shortfall in others),
+    )
+
+
+def _of_exchange(state: CoreState) -> Ending:
+    if not (state.teachers or state.students):
+        return Ending()
+    if not state.has_joined:
+        return Ending(
+            (
+                "its training never joined the exchange, so it neither learnt from anybody nor taught anybody: call "
+                "p2pcodistill.join(model) in the training script",
+            ),
+            is_fault=True,
+        )
+    if (found := state.exchange_shortfalls()) is not None:
+        return Ending(tuple(printable(each.text) for each in found), any(each.is_fault for each in found))
+    unlearnt = [lack for teacher in state.teachers if (lack := _unlearnt(state, teacher)) is not None]
+    learnt_nothing = bool(state.teachers) and len(unlearnt) == len(state.teachers)
+    burn_in_steps = state.learning.burn_in_steps
+    if learnt_nothing and not state.only_evaluates and 0 < state.step <= burn_in_steps:
+        unlearnt = [
+            Shortfall(
+                f"it learnt from nobody: all of its {state.step} steps were burn-in; train for longer, or lower "
+                f"codistillation.burn_in_steps ({burn_in_steps})",
+                is_fault=True,
+            )
+        ]
+    told = [shortfall.text for shortfall in unlearnt]
+    taught_nothing = bool(state.students) and not state.num_published
+    if taught_nothing:
+        why = f": the last attempt failed at {state.unpublished}" if state.unpublished else ""
+        has_reason = state.unpublished or state.only_evaluates
+        advice = "" if has_reason else ": call step() after every update, and publish() at the end"
+        told.append(f"it published nothing for {', '.join(state.students)}{why}{advice}")
+    is_fault = learnt_nothing or taught_nothing or any(shortfall.is_fault for shortfall in unlearnt)
+    return Ending(tuple(map(printable, told)), is_fault)
+
+
+def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
+    """Why the site has not learnt from the teacher `name`; None if it has."""
+    teacher = state.learning.teachers.get(name, TeacherState())
+    if state.only_evaluates and teacher.in_use is not None and state.num_published:
+        return None  # it has no burn-in, and its steps are no updates
+    mean = state.final_mean
+    if teacher.num_averaged or (mean is not None and mean.is_kept and name in mean.teachers):
+        return None  # from its weights, whatever came of its predictions
+    num_taught = state.learning.num_taught_steps(teacher)
+    num_usable = state.learning.num_usable_steps(teacher)
+    never = f"it never learnt from {name}: "
+    # A site that is far behind, such as a small one that has finished, teaches as long as it is of use.
+    if teacher.gated and not teacher.is_outdated and num_taught < _MIN_TAUGHT_RATIO * num_usable:
+        return Shortfall(
+            f"it learnt next to nothing from {name}: the gate kept it out after {num_taught} of {num_usable} steps, as "
+            f"{teacher.gated}; compare the data, classes and vocabulary of both sites, or raise codistillation.gate_margin",
+            is_fault=False,
+        )
+    is_silent = (
+        state.loss is None and state.val_loss is None
+    )  # a script that logs nothing does not tell its steps
+    if num_taught or (
+        is_silent and teacher.teaching_since is not None and state.step > state.learning.burn_in_steps
+    ):
+        return None
+    if teacher.num_refused and teacher.in_use is None:
+        return Shortfall(never + teacher.refused_in_words, is_fault=True)
+    if teacher.expired:
+        return Shortfall(
+            f"{never}its checkpoints were too old when they arrived ({teacher.expired}); raise the limit, or let {name} "
+            "publish more often",
+            is_fault=False,
+        )
+    if teacher.in_use is not None:
+        return Shortfall(f"{never}its first checkpoint came into use after the last step", is_fault=False)
+    refusal = state.refusals.last_from(name)
+    if teacher.announced is not None and refusal is not None:
+        label = "" if refusal.reason in ABSENCES else "the last refusal: "
+        return Shortfall(
+            f"{never}none of its checkpoints arrived; {label}{refusal.sentence}",
+            refusal.reason in _TO_CORRECT,
+        )
+    if teacher.announced is not None:
+        return Shortfall(
+            f"{never}its first checkpoint had not arrived when training ended ({state.num_bytes_fetched(name)} bytes had); "
+            "train for longer, or see `p2pcodistill status` for what the link carries",
+            is_fault=False,
+        )
+    if name in state.known_peers or name in state.relays:
+        return Shortfall(
+            f"{never}it was connected, but published nothing while this site trained; start the sites together, or train "
+            "for longer",
+            is_fault=False,
+        )
+    of_proxy = (
+        one for one in state.refusals.open if one.reason == ProxyError.reason
+    )  # on the way to a relay
+    refusal = refusal or next(of_proxy, None) or state.refusals.last_from(None)
+    if refusal is not None:
+        return Shortfall(f"{never}it never connected; {refusal.sentence}", refusal.reason in _TO_CORRECT)
+    return Shortfall(
+        f"{never}it was never online; check that its node runs, and the address and public identity listed for it",
+        is_fault=False,
+    )

@@ -1,0 +1,47 @@
+"""A site's state in its own log, so that `status`, and a node that starts again, need not read all of that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from pydantic import TypeAdapter
+
+from p2pcodistill.core.telemetry.log import EventTail, read_since
+from p2pcodistill.core.telemetry.node_events import StateSaved
+from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.core.telemetry.state.site import CoreState, StateT
+
+FORMAT = 2
+"""Raise it when a field of the state changes its meaning: older ones are then computed afresh from the events."""
+
+
+_adapter: Callable[[type], TypeAdapter[Any]] = cache(TypeAdapter)
+
+
+def saved(state: CoreState) -> StateSaved:
+    """The event that sums up a log whose records have led to `state`."""
+    return StateSaved(FORMAT, _adapter(type(state)).dump_python(state, mode="json"))
+
+
+def read_state_of(path: Path, state_type: type[StateT]) -> StateT:
+    """The state of the site whose events are logged in `path`.
+
+    It takes milliseconds if the log holds a state, as those of nodes do once they are longer than a megabyte. Otherwise, all
+    events are read.
+    """
+    state = state_type()
+    recent = read_since(path, StateSaved.name)
+    records: Iterable[Record] = recent
+    try:
+        first = state.event_types.from_record(recent[0])
+        if not isinstance(first, StateSaved) or first.format != FORMAT:
+            raise ValueError("another version wrote it")
+        state = _adapter(state_type).validate_python(first.state)
+    except (IndexError, ValueError):
+        records = EventTail(path).read()
+    for record in records:
+        state.update(record)
+    return state

@@ -1,0 +1,60 @@
+"""What a site's events say of how good its model is on its validation data."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from p2pcodistill.core.telemetry.training_events import Evaluated
+
+MAX_CURVE_POINTS = 64
+LOSS = "loss"
+MAIN_METRICS = {
+    "accuracy": True,
+    "f1": True,
+    "auc": True,
+    "token_accuracy": True,
+    "rmse": False,
+    "bits_per_byte": False,
+    LOSS: False,
+}
+"""A task's main metric is the first of these that it has. The values say whether more is better."""
+ROWS_METRIC = "num_rows"
+"""The keyword of `Codistiller.log` by which a script tells the number of its validation rows."""
+
+
+def figures_of(loss: float | None, metrics: Mapping[str, float | None]) -> dict[str, float]:
+    """The loss and those `MAIN_METRICS` that are finite, the main one first."""
+    known = {**metrics, LOSS: loss}
+    return {name: value for name in MAIN_METRICS if (value := known.get(name)) is not None}
+
+
+@dataclass(slots=True)
+class ScoreState:
+    """The last evaluation, and those that led to it."""
+
+    figures: dict[str, float] = field(default_factory=dict)
+    """See `figures_of`."""
+    num_rows: int | None = None
+    """Of the validation data; None if the training does not tell."""
+    curve: list[tuple[int, float]] = field(default_factory=list)
+    """Steps and the main metric there, thinned out to `MAX_CURVE_POINTS`."""
+
+    @property
+    def metric(self) -> str | None:
+        """The name of the main metric; None without a finite figure."""
+        return next(iter(self.figures), None)
+
+    def update(self, event: Evaluated) -> None:
+        """Take an evaluation into account. One of an earlier step replaces all since then."""
+        before, rows = self.metric, event.num_rows or int(event.metrics.get(ROWS_METRIC) or 0)
+        num_rows = rows if rows > 0 else None
+        self.figures = figures_of(event.val_loss, event.metrics)
+        if (self.metric, num_rows) != (before, self.num_rows):  # a curve is of one metric, on the same rows
+            self.curve = []
+        self.num_rows = num_rows
+        self.curve = curve = [point for point in self.curve if point[0] < event.step]
+        if self.metric is not None:
+            curve.append((event.step, self.figures[self.metric]))
+        if len(curve) > MAX_CURVE_POINTS:
+            del curve[min(range(1, len(curve) - 1), key=lambda at: curve[at + 1][0] - curve[at - 1][0])]

@@ -1,0 +1,474 @@
+"""One site's state according to its events so far: what the live view, `status` and the node itself know of it.
+
+`CoreState` follows the events of the core. A feature adds its fields and words in a subclass that extends `take`, and one
+class inherits from all of these subclasses.
+
+Text that peers may have influenced is stripped of control characters here, before it reaches a screen or a log.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from dataclasses import dataclass, field, replace
+from typing import ClassVar, Literal, TypeAlias, TypeVar
+
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import (
+    AdmissionAwaited,
+    ConfigReloaded,
+    FrameFetched,
+    FramePublished,
+    GroupExited,
+    GroupJoined,
+    GroupStalled,
+    GroupStarted,
+    JobAwaited,
+    LinkMeasured,
+    MembersChanged,
+    MemberTrustChanged,
+    NodeStarted,
+    NodeStopped,
+    NodeStopping,
+    PeerConnected,
+    PeerDisconnected,
+    PeerQuarantined,
+    PeerRecovered,
+    PeerSuspected,
+    Refused,
+    RelayReads,
+    TeacherRelayed,
+    TrafficMeasured,
+    VersionAnnounced,
+)
+from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes, Record
+from p2pcodistill.core.telemetry.state.fetched import Fetched, fp16_ratio, note_fetched
+from p2pcodistill.core.telemetry.state.refusals import ABSENCES, Refusals
+from p2pcodistill.core.telemetry.state.scores import ScoreState
+from p2pcodistill.core.telemetry.state.teachers import TeacherTracker
+from p2pcodistill.core.telemetry.state.totals import TrafficTotals
+from p2pcodistill.core.telemetry.training_events import (
+    Evaluated,
+    EvaluatingStarted,
+    FinalMeanAwaited,
+    FinalMeanTried,
+    SnapshotSkipped,
+    StartAwaited,
+    StepMeasured,
+    TaskDescribed,
+    TeacherRefused,
+    TeacherSwapped,
+    TrainingEnded,
+    TrainingStarted,
+    WorkerWarned,
+)
+
+State: TypeAlias = Literal[
+    "waiting",
+    "starting",
+    "no job",
+    "admission",
+    "joining",
+    "training",
+    "evaluating",
+    "averaging",
+    "own model",
+    "baseline",
+    "restarting",
+    "stopping",
+    "serving",
+    "relaying",
+    "simulating",
+    "finished",
+    "stopped",
+    "killed",
+    "failed",
+]
+ENDED: frozenset[State] = frozenset({"finished", "stopped", "failed"})
+
+_ENDINGS: dict[str, State] = {"finished": "finished", "stopped": "stopped", "restarting": "restarting"}
+
+_SIGNS_OF_LIFE = (
+    StepMeasured,
+    Evaluated,
+    TeacherSwapped,
+    FramePublished,
+    TrainingEnded,
+    GroupStarted,
+    GroupExited,
+    JobAwaited,
+)
+"""Events that workers which make no step do not cause."""
+WAITING_MEMORY_S = 1800.0
+"""Large models exchange every few minutes, and may wait for a part of each interval."""
+SPEED_SMOOTHING = 0.2
+"""Weight of a new measurement in the speed that the time left is estimated from."""
+MAX_SENTENCE_CHARACTERS = 300
+
+
+@dataclass(frozen=True, slots=True)
+class Shortfall:
+    """One thing that did not come about: a sentence that says why, and what to do. `is_fault`: it has to be corrected,
+    whatever else went well."""
+
+    text: str
+    is_fault: bool
+
+
+@dataclass
+class CoreState:
+    """One site's state according to its records so far. Numbers not known yet are None."""
+
+    event_types: ClassVar[EventTypes] = CORE_EVENTS
+    """Records of other events are passed over."""
+
+    site: str = ""
+    pid: int | None = None
+    """Of the node that was last started."""
+    state: State = "waiting"
+    step: int = 0
+    num_steps: int | None = None
+    loss: float | None = None
+    val_loss: float | None = None
+    scores: ScoreState = field(default_factory=ScoreState)
+    steps_per_s: float | None = None
+    tokens_per_s: float | None = None
+    recent_s: float = 0.0
+    recent_waiting_s: float = 0.0
+    """Of the `recent_s` of training. Both fade, so that their ratio spans several exchanges."""
+    neighbours: tuple[str, ...] = ()
+    teachers: tuple[str, ...] = ()
+    students: tuple[str, ...] = ()
+    """Empty, like `teachers`, if the log does not say who of the neighbours is what."""
+    connected_peers: set[str] = field(default_factory=set)
+    known_peers: set[str] = field(default_factory=set)
+    """Peers that have been connected at any time."""
+    finished_peers: set[str] = field(default_factory=set)
+    """Peers that have left because their training is over."""
+    last_peers: set[str] = field(default_factory=set)
+    """Peers that were connected when the node ended."""
+    _num_farewells: dict[str, int] = field(default_factory=dict)
+    """Per peer: the connections of this node that ended because the peer had finished, and so were not lost."""
+    relays: dict[str, str] = field(default_factory=dict)
+    """Who relays the checkpoints of each teacher that cannot be reached."""
+    spliced: dict[str, str] = field(default_factory=dict)
+    """Through which relay the last connection with each peer ran, unless it was direct."""
+    reading_relays: dict[str, RelayReads] = field(default_factory=dict)
+    """The relays that older releases need to read."""
+    suspected_peers: dict[str, float] = field(default_factory=dict)
+    """Peers that have a session but do not answer, and how many seconds they had been silent when this was noticed."""
+    links: dict[str, LinkMeasured] = field(default_factory=dict)
+    """The last measurement of the link with each peer."""
+    has_joined: bool = False
+    """Whether the workers have ever joined the exchange."""
+    only_evaluates: bool = False
+    """Whether they train nothing, and publish what the teachers predict."""
+    has_finished: bool = False
+    """Whether training is over."""
+    mean_awaited: FinalMeanAwaited | None = None
+    """For whose last weights the site waits; None if it does not."""
+    final_mean: FinalMeanTried | None = None
+    """Whether the site ended with the mean of its own and its teachers' weights."""
+    num_published: int = 0
+    """Checkpoints that this site has published."""
+    published_s: float | None = None
+    """When it published the last one."""
+    unpublished: str | None = None
+    """Why the site's last checkpoint could not be published; None if it was, or was only skipped."""
+    last_crash: GroupExited | None = None
+    """How the workers last ended before they were started again by themselves."""
+    awaited: JobAwaited | None = None
+    """Where and why the node last waited for a job; it still does if the state is `no job`."""
+    admission_awaited: str | None = None
+    """For whose admission the site waits, if the state is `admission`."""
+    stalled: GroupStalled | None = None
+    """How long the workers had made no step when this was last noticed; None once there is a sign of a later one."""
+    reloaded: ConfigReloaded | None = None
+    """What the last reload of the site's file has changed."""
+    warnings: list[str] = field(default_factory=list)
+    """What rank 0 warned of when the workers were last started."""
+    facts: list[str] = field(default_factory=list)
+    """What there is to know about a pretrained model and its data."""
+    refusals: Refusals = field(default_factory=Refusals)
+    _quarantines: dict[str, tuple[float, PeerQuarantined]] = field(default_factory=dict)
+    time_s: float = 0.0
+    """The time of the last record."""
+    num_fp16_bytes: int | None = None
+    """The size of this site's checkpoints as raw fp16."""
+    fetched: dict[str, Fetched] = field(default_factory=dict)
+    """Per teacher: what was fetched and learnt from."""
+    _smooth_step_s: float | None = None
+    learning: TeacherTracker = field(default_factory=TeacherTracker)
+    """What is known of each teacher."""
+    _traffic: TrafficTotals = field(default_factory=TrafficTotals)
+
+    def update(self, record: Record) -> Event | None:
+        """Take `record` into account. Returns its event, or None for one that this version does not know."""
+        try:
+            event = self.event_types.from_record(record)
+        except ValueError:
+            return None
+        self.time_s = max(self.time_s, float(record.get("time_unix_s") or 0.0))
+        self.learning.update(event, self.time_s)
+        if self.stalled is not None and isinstance(event, _SIGNS_OF_LIFE):
+            self.stalled = None
+        if isinstance(event, StepMeasured):  # most of a long log
+            self.state = "stopping" if self.state == "stopping" else "training"
+            self.step, self.loss = event.step, event.loss
+            self._measure_speed(event.steps_per_s)
+            self.tokens_per_s = event.tokens_per_s
+            if 0 <= event.exchange_s < math.inf and 0 < event.duration_s < math.inf:
+                kept = math.exp(-event.duration_s / WAITING_MEMORY_S)
+                self.recent_s = kept * self.recent_s + event.duration_s
+                self.recent_waiting_s = kept * self.recent_waiting_s + min(event.exchange_s, event.duration_s)
+            return event
+        self._traffic.update(event)
+        note_fetched(self.fetched, event)
+        match event:
+            case VersionAnnounced() | FrameFetched() | TeacherSwapped() | TrafficMeasured():
+                pass
+            case LinkMeasured():
+                num_losses = max(0, event.num_connection_losses - self._num_farewells.get(event.peer, 0))
+                self.links[event.peer] = replace(event, num_connection_losses=num_losses)
+            case FramePublished():  # a user's own script may report nothing else
+                self.state = "training" if self.state == "starting" else self.state
+                # The last checkpoint may be numbered one past the last step.
+                if not self.has_finished and self.numbers_frames_by_steps:
+                    self.step = max(self.step, min(event.step, self.num_steps or event.step))
+                self.num_published += 1
+                self.published_s = self.time_s
+                self.unpublished = None
+                self.num_fp16_bytes = event.num_fp16_bytes
+            case Evaluated():
+                self.val_loss = event.val_loss
+                self.scores.update(event)
+            case _:
+                self.take(event)
+        return event
+
+    def take(self, event: Event) -> None:
+        """Take any but the most frequent events into account. An override calls this method first."""
+        match event:
+            case NodeStarted():
+                if event.only_relays and self.state == "finished":  # it is started for sites that go on
+                    self.finished_peers.clear()
+                self.state = "relaying" if event.only_relays else "starting"
+                self.site, self.pid = event.site, event.pid
+                self.neighbours = tuple(event.neighbours)
+                self.teachers, self.students = tuple(event.teachers), tuple(event.students)
+                self.connected_peers.clear()
+                self.last_peers.clear()
+                self._num_farewells.clear()
+                self.relays.clear()
+                self.spliced.clear()
+                self.reading_relays.clear()
+                self.suspected_peers.clear()
+                self.links.clear()
+                self._quarantines.clear()
+                self.last_crash = self.reloaded = None
+            case ConfigReloaded():
+                self.reloaded = event
+                self.refusals.note_reloaded()
+            case GroupStalled():
+                self.stalled = event
+            case AdmissionAwaited():
+                self.state, self.admission_awaited = "admission", printable(event.in_words)
+            case NodeStopping() | MembersChanged(restarts=True):
+                self.state = "stopping"
+            case NodeStopped():
+                self.state = _ENDINGS.get(event.reason, "failed")
+                # A node that is stopped while it closes logs this event twice.
+                self.last_peers |= self.connected_peers
+                self.connected_peers = set()
+            case PeerConnected():
+                self.connected_peers.add(event.peer)
+                self.known_peers.add(event.peer)
+                self.finished_peers.discard(event.peer)
+                self.relays.pop(event.peer, None)
+                self.spliced.pop(event.peer, None)
+                self.spliced |= {} if event.relay is None else {event.peer: event.relay}
+                self.refusals.note_connected(event.peer, is_last=not self.missing_neighbours)
+            case MemberTrustChanged(is_trusted=False):
+                self.relays.pop(event.member, None)
+            case RelayReads(older=[]):
+                self.reading_relays.pop(event.relay, None)
+            case RelayReads():
+                self.reading_relays[event.relay] = event
+            case TeacherRelayed(teacher, str(relay)):
+                self.relays[teacher] = relay
+            case TeacherRelayed():
+                self.relays.pop(event.teacher, None)
+            case PeerDisconnected():
+                self.connected_peers.discard(event.peer)
+                self.suspected_peers.pop(event.peer, None)
+                if event.has_finished:
+                    self.finished_peers.add(event.peer)
+                    self._num_farewells[event.peer] = self._num_farewells.get(event.peer, 0) + 1
+            case PeerSuspected():
+                self.suspected_peers[event.peer] = event.silent_s
+            case PeerRecovered():
+                self.suspected_peers.pop(event.peer, None)
+            case PeerQuarantined():
+                self._quarantines[event.peer] = self.time_s + event.duration_s, event
+            case JobAwaited():
+                self.state, self.awaited, self.has_finished = "no job", event, False
+            case GroupStarted():
+                self.state = "starting"
+                self.has_finished = self.only_evaluates = False
+                self.warnings.clear()
+            case GroupJoined():
+                self.has_joined = True
+            case TaskDescribed():
+                self.facts = [*map(printable, event.facts)]
+            case WorkerWarned():
+                self.warnings.append(printable(event.why))
+            case GroupExited():
+                if event.restart_in_s is not None:
+                    self.state, self.last_crash = "restarting", event
+                elif event.exit_status != 0 and self.state != "stopping":
+                    self.state = "failed"
+                elif self.state != "stopping":
+                    self.has_finished = True
+                    if self.state in ("training", "evaluating", "averaging") and self.neighbours:
+                        self.state = "serving"  # a script that logs nothing does not tell its end
+            case EvaluatingStarted():
+                self.state, self.only_evaluates = "evaluating", True
+            case StartAwaited():
+                self.state = "joining"
+            case TrainingStarted():
+                self.state = "training"
+                self.step, self.num_steps = event.start_step, event.num_steps or None
+                self._smooth_step_s = None
+            case TrainingEnded():
+                self.state = ("serving" if self.neighbours else "finished") if event.finished else "stopping"
+                self.step, self.has_finished = event.step, event.finished
+            case FinalMeanAwaited():
+                self.state = "stopping" if self.state == "stopping" else "averaging"
+                self.mean_awaited = event
+            case FinalMeanTried():
+                self.final_mean, self.mean_awaited = event, None
+            case Refused() if self.is_expected(event):
+                pass
+            case Refused():
+                is_named = event.peer is None or event.peer in re.findall(r"[\w.-]+", event.why)
+                why = event.why if is_named else f"from {event.peer}: {event.why}"
+                self._refuse(event.peer, event.reason, why, event.num_times)
+            case SnapshotSkipped() if event.reason != "busy":
+                self.step = max(self.step, event.step)
+                self.unpublished = printable(f"step {event.step}: {event.why}")
+            case TeacherRefused(teacher=teacher):
+                self._refuse(
+                    teacher, event.reason, f"teacher {teacher} of step {event.teacher_step}: {event.why}"
+                )
+
+    @property
+    def waiting_share(self) -> float | None:
+        """The share of the recent time in which training has waited for the exchange; None for a site without one."""
+        return self.recent_waiting_s / self.recent_s if self.recent_s and self.neighbours else None
+
+    def _measure_speed(self, steps_per_s: float | None) -> None:
+        self.steps_per_s = steps_per_s
+        if steps_per_s:
+            # Not speeds: an interval with a slow evaluation hardly lowers their mean.
+            step_s = 1 / steps_per_s
+            before = step_s if self._smooth_step_s is None else self._smooth_step_s
+            self._smooth_step_s = before + SPEED_SMOOTHING * (step_s - before)
+
+    def _refuse(self, peer: str | None, reason: str, why: str, num_times: int = 1) -> None:
+        self.refusals.note(peer, reason, printable(f"{reason}: {why}"), num_times)
+
+    def is_expected(self, refused: Refused) -> bool:
+        """Whether this only says that a peer which has finished is no longer there."""
+        return refused.reason in ABSENCES and refused.peer in self.finished_peers
+
+    @property
+    def state_in_words(self) -> str:
+        """`state` for people."""
+        return self.state
+
+    @property
+    def numbers_frames_by_steps(self) -> bool:
+        """Whether the number of a published frame tells how many steps the site has made."""
+        return True
+
+    def exchange_shortfalls(self) -> list[Shortfall] | None:
+        """What the finished site's exchange lacks, if a feature has replaced the exchange with teachers; otherwise None."""
+        return None
+
+    def other_shortfalls(self) -> list[Shortfall]:
+        """What the finished site's result lacks for other reasons than the exchange of frames."""
+        return []
+
+    @property
+    def missing_neighbours(self) -> tuple[str, ...]:
+        """Neighbours without a connection that have not finished. Other peers may be connected, too: relays, and sites
+        relayed for."""
+        return tuple(
+            peer
+            for peer in self.neighbours
+            if peer not in self.connected_peers and peer not in self.finished_peers
+        )
+
+    @property
+    def quarantined_peers(self) -> dict[str, str]:
+        """For how long and why, for each peer that is ignored now."""
+        return {
+            peer: printable(
+                f"for {event.duration_s:g} s, after {event.num_refusals} refusals, the last of them {event.reason}"
+            )
+            for peer, (until_s, event) in self._quarantines.items()
+            if self.time_s < until_s
+        }
+
+    def num_bytes_fetched(self, teacher: str) -> int:
+        """Bytes of frames of `teacher` that have arrived."""
+        return self.fetched[teacher].num_bytes if teacher in self.fetched else 0
+
+    @property
+    def staleness_steps(self) -> dict[str, int]:
+        """Per teacher in use: its newest announced step minus the step in use."""
+        return self.learning.staleness_steps()
+
+    @property
+    def resting_teachers(self) -> dict[str, str]:
+        """The reason for each teacher that is kept from teaching now."""
+        return {teacher: printable(why) for teacher, why in self.learning.resting.items()}
+
+    @property
+    def num_bytes_sent(self) -> int:
+        """Bytes sent across restarts of the node."""
+        return self._traffic.num_bytes_sent
+
+    @property
+    def num_bytes_received(self) -> int:
+        """Bytes received across restarts of the node."""
+        return self._traffic.num_bytes_received
+
+    @property
+    def frame_ratio(self) -> float | None:
+        """How many times smaller than as raw fp16 the checkpoints that the site has learnt from travelled; None before the
+        first. The report has the same figure."""
+        return fp16_ratio(self.num_fp16_bytes, self.fetched.values())
+
+    @property
+    def done_share(self) -> float | None:
+        """How much of the site's training is done; None if its length is not known."""
+        return self.step / self.num_steps if self.num_steps else None
+
+    @property
+    def time_left_s(self) -> float | None:
+        """Seconds until the last step at the recent speed; None unless training."""
+        if self.state != "training" or self.num_steps is None or self._smooth_step_s is None:
+            return None
+        return max(0, self.num_steps - self.step) * self._smooth_step_s
+
+
+StateT = TypeVar("StateT", bound=CoreState)
+
+
+def printable(text: str, *, max_characters: int = MAX_SENTENCE_CHARACTERS) -> str:
+    """`text` on one line, without control characters, and cut to a length that by default fits a screen."""
+    clean = "".join(
+        character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text
+    )
+    return clean if len(clean) <= max_characters else clean[: max_characters - 1] + "…"

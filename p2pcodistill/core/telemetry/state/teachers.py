@@ -1,0 +1,194 @@
+"""What a site knows of its teachers: the versions that it uses and has heard of, and how long each has taught."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import (
+    FramePublished,
+    GroupStarted,
+    NodeStarted,
+    VersionAnnounced,
+)
+from p2pcodistill.core.telemetry.training_events import (
+    StepMeasured,
+    TeacherExpired,
+    TeacherGated,
+    TeacherReadmitted,
+    TeacherRefused,
+    TeacherSwapped,
+    TrainingEnded,
+    TrainingStarted,
+    WeightsAveraged,
+    WeightsKept,
+)
+
+Version: TypeAlias = tuple[int, int]
+"""(incarnation, step)."""
+_MAX_HEARD = 64
+"""Announcements of one teacher whose times are kept until a version comes into use."""
+
+
+@dataclass(slots=True)
+class TeacherState:
+    """What a site knows of one teacher. Steps are the student's, unless they are part of a version."""
+
+    announced: Version | None = None
+    """The newest version."""
+    in_use: Version | None = None
+    in_use_since_s: float | None = None
+    """When the version in use was announced here."""
+    gated: str | None = None
+    """Why the gate keeps it out."""
+    is_outdated: bool = False
+    """Whether that is only because the student is far ahead of it."""
+    expired: str | None = None
+    """Which limit on staleness or age its version exceeds."""
+    num_refused: int = 0
+    """Versions that arrived and could not become teachers."""
+    last_refusal: str = ""
+    first_step: int | None = None
+    """After how many steps it first came into use."""
+    num_taught_steps: int = 0
+    """Steps after burn-in in which it taught, up to `teaching_since`."""
+    teaching_since: int | None = None
+    """The step from which it has taught without a break; None while it does not."""
+    num_averaged: int = 0
+    """How often the student's weights moved towards its own."""
+    num_unmoved: int = 0
+    """How often they were to, and did not."""
+    unmoved: str | None = None
+    """Why they did not the last time; None if they did."""
+    heard_s: list[tuple[Version, float]] = field(default_factory=list)
+    """Versions newer than the one in use, and when they were announced."""
+
+    @property
+    def resting(self) -> str | None:
+        """Why it does not teach although it is in use; None if it does, or is not in use."""
+        return self.gated or self.expired
+
+    @property
+    def refused_in_words(self) -> str:
+        """That all of its versions were refused, and why the last."""
+        if self.num_refused == 1:
+            return f"its only checkpoint that arrived was refused: {self.last_refusal}"
+        return f"all {self.num_refused} of its checkpoints that arrived were refused: {self.last_refusal}"
+
+    def announce(self, version: Version, time_s: float) -> None:
+        """`version` exists."""
+        if self.announced is None or version > self.announced:
+            self.announced = version
+            self.heard_s = [*self.heard_s[-_MAX_HEARD + 1 :], (version, time_s)]
+
+    def use(self, version: Version, time_s: float) -> None:
+        """`version` replaced the one before."""
+        self.in_use, self.expired = version, None
+        self.in_use_since_s = next((heard_s for heard, heard_s in self.heard_s if heard == version), time_s)
+        self.heard_s = [heard for heard in self.heard_s if heard[0] > version]
+
+
+@dataclass(slots=True)
+class TeacherTracker:
+    """Follows which version of each teacher a site uses, the newest that its origin has announced, and which teachers are
+    kept from teaching."""
+
+    teachers: dict[str, TeacherState] = field(default_factory=dict)
+    step: int = 0
+    """The last step that is known."""
+    burn_in_steps: int = 0
+
+    def of(self, name: str) -> TeacherState:
+        """What is known of this teacher."""
+        return self.teachers.setdefault(name, TeacherState())
+
+    @property
+    def resting(self) -> dict[str, str]:
+        """The reason for each teacher that is in use but does not teach: it is gated, or over a limit."""
+        return {name: why for name, teacher in self.teachers.items() if (why := teacher.resting)}
+
+    def update(self, event: Event, time_s: float = 0.0) -> None:
+        """Take `event`, which was recorded at `time_s`, into account; most kinds change nothing."""
+        match event:
+            case StepMeasured() | TrainingEnded():
+                self.step = event.step
+            case FramePublished():  # a user's own script may report nothing else
+                self.step = max(self.step, event.step)
+            case VersionAnnounced():
+                self.of(event.origin).announce((event.incarnation, event.step), time_s)
+            case TeacherSwapped():
+                teacher, version = self.of(event.teacher), (event.incarnation, event.teacher_step)
+                # A teacher from the store is in use before its origin has announced anything.
+                teacher.announce(version, time_s)
+                teacher.use(version, time_s)
+                if teacher.first_step is None:
+                    teacher.first_step = event.step
+                self._note(teacher, event.step)
+            case TeacherGated():
+                self.of(event.teacher).gated = event.why
+                self.of(event.teacher).is_outdated = event.is_outdated
+                self._note(self.of(event.teacher), event.step)
+            case TeacherReadmitted():
+                self.of(event.teacher).gated = None
+                self._note(self.of(event.teacher), event.step)
+            case TeacherExpired():
+                self.of(event.teacher).expired = event.why
+                self._note(self.of(event.teacher), event.step)
+            case TeacherRefused():
+                self.of(event.teacher).num_refused += 1
+                self.of(event.teacher).last_refusal = event.why
+            case WeightsAveraged():
+                self.of(event.teacher).num_averaged += 1
+                self.of(event.teacher).unmoved = None
+            case WeightsKept():
+                self.of(event.teacher).num_unmoved += 1
+                self.of(event.teacher).unmoved = event.why
+            case NodeStarted():
+                self.burn_in_steps = event.burn_in_steps
+            case GroupStarted():  # its ranks load their teachers again
+                for teacher in self.teachers.values():
+                    teacher.num_taught_steps, teacher.teaching_since = self.num_taught_steps(teacher), None
+            case TrainingStarted():
+                self.step = event.start_step
+                if event.start_step == 0:  # these decisions are only kept in checkpoints
+                    for teacher in self.teachers.values():
+                        teacher.gated = teacher.expired = None
+
+    def _note(self, teacher: TeacherState, step: int) -> None:
+        """After `step`, the teacher came into use, or began or ceased to teach."""
+        self.step = max(self.step, step)
+        teacher.num_taught_steps = self.num_taught_steps(teacher)
+        teacher.teaching_since = None if teacher.resting else self.step
+
+    def num_taught_steps(self, teacher: TeacherState) -> int:
+        """How many steps after burn-in the teacher has taught in."""
+        since = teacher.teaching_since
+        return teacher.num_taught_steps + (0 if since is None else self._steps_after_burn_in(since))
+
+    def num_usable_steps(self, teacher: TeacherState) -> int:
+        """How many steps after burn-in it might have taught in, from the first time that it came into use."""
+        return 0 if teacher.first_step is None else self._steps_after_burn_in(teacher.first_step)
+
+    def _steps_after_burn_in(self, since: int) -> int:
+        return max(0, self.step - max(since, self.burn_in_steps))
+
+    def staleness_steps(self) -> dict[str, int]:
+        """Per teacher in use: its origin's newest announced step minus the step in use here.
+
+        Never negative: an origin that resumed from an earlier step announces smaller steps under a higher incarnation, and a
+        version that is ahead of them is not stale.
+        """
+        return {
+            name: max(0, teacher.announced[1] - teacher.in_use[1])
+            for name, teacher in self.teachers.items()
+            if teacher.in_use is not None and teacher.announced is not None
+        }
+
+    def lag_steps(self, student_step: int) -> dict[str, int]:
+        """Per teacher in use: `student_step` minus the teacher's step; negative for a student that is behind."""
+        return {
+            name: student_step - teacher.in_use[1]
+            for name, teacher in self.teachers.items()
+            if teacher.in_use is not None
+        }

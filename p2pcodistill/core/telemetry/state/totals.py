@@ -1,0 +1,69 @@
+"""What adds up across the restarts of a node, which `NodeStarted` marks: bytes, and seconds that it ran."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import NodeStarted, TrafficMeasured
+
+
+@dataclass(slots=True)
+class TrafficTotals:
+    """Bytes sent and received across restarts of a node, from counters that begin at 0 with each start."""
+
+    _earlier: tuple[int, int] = (0, 0)
+    _current: tuple[int, int] = (0, 0)
+    _earlier_by_peer: dict[str, int] = field(default_factory=dict)
+    _current_by_peer: dict[str, int] = field(default_factory=dict)
+
+    def update(self, event: Event) -> None:
+        """Take a start of the node or a measurement into account; other events change nothing."""
+        if isinstance(event, NodeStarted):
+            self._note_start()
+        elif isinstance(event, TrafficMeasured):
+            measured = (event.num_bytes_sent, event.num_bytes_received)
+            if measured[0] < self._current[0] or measured[1] < self._current[1]:
+                self._note_start()  # the record of its start was torn when the machine went down
+            self._current, self._current_by_peer = measured, event.num_bytes_sent_by_peer
+
+    def _note_start(self) -> None:
+        self._earlier = (self.num_bytes_sent, self.num_bytes_received)
+        self._earlier_by_peer = self.num_bytes_sent_by_peer
+        self._current, self._current_by_peer = (0, 0), {}
+
+    @property
+    def num_bytes_sent_by_peer(self) -> dict[str, int]:
+        """Of `num_bytes_sent`, those for each peer that was sent any."""
+        return dict(Counter(self._earlier_by_peer) + Counter(self._current_by_peer))
+
+    @property
+    def num_bytes_sent(self) -> int:
+        """Bytes handed to the transport so far."""
+        return self._earlier[0] + self._current[0]
+
+    @property
+    def num_bytes_received(self) -> int:
+        """Bytes received from the transport so far."""
+        return self._earlier[1] + self._current[1]
+
+
+class Elapsed:
+    """Seconds since the first record, without the pauses in which a simulation was stopped.
+
+    With `counts_pauses` they count: faults took the site away while others went on.
+    """
+
+    def __init__(self, *, counts_pauses: bool = False) -> None:
+        self._counts_pauses = counts_pauses
+        self._last_s: float | None = None
+        self._seconds = 0.0
+
+    def update(self, event: Event, time_unix_s: float) -> float:
+        """The seconds up to `event`, which was recorded at `time_unix_s`. Events come in the order of their records."""
+        is_pause = isinstance(event, NodeStarted) and not self._counts_pauses
+        if self._last_s is not None and not is_pause:
+            self._seconds += time_unix_s - self._last_s
+        self._last_s = time_unix_s
+        return self._seconds

@@ -1,0 +1,259 @@
+"""Events of the ranks: steps, evaluations, teachers, checkpoints."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from p2pcodistill.core.telemetry.event import Event
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerWarned(Event):
+    """Rank 0 has a warning for the user, such as that it cannot use the GPU."""
+
+    name: ClassVar[str] = "worker-warned"
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class TaskDescribed(Event):
+    """What the user should know about the data and the pretrained model before training; a line for each fact."""
+
+    name: ClassVar[str] = "task-described"
+    facts: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class RowsCounted(Event):
+    """The site's frames come from `num_rows` training rows, which is the `weight` given to `join`."""
+
+    name: ClassVar[str] = "rows-counted"
+    num_rows: int
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingStarted(Event):
+    """Rank 0 is about to take its first step. `num_parameters` counts elements. `start_step` is above 0 after a resume, or
+    if training starts from a teacher's checkpoint. `num_steps` is 0 for a user's own script, which does not tell, and
+    in a run with a budget of tokens."""
+
+    name: ClassVar[str] = "training-started"
+    start_step: int
+    num_steps: int
+    num_parameters: int
+    num_ranks: int
+    device: str
+    precision: str
+    num_frozen: int = 0
+    """How many of the parameters are not trained."""
+    is_exact: bool = False
+    """Whether this is an exact fit. It makes no steps, and later events count its sums in their place."""
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluatingStarted(Event):
+    """This site trains nothing: it publishes what its teachers predict, until they have finished."""
+
+    name: ClassVar[str] = "evaluating-started"
+
+
+@dataclass(frozen=True, slots=True)
+class StartAwaited(Event):
+    """Training has nothing to resume, and is waiting for a teacher's checkpoint to start from."""
+
+    name: ClassVar[str] = "start-awaited"
+
+
+@dataclass(frozen=True, slots=True)
+class StartTaken(Event):
+    """Training starts from this checkpoint of `teacher`: the student takes over its weights and its step."""
+
+    name: ClassVar[str] = "start-taken"
+    teacher: str
+    incarnation: int
+    teacher_step: int
+
+
+@dataclass(frozen=True, slots=True)
+class StepMeasured(Event):
+    """Means over the steps since the previous such event, at `step` (1-based count of completed updates)."""
+
+    name: ClassVar[str] = "step-measured"
+    step: int
+    loss: float
+    distillation_loss: float | None
+    learning_rate: float
+    steps_per_s: float
+    exchange_s: float
+    """Of the `duration_s`, training has waited so long for the exchange, and for other members."""
+    duration_s: float
+    tokens_per_s: float | None = None
+    """Of all ranks together; None if the site counts no tokens."""
+
+
+@dataclass(frozen=True, slots=True)
+class Evaluated(Event):
+    """Held-out loss (mean nats per prediction) after `step` updates, and the task's other metrics by name."""
+
+    name: ClassVar[str] = "evaluated"
+    step: int
+    val_loss: float
+    duration_s: float
+    metrics: dict[str, float] = field(default_factory=dict)
+    num_rows: int | None = None
+    """Of the held-out data; None if the task does not tell."""
+
+
+@dataclass(frozen=True, slots=True)
+class TeacherSwapped(Event):
+    """After `step` updates, this version of `teacher` replaced the previous one, on every rank alike.
+
+    The group learns from it from then on, unless it is gated or over a limit.
+    """
+
+    name: ClassVar[str] = "teacher-swapped"
+    step: int
+    teacher: str
+    incarnation: int
+    teacher_step: int
+
+
+@dataclass(frozen=True, slots=True)
+class TeacherRefused(Event):
+    """A fetched checkpoint did not become a teacher: it does not decode, does not fit or is not finite."""
+
+    name: ClassVar[str] = "teacher-refused"
+    step: int
+    teacher: str
+    incarnation: int
+    teacher_step: int
+    reason: str
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class TeacherGated(Event):
+    """All ranks agree that this version of `teacher`, which is worse than the student, does not teach until it recovers.
+
+    Losses are means over the ranks' batches of the last round of agreement; None where they could not be measured.
+    `is_outdated`: it is only kept out because it has made far fewer steps than the student, and is no better.
+    """
+
+    name: ClassVar[str] = "teacher-gated"
+    step: int
+    teacher: str
+    incarnation: int
+    teacher_step: int
+    loss: float | None
+    student_loss: float | None
+    why: str
+    is_outdated: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class TeacherReadmitted(Event):
+    """A gated teacher has recovered, and teaches again. Losses as in `TeacherGated`."""
+
+    name: ClassVar[str] = "teacher-readmitted"
+    step: int
+    teacher: str
+    incarnation: int
+    teacher_step: int
+    loss: float | None
+    student_loss: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class TeacherExpired(Event):
+    """This version of `teacher` is over a limit on staleness or age, and does not teach until a newer one comes."""
+
+    name: ClassVar[str] = "teacher-expired"
+    step: int
+    teacher: str
+    incarnation: int
+    teacher_step: int
+    staleness_steps: int
+    age_s: float
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class WeightsAveraged(Event):
+    """After `step` updates, the student's weights moved towards this version of `teacher`. The losses on local batches are
+    those of the mean and of the student before; None without labels."""
+
+    name: ClassVar[str] = "weights-averaged"
+    step: int
+    teacher: str
+    incarnation: int
+    teacher_step: int
+    loss: float | None
+    student_loss: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class WeightsKept(Event):
+    """The student's weights did not move towards this version of `teacher`, which may still teach by its predictions."""
+
+    name: ClassVar[str] = "weights-kept"
+    step: int
+    teacher: str
+    incarnation: int
+    teacher_step: int
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class FinalMeanAwaited(Event):
+    """After the last step, the student waits at most `wait_s` for the last weights of these `teachers`."""
+
+    name: ClassVar[str] = "final-mean-awaited"
+    teachers: list[str]
+    wait_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class FinalMeanTried(Event):
+    """After the last step, the student tried the mean of its weights and those of `teachers`, and kept it if `is_kept`. The
+    losses are on held-out data: that of the mean, and the student's own; None if no teacher's weights could be used, and
+    then `why` says of each what was wrong."""
+
+    name: ClassVar[str] = "final-mean-tried"
+    step: int
+    teachers: list[str]
+    loss: float | None
+    own_loss: float | None
+    is_kept: bool
+    why: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotSkipped(Event):
+    """An exchange was due and nothing was published. `reason`: `busy` (encoder or node), `non-finite` (weights),
+    `wrong-schema` (the model has other tensors than before) or `failed`."""
+
+    name: ClassVar[str] = "snapshot-skipped"
+    step: int
+    reason: str
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingCheckpointed(Event):
+    """A complete training checkpoint is on disk."""
+
+    name: ClassVar[str] = "training-checkpointed"
+    step: int
+    duration_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingEnded(Event):
+    """The loop is over: `finished` is False when the ranks agreed to stop early."""
+
+    name: ClassVar[str] = "training-ended"
+    step: int
+    finished: bool
+    exchange_s: float
+    duration_s: float

@@ -1,0 +1,113 @@
+"""Builds a `Topology` from what users write: a name, a file, or a list of them.
+
+ring            ring:8          torus:4x4        graph.json          a fixed graph
+one-peer-exponential            random-matching:7                    a named schedule
+alternating:ring,full           files:day.json,night.json            graphs used in turn
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from p2pcodistill.core.topology.files import FILE_SUFFIXES, is_graph_file, read_graph_file
+from p2pcodistill.core.topology.graph import Edge, LinkAttributes, Topology
+from p2pcodistill.core.topology.named import is_named, named_phases, num_sites_of, unknown_name
+from p2pcodistill.errors import TopologyError
+
+_LIST_PREFIXES = ("alternating:", "files:")
+_HOW_TO_SAY_MORE = (
+    "alternating:A,B,...",
+    "files:A,B,...",
+    f"or a graph file ending in {', '.join(FILE_SUFFIXES)}",
+)
+
+
+def build_topology(spec: str, members: Sequence[str], *, base_folder: Path = Path()) -> Topology:
+    """Build the topology `spec` over `members`.
+
+    `spec` is the name of a graph or schedule (see `named`), the path of a graph file (see `files`), where relative paths
+    start from `base_folder`, or `alternating:` or `files:` followed by a list of them. Raises TopologyError.
+    """
+    members = tuple(members)
+    if len(members) <= 1:  # a site on its own needs no graph, whatever `spec` says
+        return Topology(members, [], source=spec)
+    phases: list[Sequence[Edge]] = []
+    links: dict[tuple[str, str], LinkAttributes] = {}
+    parts = _parts(spec)
+    for part in parts:
+        if is_graph_file(part):
+            file = read_graph_file(base_folder / part, members)
+            for ends, link in file.links.items():
+                if links.setdefault(ends, link) != link:
+                    raise TopologyError(
+                        f"{base_folder / part}: the link {ends[0]} -> {ends[1]} has other attributes in an earlier file"
+                    )
+            phases.append(file.edges)
+            continue
+        named = [
+            [(members[a], members[b], 1.0) for a, b in pairs] for pairs in named_phases(part, len(members))
+        ]
+        if len(parts) > 1 and len(named) > 1:
+            raise TopologyError(f"{spec}: {part!r} is itself a schedule: only list fixed graphs")
+        phases += named
+    source = str(base_folder / spec) if is_graph_file(spec) and len(parts) == 1 else spec
+    return Topology(members, *phases, source=source, links=links)
+
+
+def default_members(spec: str, *, base_folder: Path = Path()) -> tuple[str, ...] | None:
+    """The sites that `spec` itself implies: `0` to `7` for `ring:8`, the nodes of a file, or None if it takes any number."""
+    members: tuple[str, ...] = ()
+    for part in _parts(spec):
+        if is_graph_file(part):
+            nodes = read_graph_file(base_folder / part).nodes
+        else:
+            nodes = tuple(map(str, range(num_sites_of(part) or 0)))
+        members = tuple(dict.fromkeys((*members, *nodes)))
+    return members or None
+
+
+def files_of(spec: str) -> tuple[str, ...]:
+    """The paths of the graph files in `spec`, as they are written there."""
+    return tuple(part for part in _listed(spec)[1] if is_graph_file(part))
+
+
+def map_files(spec: str, change: Callable[[str], str]) -> str:
+    """Apply `change` to every path of a graph file in `spec`. Other specs, even invalid ones, are returned unchanged."""
+    prefix, parts = _listed(spec)
+    return prefix + ",".join(change(part) if is_graph_file(part) else part for part in parts)
+
+
+def _parts(spec: str) -> list[str]:
+    """The names and files that `spec` lists, or `spec` itself if it is not a list. Raises TopologyError."""
+    prefix, parts = _listed(spec)
+    if prefix and len(parts) < 2:
+        example = "alternating:ring,full" if prefix == "alternating:" else "files:day.json,night.json"
+        raise TopologyError(
+            f"the topology {spec!r} lists fewer than two graphs: write, for example, {example}"
+        )
+    for part in parts:
+        if is_graph_file(part):
+            continue
+        if prefix == "files:":
+            raise TopologyError(f"{spec}: {part!r} does not end in {', '.join(FILE_SUFFIXES)}")
+        if not is_named(part):
+            raise unknown_name(part, _HOW_TO_SAY_MORE)
+    return parts
+
+
+def _listed(spec: str) -> tuple[str, list[str]]:
+    """The prefix `alternating:` or `files:` and the list that follows it; for other specs, an empty prefix and the spec."""
+    prefix = next((prefix for prefix in _LIST_PREFIXES if spec.startswith(prefix)), "")
+    return (prefix, _split(spec.removeprefix(prefix))) if prefix else ("", [spec])
+
+
+def _split(text: str) -> list[str]:
+    """Split a list at its commas, except before numbers, which belong to names such as `random-regular:16,3`."""
+    parts: list[str] = []
+    for part in text.split(","):
+        if parts and part.replace(".", "", 1).isdecimal():
+            parts[-1] += f",{part}"
+        else:
+            parts.append(part)
+    return parts

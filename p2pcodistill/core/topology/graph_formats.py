@@ -1,0 +1,89 @@
+"""Reads GML and node-link JSON with networkx, and finds the names of sites in what yEd, Gephi, igraph and d3 write.
+
+Some of these number the nodes, and keep the names of sites in a label.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Any
+
+import networkx
+
+from p2pcodistill.core.identity import is_site_name
+from p2pcodistill.errors import TopologyError
+
+if TYPE_CHECKING:
+    Graph = networkx.Graph[Any]
+
+_NUMBERED = re.compile(r"(?:n|v|node)?[-_ ]?\d+")
+_LABELS = ("label", "name")
+# Gephi writes its name without quotes, which GML does not allow, and weights as `value`.
+_GEPHI = re.compile(r"^\s*Creator\s+Gephi\s*$", re.MULTILINE)
+
+
+def parse_gml(text: str) -> Graph:
+    """Parse GML. Nodes are called by their labels, if all have one, or by their ids."""
+    is_from_gephi = _GEPHI.search(text) is not None
+    graph = networkx.parse_gml(_GEPHI.sub("", text), label="id")
+    if is_from_gephi:
+        for _, _, attributes in graph.edges(data=True):
+            attributes.setdefault("weight", attributes.get("value", 1.0))
+    labels = {node: str(label) for node, label in graph.nodes(data="label") if label is not None}
+    return _relabelled(graph, labels) if len(labels) == len(graph) else graph
+
+
+def parse_node_link(text: str) -> Graph:
+    """Parse node-link JSON. Raises TopologyError if it is another kind of JSON, or if its links are ambiguous."""
+    table = json.loads(text)
+    key = "links" if isinstance(table, dict) and "links" in table else "edges"
+    if not isinstance(table, dict) or not all(isinstance(table.get(name), list) for name in ("nodes", key)):
+        found = ", ".join(map(repr, table)) if isinstance(table, dict) else "a list"
+        raise TopologyError(
+            'a node-link file has the keys "nodes", [{"id": "berlin"}, ...], and "links", [{"source": "berlin", "target": '
+            f'"tokyo"}}, ...]; this one has {found[:60]}'
+        )
+    nodes = [node if isinstance(node, dict) else {"id": node} for node in table["nodes"]]
+    ids = [node.get("id", position) for position, node in enumerate(nodes)]
+    links = _by_id(table[key], ids, may_be_positions=key == "links")
+    # A multigraph, because others would merge edges that are listed twice.
+    document = table | {"nodes": nodes, key: links, "multigraph": True}
+    return networkx.node_link_graph(document, edges=key)
+
+
+def _by_id(links: list[dict[str, Any]], ids: list[Any], *, may_be_positions: bool) -> list[dict[str, Any]]:
+    """`links` with ids at their ends, where networkx 1 and d3 have the positions of the nodes."""
+    ends = [link[end] for link in links for end in ("source", "target")]
+    are_positions = all(isinstance(end, int) and 0 <= end < len(ids) for end in ends)
+    known = set(map(repr, ids))  # networkx also writes lists
+    are_ids = all(repr(end) in known for end in ends)
+    if not are_positions or (are_ids and not may_be_positions):
+        return links
+    if are_ids and any(ids[end] != end for end in ends):
+        raise TopologyError(
+            "its links can mean the ids of nodes, as in networkx 2, or their positions, as in networkx 1 and d3: use names "
+            'as ids, or call the list "edges" if it has ids'
+        )
+    return [link | {end: ids[link[end]] for end in ("source", "target")} for link in links]
+
+
+def name_by_label(graph: Graph, members: Collection[str]) -> Graph:
+    """`graph` with its nodes called by their labels, if their ids are only numbers, and not the names of `members`."""
+    ids = [str(node) for node in graph]
+    if set(ids) == set(members) or not all(map(_NUMBERED.fullmatch, ids)):
+        return graph
+    for key in _LABELS:
+        labels = {node: str(label).strip() for node, label in graph.nodes(data=key) if label is not None}
+        if len(labels) == len(graph) and all(map(is_site_name, labels.values())):
+            return _relabelled(graph, labels)
+    return graph
+
+
+def _relabelled(graph: Graph, labels: dict[Any, str]) -> Graph:
+    for label, count in Counter(labels.values()).items():
+        if count > 1:
+            raise TopologyError(f"{count} nodes are called {label!r}: give each its own label")
+    return networkx.relabel_nodes(graph, labels)

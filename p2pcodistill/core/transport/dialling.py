@@ -1,0 +1,334 @@
+"""Dialling: keeps a channel to every peer whose address is known, one dial after the other.
+
+A dial is two DEALER sockets, one for each lane, so that bulk has a TCP connection of its own. CURVE proves that we have
+reached the key that we expect, and libzmq's monitors tell what becomes of the connections. Behind a proxy, each lane has a
+tunnel of its own. A neighbour that cannot be reached directly is dialled through a relay, in a circuit (`circuits`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import random
+import time
+from collections.abc import Mapping
+from contextlib import AsyncExitStack, ExitStack
+from dataclasses import dataclass
+
+import zmq
+import zmq.asyncio
+from zmq.utils import z85
+from zmq.utils.monitor import parse_monitor_message
+
+from p2pcodistill.core.files import limits as open_files
+from p2pcodistill.core.identity import Identity, PublicIdentity
+from p2pcodistill.core.transport.bandwidth import Lane
+from p2pcodistill.core.transport.base import Cause, Rejected, split_address
+from p2pcodistill.core.transport.channels import Channel
+from p2pcodistill.core.transport.lanes import Lanes
+from p2pcodistill.core.transport.sockets import (
+    Route,
+    Timing,
+    has_arrivals,
+    make_socket,
+    monitor_socket,
+    resolve_address,
+)
+from p2pcodistill.core.transport.splicing.circuits import Circuits
+from p2pcodistill.core.transport.tunnels import Tunnels
+from p2pcodistill.errors import OversizedError, ProxyError, UnansweredError, UnknownPeerError, UnresolvedError
+
+LAST_WORDS_S = 0.05
+"""How long to read what arrived before both connections broke; extended while there is more."""
+_NEVER_MS = 3_600_000
+"""No reconnecting: a channel ends with its two connections. (-1, or `immediate`, would discard what is still unread.)"""
+
+
+@dataclass(frozen=True, slots=True)
+class PeerEndpoint:
+    """A peer's keys, and where it listens: `address` is None for a peer that dials us."""
+
+    public: PublicIdentity
+    address: str | None = None
+
+
+class Backoff:
+    """The waits between dials: exponential back-off with full jitter, drawn by `rng`.
+
+    Sites that lost each other at the same moment (because a router restarted) must not all come back at the same moment. So
+    each site waits for a time drawn uniformly between zero and a cap, which doubles with every failure from `min_s` to
+    `max_s`. (Of the variants that AWS's article on back-off compares, "full jitter" costs the least work.)
+    """
+
+    def __init__(self, min_s: float, max_s: float, rng: random.Random) -> None:
+        self._min_s, self._max_s, self._rng = min_s, max_s, rng
+        self._cap_s = min_s
+
+    def reset(self) -> None:
+        """An attempt succeeded."""
+        self._cap_s = self._min_s
+
+    def next_s(self) -> float:
+        """How long to wait now."""
+        wait_s = self._rng.uniform(0.0, self._cap_s)
+        self._cap_s = min(2 * self._cap_s, self._max_s)
+        return wait_s
+
+
+class _Dial:
+    """One attempt to reach a peer at an address.
+
+    `over` is set once its channel has been dropped, `broken` for each lane whose connection is gone. `refusal` tells the
+    user why the connection was turned down, if it was. For a dial that `is_spliced`, the address names the relay.
+    """
+
+    def __init__(self, channel: Channel, over: asyncio.Event, address: str, *, is_spliced: bool) -> None:
+        self.channel, self.over, self.address, self.is_spliced = channel, over, address, is_spliced
+        self.dealers: dict[Lane, zmq.asyncio.Socket] = {}
+        self.broken = {lane: asyncio.Event() for lane in Lane}
+        self.refusal: Rejected | None = None
+
+    def note_refusal(self, why: str, cause: Cause | None = None) -> str:
+        """Record that the connection was turned down, and return `why`."""
+        self.refusal = Rejected(self.channel.peer, UnknownPeerError.reason, why, cause=cause)
+        return why
+
+
+class _Refusals:
+    """Reports why dials of `peer` are turned down, the second time: a peer that is just shutting down is not refusing us.
+
+    Attempts that nobody answers in between do not count: a name may have several addresses, of which the peer listens on
+    one.
+    """
+
+    def __init__(self, lanes: Lanes, peer: str) -> None:
+        self._lanes, self._peer = lanes, peer
+        self._last: Rejected | None = None
+        self._told: Rejected | None = None
+
+    def note(self, refusal: Rejected | None, *, is_complete: bool) -> None:
+        if refusal is not None:
+            if refusal == self._last != self._told:
+                self._lanes.refuse(self._peer, refusal.reason, refusal.why, refusal.cause)
+                self._told = refusal
+            self._last = refusal
+        elif is_complete:
+            self._last = self._told = None
+
+
+class Dialler:
+    """Dials those peers in `endpoints`, which may change, that are not denied."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        endpoints: Mapping[str, PeerEndpoint],
+        lanes: Lanes,
+        timing: Timing,
+        rng: random.Random,
+        tunnels: Tunnels | None = None,
+    ) -> None:
+        """`rng` draws how long to wait between dials. `tunnels` lead through the site's proxy, if it has one."""
+        self._tunnels = tunnels
+        self._identity, self._endpoints = identity, endpoints
+        self._lanes = lanes
+        self._timing, self._rng = timing, rng
+        self._change = {name: asyncio.Event() for name in endpoints}
+
+    def note_change(self, peer: str) -> None:
+        """The address of `peer` has changed, or whether `peer` is denied."""
+        self._change[peer].set()
+
+    async def keep_dialling(self, context: zmq.asyncio.Context, peer: str) -> None:
+        """Keep a channel to `peer`, one dial after the other, while it has an address and is not denied."""
+        backoff = Backoff(self._timing.min_redial_s, self._timing.max_redial_s, self._rng)
+        refusals = _Refusals(self._lanes, peer)
+        # Since when nobody has answered; None once that has been reported.
+        silent_s: float | None = time.monotonic()
+        for attempt in itertools.count():
+            while (address := self._endpoints[peer].address) is None or peer in self._lanes.denied:
+                self._change[peer].clear()
+                await self._change[peer].wait()
+            is_complete = is_steady = False
+            refusal, silence = None, _unanswered(peer, address)
+            try:
+                async with AsyncExitStack() as tunnels:
+                    targets = await self._find_targets(tunnels, peer, address, attempt)
+                    dialled_s = time.monotonic()
+                    is_complete, refusal = await self._dial(context, peer, address, targets)
+                    # Otherwise a link that breaks at once would be dialled without a pause, and look like an attack.
+                    is_steady = is_complete and time.monotonic() - dialled_s >= self._timing.steady_s
+            except (ProxyError, UnresolvedError) as error:
+                refusal = Rejected(peer, error.reason, str(error))
+            except UnansweredError as error:
+                silence = str(error)
+            refusals.note(refusal, is_complete=is_complete)
+            if is_steady or refusal is not None or self._lanes.peers[peer].in_use is not None:
+                silent_s = time.monotonic()
+            elif silent_s is not None and time.monotonic() - silent_s >= self._timing.unanswered_s:
+                self._lanes.refuse(peer, UnansweredError.reason, f"{silence} Still trying")
+                silent_s = None
+            if is_steady:
+                backoff.reset()
+            await asyncio.sleep(backoff.next_s())
+
+    async def keep_splicing(self, context: zmq.asyncio.Context, peer: str, circuits: Circuits) -> None:
+        """Keep a channel to `peer` through one of the relays, for as long as there is no direct one.
+
+        Only the side that picks does so. Whatever it has not dialled itself is then known to be direct.
+        """
+        timing, channels = self._timing, self._lanes.peers[peer]
+        backoff = Backoff(timing.splice_after_s, timing.max_redial_s, self._rng)
+        refusals = _Refusals(self._lanes, peer)
+        order: list[str] = []
+        wait_s = 0.0
+        while True:
+            await asyncio.sleep(max(wait_s, timing.splice_after_s))
+            order = [relay for relay in dict.fromkeys((*order, *circuits.relays)) if relay in circuits.relays]
+            wait_s = 0.0
+            for relay in list(order):
+                is_needed = channels.picks and not any(channel.greeted for channel in channels.channels)
+                if not is_needed or peer in self._lanes.denied or relay not in circuits.relays:
+                    break
+                with contextlib.suppress(UnansweredError, OSError):  # the latter: no open files are left
+                    async with circuits.open(relay, peer) as (circuit_id, targets):
+                        order.append(order.pop(order.index(relay)))  # if this fails, the others come first
+                        dialled_s = time.monotonic()
+                        is_complete, refusal = await self._dial(
+                            context, peer, f"the relay {relay}", targets, circuit_id
+                        )
+                    refusals.note(refusal, is_complete=is_complete)
+                    if is_complete and time.monotonic() - dialled_s >= timing.steady_s:
+                        break
+            else:
+                if order:
+                    wait_s = backoff.next_s()
+                    continue
+            backoff.reset()
+
+    async def _give_way(self, channel: Channel) -> None:
+        """Drop `channel`, which runs through a relay, once there is a direct one."""
+        others = self._lanes.peers[channel.peer].channels
+        has_direct = False
+        while not has_direct:
+            await asyncio.sleep(self._timing.splice_after_s)
+            has_direct = any(other is not channel and other.complete and not other.broken for other in others)
+        self._lanes.lose(channel, f"there is a direct link with {channel.peer} now")
+
+    def _tunnels_to(self, address: str) -> Tunnels | None:
+        return self._tunnels if self._tunnels is not None and self._tunnels.is_for(address) else None
+
+    async def _find_targets(
+        self, opened: AsyncExitStack, peer: str, address: str, attempt: int
+    ) -> dict[Lane, str]:
+        """What libzmq has to connect to for each lane. Raises UnresolvedError, or what `Tunnels.open` does."""
+        if (tunnels := self._tunnels_to(address)) is not None:
+            return {lane: await opened.enter_async_context(tunnels.open(peer, address)) for lane in Lane}
+        target = await resolve_address(address, attempt)
+        if target is None:
+            raise UnresolvedError(_unresolved(peer, address))
+        return dict.fromkeys(Lane, target)
+
+    async def _dial(
+        self,
+        context: zmq.asyncio.Context,
+        peer: str,
+        address: str,
+        targets: Mapping[Lane, str],
+        circuit_id: bytes | None = None,
+    ) -> tuple[bool, Rejected | None]:
+        """Dial both lanes and serve them until the channel is dropped. Returns whether it was complete, and any refusal."""
+        if peer in self._lanes.denied:  # since the name was looked up
+            return False, None
+        with ExitStack() as resources:
+            dial = _Dial(*self._lanes.dial(peer, circuit_id), address, is_spliced=circuit_id is not None)
+            async with asyncio.TaskGroup() as tasks:
+                try:
+                    workers = [tasks.create_task(self._outlive(dial))]
+                    if dial.is_spliced:
+                        workers.append(tasks.create_task(self._give_way(dial.channel)))
+                    for lane, target in targets.items():
+                        dealer = make_socket(
+                            resources, context, zmq.DEALER, self._identity, self._timing, target
+                        )
+                        if lane is Lane.BULK:
+                            dealer.linger = 0
+                        dealer.curve_serverkey = z85.encode(self._endpoints[peer].public.curve_key)
+                        dealer.reconnect_ivl = _NEVER_MS
+                        dial.dealers[lane] = dealer
+                        monitor = monitor_socket(resources, dealer, zmq.EVENT_ALL)
+                        workers.append(tasks.create_task(self._watch(dial, lane, monitor)))
+                        workers.append(
+                            tasks.create_task(self._lanes.read_dialled(dial.channel, lane, dealer))
+                        )
+                        dealer.connect(target)
+                    await dial.over.wait()
+                except zmq.ZMQError as error:
+                    if not open_files.are_used_up(error.errno):
+                        raise
+                    why = f"no open files are left to connect to {peer}: strangers may hold them (see `ulimit -Hn`)"
+                    self._lanes.refuse(None, OversizedError.reason, why)
+                finally:  # also when the transport closes or fails: nobody may use these sockets any more
+                    self._lanes.lose(dial.channel, "this site is closing")
+                for worker in workers:
+                    worker.cancel()
+        if dial.refusal is None and dial.channel.was_turned_away:
+            dial.note_refusal(
+                f"{peer} at {address} turns this site away: does another process hold this site's key, or does {peer} run "
+                "another release? Its log says more"
+            )
+        return dial.channel.complete, dial.refusal
+
+    async def _watch(self, dial: _Dial, lane: Lane, monitor: zmq.asyncio.Socket) -> None:
+        channel, peer = dial.channel, dial.channel.peer
+        while True:
+            match parse_monitor_message(await monitor.recv_multipart())["event"]:
+                case zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                    channel.routes[lane] = Route(dial.dealers[lane])
+                    self._lanes.greet(channel, lane)
+                case zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+                    why = f"{peer} at {dial.address} does not know our key: add this site's public identity to its list"
+                    self._lanes.lose(channel, dial.note_refusal(why, Cause.OWN_KEY_UNKNOWN))
+                case zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
+                    others = (
+                        ", and so does a proxy that only lets TLS pass"
+                        if not dial.is_spliced and self._tunnels_to(dial.address)
+                        else ""
+                    )
+                    why = (
+                        f"{dial.address} hangs up at once: is {peer} running there, and is the public identity listed here "
+                        f"for {peer} the one that it uses? (A node that is frozen seems to hang up, too{others}.)"
+                    )
+                    self._lanes.lose(channel, dial.note_refusal(why))
+                case zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
+                    why = f"{dial.address} answers, but not as {peer}: check the address"
+                    self._lanes.lose(channel, dial.note_refusal(why))
+                case zmq.EVENT_CLOSED:
+                    self._lanes.lose(channel, f"nobody answers at {dial.address}")
+                case zmq.EVENT_CONNECT_RETRIED if not dial.broken[lane].is_set():
+                    # Nothing else is reported if the system had no socket left. The retry would come after `_NEVER_MS`.
+                    self._lanes.lose(channel, f"cannot connect to {dial.address}")
+                case zmq.EVENT_DISCONNECTED:
+                    channel.broken = channel.broken or f"the connection with {peer} broke"
+                    dial.broken[lane].set()
+
+    async def _outlive(self, dial: _Dial) -> None:
+        """Once both connections are gone, drop the channel as soon as everything that has arrived is read."""
+        for broken in dial.broken.values():
+            await broken.wait()
+        is_read = False
+        while not is_read:
+            await asyncio.sleep(LAST_WORDS_S)
+            is_read = not any(has_arrivals(dealer) for dealer in dial.dealers.values())
+        assert dial.channel.broken is not None, "set when the first of them broke"
+        self._lanes.lose(dial.channel, dial.channel.broken)
+
+
+def _unanswered(peer: str, address: str) -> str:
+    return f"nobody answers at {address}: is {peer} running, and does its firewall let this site in?"
+
+
+def _unresolved(peer: str, address: str) -> str:
+    host, _ = split_address(address)
+    return f"the host name {host!r} of {peer} does not resolve: check the address of {peer} and this machine's name server"

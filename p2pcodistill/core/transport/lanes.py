@@ -1,0 +1,458 @@
+"""What is said and heard on the lanes of every channel: greetings, payloads, receipts, signs of life.
+
+`channels` decides which channel carries the session, and `wire` defines what is said beneath the payloads; this module does
+the talking, on sockets that `zeromq` opens for the address that is listened on, and `dialling` for each dial.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import functools
+import hashlib
+import itertools
+import os
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import cast
+
+import zmq
+import zmq.asyncio
+from zmq.utils import z85
+
+from p2pcodistill.core.identity import Identity, PublicIdentity
+from p2pcodistill.core.transport import wire
+from p2pcodistill.core.transport.bandwidth import Lane, LinkEstimate
+from p2pcodistill.core.transport.base import (
+    Cause,
+    Closed,
+    Opened,
+    Received,
+    Rejected,
+    Stranger,
+    Traffic,
+    check_payload,
+)
+from p2pcodistill.core.transport.channels import Channel, Drop, PeerChannels, Pick, Step
+from p2pcodistill.core.transport.inbox import Inbox
+from p2pcodistill.core.transport.rate_limit import TokenBucket
+from p2pcodistill.core.transport.receipts import RECEIPT_INTERVAL_S, Deliveries
+from p2pcodistill.core.transport.refusals import RefusalLog
+from p2pcodistill.core.transport.sockets import Route, cut_connection, send_now
+from p2pcodistill.core.transport.splicing.cells import Cell, CellHandler, decode_cell, encode_cell
+from p2pcodistill.errors import FloodedError, MalformedError, RefusedError, RevokedError
+
+FRAME_ENVELOPE_BYTES = 42
+"""What CURVE and ZMTP add to each part of a message (7 less for one below 256 bytes)."""
+MAX_HEADERS_PER_S = 100.0
+MAX_BURST_HEADERS = 1000.0
+"""Limits on messages that carry nothing. An honest peer only sends receipts, and an occasional sign of life."""
+LEAVE_WITHIN_S = 2.0
+"""How long a denied peer may take to read what it was told last, and to leave."""
+MAX_BURST = 16
+MAX_BURST_BYTES = 1 << 20
+"""What is read in one go, in messages and in bytes: other sockets, which may have control messages, need their turn."""
+_MIN_VIEW_BYTES = 32 << 10
+_MAX_FORMER_ROUTES = 4096
+_RUN_TAG_BYTES = 3
+CHECK_RUN = "--check peers"
+"""The run of a process that only checks the links; no real one can have this name."""
+
+
+def _tag_of(run: str) -> bytes:
+    """How the session ids of the processes of `run` begin."""
+    return hashlib.sha256(run.encode()).digest()[:_RUN_TAG_BYTES] if run else b""
+
+
+class Lanes:
+    """The channels with `peers` (name -> keys). What arrives for the node goes to `inbox`, what is refused to `refusals`.
+
+    Must be used within one event loop. Peers that are `denied` are not listened to. `run` is the name of the run: a process
+    of a peer that belongs to another one does not replace the peer's present one.
+    """
+
+    def __init__(
+        self,
+        identity: Identity,
+        peers: Mapping[str, PublicIdentity],
+        inbox: Inbox,
+        refusals: RefusalLog,
+        *,
+        denied: Collection[str],
+        run: str = "",
+        relays: Collection[str] = (),
+    ) -> None:
+        """What circuits carry counts as traffic with the member at their other end, and not with the `relays`."""
+        self._relays = relays
+        self.cell_handler: CellHandler | None = None
+        self._own_key = identity.public.curve_key
+        tag, self._check_tag = _tag_of(run), _tag_of(CHECK_RUN)
+        self.peers = {
+            name: PeerChannels(name, picks=self._own_key < keys.curve_key, run=tag)
+            for name, keys in peers.items()
+        }
+        self.denied = set(denied)
+        self._names = {z85.encode(keys.curve_key): name for name, keys in peers.items()}
+        self._inbox, self._refusals = inbox, refusals
+        self._links = {name: LinkEstimate() for name in peers}
+        self._session = tag + os.urandom(wire.ID_BYTES - len(tag))
+        self._accepted: dict[bytes, tuple[Channel, Lane]] = {}
+        self._former_routes: deque[bytes] = deque(maxlen=_MAX_FORMER_ROUTES)
+        self._turned_away_s: dict[str, float] = {}  # when a key was first heard after it was denied
+        self._dialled: dict[Channel, asyncio.Event] = {}
+        self._num_sent: Counter[str] = Counter()
+        self._num_received: Counter[str] = Counter()
+        self._headers = {name: TokenBucket(MAX_HEADERS_PER_S, MAX_BURST_HEADERS) for name in peers}
+
+    def rekey(self, peer: str, public: PublicIdentity) -> None:
+        """`peer`, which has no channel, has new keys from now on. Connections made with the old ones are ignored."""
+        self._names = {user_id: name for user_id, name in self._names.items() if name != peer}
+        self._names[z85.encode(public.curve_key)] = peer
+        self.peers[peer].picks = self._own_key < public.curve_key
+
+    def name_of(self, user_id: bytes) -> str | None:
+        """The peer with this key, as ZAP and the metadata of frames spell it."""
+        return self._names.get(user_id)
+
+    def traffic_of(self, peer: str) -> Traffic:
+        """The bytes moved between this site and `peer` so far, without those of its checks of the link."""
+        channel, link = self.peers[peer].in_use, self._links[peer]
+        num_under_way = channel.deliveries.num_under_way_bytes if channel else 0
+        return Traffic(
+            self._num_sent[peer],
+            self._num_received[peer],
+            num_under_way,
+            link.rate_bytes_per_s,
+            link.round_trip_s,
+        )
+
+    def _is_check(self, session: bytes | None) -> bool:
+        return session is not None and session.startswith(self._check_tag)
+
+    def refuse(self, peer: str | None, reason: str, why: str, cause: Cause | Stranger | None = None) -> None:
+        """Report something that was refused."""
+        self._refusals.note(peer, reason, why, self._now_s(), cause)
+
+    # --- what arrives ------------------------------------------------------------------------------------------------
+
+    def dial(self, peer: str, channel_id: bytes | None = None) -> tuple[Channel, asyncio.Event]:
+        """Begin a channel whose connections this side makes. The event is set once the channel has been dropped."""
+        channel = self._make_channel(peer, channel_id or os.urandom(wire.ID_BYTES), dialled=True)
+        over = self._dialled[channel] = asyncio.Event()
+        self.peers[peer].add(channel)
+        return channel, over
+
+    async def read_dialled(self, channel: Channel, lane: Lane, dealer: zmq.asyncio.Socket) -> None:
+        """Take what arrives on a connection that this side has made, until cancelled."""
+        await _keep_reading(dealer, self._inbox, functools.partial(self._hear_dialled, channel, lane))
+
+    async def read_accepted(self, router: zmq.asyncio.Socket) -> None:
+        """Take what arrives at the address that is listened on, until cancelled."""
+        await _keep_reading(
+            router,
+            self._inbox,
+            lambda frames: self._hear_accepted(Route(router, (frames[0].bytes,)), frames[1:]),
+        )
+
+    def _hear_dialled(self, channel: Channel, lane: Lane, frames: list[zmq.Frame]) -> None:
+        if not self._is_check(channel.session):
+            self._num_received[channel.peer] += _size_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
+        self._on_message(channel, lane, frames)
+
+    def _hear_accepted(self, route: Route, frames: list[zmq.Frame]) -> None:
+        # The key that was admitted identifies the peer, whatever the routing id and the message say.
+        user_id = cast(str, frames[0].get("User-Id"))
+        peer = self._names.get(user_id.encode())
+        if peer is None:  # it was admitted with a key that has since been replaced
+            self._turn_away(user_id, route, frames[0])
+            return
+        routing_id = route.prefix[0]
+        known = self._accepted.get(routing_id)
+        if known is not None and known[0].peer != peer:  # anybody may take a routing id that is free again
+            self.lose(known[0], f"the connection with {known[0].peer} broke")
+            known = None
+        # Ballast may still arrive when the check has said goodbye on the other lane.
+        if not self._is_check(self.peers[peer].session if known is None else known[0].session):
+            self._num_received[peer] += _size_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
+        if known is not None:
+            self._on_message(*known, frames)
+            return
+        if peer in self.denied:  # on a connection that was admitted before
+            if routing_id not in self._former_routes:
+                self.refuse(peer, RevokedError.reason, revoked(peer))
+            self._turn_away(user_id, route, frames[0])
+            return
+        header = self._decode_header(peer, frames)
+        if isinstance(header, wire.Greeting):
+            self._turned_away_s.pop(user_id, None)
+            self._on_new_lane(peer, route, header)
+        elif routing_id in self._former_routes:
+            send_now(route, [wire.BYE])
+        elif header is not None:
+            self.refuse(peer, MalformedError.reason, f"{peer} sent a message before its greeting")
+        else:  # perhaps a greeting of another release: let it see which one this is, and expect no other from it
+            self._former_routes.append(routing_id)
+            send_now(route, [wire.encode_greeting(wire.Greeting(Lane.CONTROL, self._session, self._session))])
+            send_now(route, [wire.BYE])
+
+    def _turn_away(self, user_id: str, route: Route, frame: zmq.Frame) -> None:
+        """A message came on a connection that was admitted before its key was denied."""
+        now_s = self._now_s()
+        if now_s - self._turned_away_s.setdefault(user_id, now_s) < LEAVE_WITHIN_S:
+            send_now(route, [wire.BYE])
+        else:
+            cut_connection(frame)
+
+    def _on_new_lane(self, peer: str, route: Route, greeting: wire.Greeting) -> None:
+        """A connection's greeting: it becomes a lane of a new channel, or of the channel that its other lane has begun."""
+        channels = self.peers[peer]
+        same_dial = (c for c in channels.channels if not c.dialled and c.id == greeting.channel_id)
+        channel = next(same_dial, None)
+        if channel is None:
+            channel = self._make_channel(peer, greeting.channel_id, dialled=False)
+            channels.add(channel)
+        elif greeting.lane in channel.routes:
+            self.refuse(peer, MalformedError.reason, f"{peer} greeted twice on one lane")
+            return
+        channel.routes[greeting.lane] = route
+        self._accepted[route.prefix[0]] = (channel, greeting.lane)
+        steps = channels.greet(channel, greeting.lane, greeting.session)
+        if channel in channels.channels:
+            self.greet(channel, greeting.lane)  # before the steps: they may pick this channel
+        self.take(steps)
+
+    def _on_message(self, channel: Channel, lane: Lane, frames: list[zmq.Frame]) -> None:
+        channels = self.peers[channel.peer]
+        channel.heard_s = self._now_s()
+        header = self._decode_header(channel.peer, frames)
+        if header not in (None, wire.Kind.DATA, wire.Kind.CELL) and not isinstance(header, wire.Receipt):
+            self._count_header(channel.peer)
+        channel.was_turned_away |= header is wire.Kind.BYE and not channel.greeted
+        match header:
+            case wire.Kind.DATA:
+                if lane is Lane.BULK:
+                    channel.receipts.receive(_size_bytes(frames[1:]))
+                    self._send_receipt(channel)
+                self._on_payload(channel, lane, frames[1:])
+            case wire.Kind.CELL:
+                self._on_cell(channel, lane, frames[1:])
+            case wire.Kind.KEEP if len(frames) == len(wire.OFFER) and frames[1].buffer == wire.OFFER[1]:
+                if self.cell_handler is not None and channel is channels.in_use:
+                    self.cell_handler.hear_offer(channel.peer)
+            case wire.Receipt(num_bytes):
+                self._on_receipt(channel, num_bytes)
+            case wire.Kind.PICK:
+                self.take(channels.follow(channel))
+            case wire.Kind.BYE if lane is Lane.CONTROL:
+                self.lose(channel, f"{channel.peer} closed the connection")
+            case wire.Kind.BYE:  # it may have overtaken last words on the control lane
+                channel.broken = channel.broken or f"{channel.peer} closed the connection"
+            case wire.Greeting(its_lane, session, channel_id):
+                if channel.dialled and (its_lane, channel_id) == (lane, channel.id):
+                    self.take(channels.greet(channel, lane, session))
+                else:
+                    self.refuse(channel.peer, MalformedError.reason, f"{channel.peer} greeted out of place")
+            case _:
+                pass  # a sign of life, or refused already
+
+    def _on_payload(self, channel: Channel, lane: Lane, parts: list[zmq.Frame]) -> None:
+        try:
+            check_payload(lane, [len(part) for part in parts])
+        except RefusedError as error:
+            self.refuse(channel.peer, error.reason, f"{channel.peer} sent {error}")
+            return
+        if channel is self.peers[channel.peer].in_use:  # else it is late: its session is over
+            self._inbox.put(Received(channel.peer, lane, tuple(_content_of(lane, part) for part in parts)))
+
+    def _on_cell(self, channel: Channel, lane: Lane, parts: list[zmq.Frame]) -> None:
+        peer = channel.peer
+        if channel is not self.peers[peer].in_use:
+            return
+        try:
+            if self.cell_handler is None:
+                raise MalformedError("a cell, but is no relay here")
+            cell = decode_cell(lane, [_content_of(lane, part) for part in parts])
+            self._discount(self._num_received, channel, cell)
+            if not self.cell_handler.hear(peer, cell) and not cell.data:
+                self._count_header(peer)
+        except RefusedError as error:
+            self.refuse(peer, error.reason, f"{peer} sent {error}")
+
+    def _discount(self, counts: Counter[str], channel: Channel, cell: Cell) -> None:
+        if channel.peer in self._relays and not self._is_check(channel.session):
+            counts[channel.peer] -= len(cell.data)
+
+    def _on_receipt(self, channel: Channel, num_bytes: int) -> None:
+        try:
+            if not channel.deliveries.acknowledge(num_bytes, self._now_s()):
+                self._count_header(channel.peer)
+        except MalformedError as error:
+            self.refuse(channel.peer, error.reason, f"{channel.peer} sent {error}")
+
+    def _count_header(self, peer: str) -> None:
+        """`peer` sent a message that carries nothing. Too many are only reported, which leads to the peer's quarantine, as
+        libzmq cannot stop reading from a single connection of a ROUTER."""
+        if not self._headers[peer].take(self._now_s()):
+            why = f"{peer} sends more than {MAX_HEADERS_PER_S:.0f} messages a second that carry nothing"
+            self.refuse(peer, FloodedError.reason, why)
+
+    def _decode_header(
+        self, peer: str, frames: list[zmq.Frame]
+    ) -> wire.Kind | wire.Greeting | wire.Receipt | None:
+        """The header, or None if it was refused."""
+        try:
+            return wire.decode_header(bytes(frames[0].buffer[: wire.MAX_HEADER_BYTES + 1]))
+        except RefusedError as error:
+            self.refuse(peer, error.reason, f"{peer} sent {error}")
+            return None
+
+    # --- what leaves -------------------------------------------------------------------------------------------------
+
+    def put(self, channel: Channel, lane: Lane, frames: Sequence[bytes]) -> bool:
+        """Queue a message on a lane of `channel`; False if the lane is not there or its queue is full."""
+        if lane not in channel.routes or channel.broken:
+            return False
+        failure = send_now(channel.routes[lane], frames)
+        if failure is None and not self._is_check(channel.session):
+            self._num_sent[channel.peer] += sum(map(len, frames)) + FRAME_ENVELOPE_BYTES * len(frames)
+        elif failure == errno.EHOSTUNREACH:
+            channel.broken = channel.broken or f"the connection with {channel.peer} broke"
+        return failure is None
+
+    def put_payload(self, channel: Channel, lane: Lane, payload: Sequence[bytes]) -> bool:
+        """Queue a payload. False if there is no room for it; for a control payload that ends the channel."""
+        num_bytes = sum(map(len, payload))
+        if lane is Lane.BULK and not channel.deliveries.has_room(num_bytes):
+            return False
+        is_sent = self.put(channel, lane, [wire.DATA, *payload])
+        if is_sent and lane is Lane.BULK:
+            channel.deliveries.send(num_bytes, self._now_s())
+        if not is_sent and lane is Lane.CONTROL:
+            channel.broken = channel.broken or f"{channel.peer} does not read what it is sent"
+        return is_sent
+
+    def offer_cells(self, peer: str) -> None:
+        """Tell `peer` that this side knows of cells."""
+        if (channel := self.peers[peer].in_use) is not None:
+            self.put(channel, Lane.CONTROL, wire.OFFER)
+
+    def put_cell(self, peer: str, cell: Cell) -> bool:
+        """Queue a cell. False if there is no session or no room for it; on the control lane, that ends the channel."""
+        if (channel := self.peers[peer].in_use) is None:
+            return False
+        is_sent = self.put(channel, cell.carrier, [wire.CELL, *encode_cell(cell)])
+        if is_sent:
+            self._discount(self._num_sent, channel, cell)
+        elif cell.carrier is Lane.CONTROL:
+            channel.broken = channel.broken or f"{peer} does not read what it is sent"
+        return is_sent
+
+    def greet(self, channel: Channel, lane: Lane) -> None:
+        """Send the first message on a lane."""
+        self.put(channel, lane, [wire.encode_greeting(wire.Greeting(lane, self._session, channel.id))])
+
+    def keep_alive(self) -> None:
+        """Send a sign of life on every lane."""
+        for channels in self.peers.values():
+            for channel, lane in itertools.product(list(channels.channels), Lane):
+                self.put(channel, lane, [wire.KEEP])
+
+    def lose(self, channel: Channel, why: str) -> None:
+        """`channel` is gone or given up."""
+        self.take(self.peers[channel.peer].lose(channel, why))
+
+    def take(self, steps: Iterable[Step]) -> None:
+        """Carry out what `PeerChannels` decided."""
+        handler, begun = self.cell_handler, []
+        for step in steps:
+            match step:
+                case Pick(channel):
+                    if not all(self.put(channel, lane, [wire.PICK]) for lane in Lane):
+                        channel.broken = channel.broken or f"{channel.peer} does not read what it is sent"
+                case Drop(channel):
+                    self._say_bye(channel)
+                    if channel.dialled:
+                        self._dialled.pop(channel).set()
+                    for routing_id in (i for route in channel.routes.values() for i in route.prefix):
+                        self._accepted.pop(routing_id, None)
+                        self._former_routes.append(routing_id)
+                case Rejected(peer, reason, why):
+                    self.refuse(peer, reason, why)
+                case Opened(peer) if handler is not None and (in_use := self.peers[peer].in_use):
+                    self._inbox.put(Opened(peer, handler.relay_of(peer, in_use.id)))
+                    begun.append(peer)
+                case _:
+                    self._inbox.put(step)
+                    if handler is not None and isinstance(step, Closed):
+                        handler.end(step.peer)
+        for peer in begun:  # behind the pick
+            assert handler is not None
+            handler.begin(peer)
+
+    def _send_receipt(self, channel: Channel) -> None:
+        """Tell the peer what has arrived, now or soon."""
+        if channel.receipt_is_due or channel not in self.peers[channel.peer].channels:
+            return
+        wait_s = channel.receipts.wait_s(self._now_s())
+        if wait_s == 0.0:
+            receipt = wire.encode_receipt(wire.Receipt(channel.receipts.num_bytes))
+            if self.put(channel, Lane.CONTROL, [receipt]):
+                channel.receipts.tell(self._now_s())
+                return
+            wait_s = RECEIPT_INTERVAL_S  # there was no room for it
+        if wait_s is not None:
+            channel.receipt_is_due = True
+            asyncio.get_running_loop().call_later(wait_s, self._send_due_receipt, channel)
+
+    def _send_due_receipt(self, channel: Channel) -> None:
+        channel.receipt_is_due = False
+        self._send_receipt(channel)
+
+    def _make_channel(self, peer: str, channel_id: bytes, *, dialled: bool) -> Channel:
+        deliveries = Deliveries(self._links[peer])
+        return Channel(peer, channel_id, dialled, heard_s=self._now_s(), deliveries=deliveries)
+
+    def _say_bye(self, channel: Channel) -> None:
+        # Behind the last control payload: on the bulk lane it would overtake that.
+        self.put(channel, Lane.CONTROL if Lane.CONTROL in channel.routes else Lane.BULK, [wire.BYE])
+
+    @staticmethod
+    def _now_s() -> float:
+        return asyncio.get_running_loop().time()
+
+
+def revoked(peer: str) -> str:
+    """Why a peer is not listened to: its key was taken off the list, or is not on it yet."""
+    return f"the key of {peer} is revoked here"
+
+
+async def _keep_reading(
+    source: zmq.asyncio.Socket, inbox: Inbox, hear: Callable[[list[zmq.Frame]], None]
+) -> None:
+    """Wait for a message, and take those with it that have arrived by then, while the inbox has room."""
+    while True:
+        await inbox.room()
+        hear(await source.recv_multipart(copy=False))
+        num_bytes = 0
+        for _ in range(MAX_BURST):
+            try:  # with DONTWAIT, pyzmq returns a future that is already done
+                frames = await source.recv_multipart(zmq.DONTWAIT, copy=False)
+            except zmq.Again:
+                break
+            hear(frames)
+            num_bytes += _size_bytes(frames)
+            if num_bytes >= MAX_BURST_BYTES or inbox.full:
+                break
+        await asyncio.sleep(0)  # receiving what is already there never yields; others need a turn
+
+
+def _content_of(lane: Lane, frame: zmq.Frame) -> bytes:
+    """The content of a part. Large parts on the bulk lane are not copied: hashing and writing only need a view."""
+    if lane is Lane.CONTROL or len(frame) < _MIN_VIEW_BYTES:
+        return frame.bytes
+    return cast(bytes, frame.buffer.toreadonly())
+
+
+def _size_bytes(frames: Iterable[zmq.Frame]) -> int:
+    """The size of all these parts."""
+    return sum(map(len, frames))

@@ -1,0 +1,128 @@
+"""Training while other members are away, and making room for what they have learnt meanwhile.
+
+A site cannot tell a member that is gone from one behind a cut link. It goes on at full pace in both cases. If the other has
+done the same, both have learnt much the same, and their sum would overshoot. So when they meet again, each side gives back
+the other's share of what it has learnt in that time. All members of a side do so by the same factor, which takes the mean of
+the two sides' models, and takes no contribution apart from those that answer it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.federated.global_model.contribution import Contribution, Note
+from p2pcodistill.federated.global_model.history import Apart
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.vectors import Amounts, empty_halves, pieces, set_aside
+
+
+class Separations:
+    """The times that `site` trains apart from other members, and its amounts when each of them began. A scalar stands for
+    amounts that are all the same."""
+
+    def __init__(
+        self, site: str, before: Mapping[str, Amounts | Tensor], max_share: float | None, owners: Owners
+    ) -> None:
+        self._site, self._max_share, self._owners = site, max_share, owners
+        self.before = dict(before)
+        """For each member that is away: this site's amounts as it last had them."""
+        self._shared: dict[str, Amounts | Tensor] = {}  # the same for those that are not known to be away yet
+        self._in_memory: set[str] = set()  # those for whom the last exchange has put amounts there
+
+    def make_room(self, arriving: str, folder: Path | None) -> None:
+        """Newer frames of a member with one large fragment are `arriving`, and need memory. That member is not away, and the
+        amounts that are kept for the others move to `folder`."""
+        self._shared.pop(arriving, None)
+        names, self._in_memory = self._in_memory - {arriving}, set()
+        if folder is not None and (moving := [name for name in names if name in self._shared]):
+            shared = self._shared[moving[0]]
+            assert isinstance(shared, Amounts), "scalars take no memory"
+            self._shared |= dict.fromkeys(moving, Amounts(set_aside(shared.flat_N, folder)))
+
+    def count(self, own: Contribution, absent: Collection[str], level: Collection[str]) -> Note:
+        """The note of `own`, which is about to grow by an interval without the `absent`. The members that are `level`
+        with it are taken to have it as it is."""
+        apart = dict(own.note.history.apart)
+        amounts = own.amounts if own.note.num_exchanges else _nothing()
+        self._shared |= dict.fromkeys(level, amounts)
+        self._in_memory = {*level} if own.note.num_exchanges else set()
+        for name in absent:
+            shared = self._shared.pop(name, amounts)
+            if not apart.get(name, Apart()).num_open:
+                self.before[name] = shared
+        for name in {*absent, *apart}:
+            known = apart.get(name, Apart())
+            if name in absent:
+                apart[name] = known._replace(num_own=known.num_own + 1, num_open=known.num_open + 1)
+            else:
+                apart[name] = known._replace(num_open=0, num_met=0.0)
+                self.before.pop(name, None)
+        return own.note.with_history(apart=dict(sorted(apart.items())))
+
+    def meet(
+        self, own: Contribution, name: str, told: Note, weights: Mapping[str, float]
+    ) -> Contribution | None:
+        """`own`, once it has made room for what the member `name` has `told` to have learnt without this site; None if that
+        is nothing new. `weights` are those of all members."""
+        apart = {each: own.note.history.apart.get(each, Apart()) for each in weights}
+        known = apart[name]
+        num_new = told.history.apart.get(self._site, Apart()).num_own - known.num_settled
+        if num_new <= 0:
+            return None
+        if own.note.is_final and 0 < known.num_open < own.note.num_exchanges and name not in self.before:
+            return None  # no training would follow to mend a guess, so the site stays `unsettled`
+        amounts = own.amounts
+        if known.num_open:
+            ours = sum(
+                weight * (apart[each].num_met if apart[each].num_open else known.num_open)
+                for each, weight in weights.items()
+            )
+            num_met = known.num_met + num_new
+            if self._max_share is not None:  # whatever it claims
+                of_others = ours / weights[name] - known.num_met
+                num_met = max(
+                    known.num_met, min(num_met, of_others * self._max_share / (1 - self._max_share))
+                )
+            kept_share = ours / (ours + weights[name] * (num_met - known.num_met))
+            if name not in self.before:  # no training checkpoint has it, so take the growth to have been even
+                earlier_share = max(0.0, 1 - known.num_open / own.note.num_exchanges)
+                self.before[name] = self._owners.make(_between, _nothing(), amounts, earlier_share)
+            amounts = self._owners.make(_between, self.before[name], amounts, kept_share)
+            known = known._replace(num_met=num_met)
+        known = known._replace(num_settled=known.num_settled + num_new)
+        note = own.note.with_history(apart=dict(sorted((own.note.history.apart | {name: known}).items())))
+        return replace(own, note=note, amounts=amounts)
+
+
+def _nothing() -> Tensor:
+    return torch.zeros((), dtype=torch.float16, device="cpu")
+
+
+def _between(before: Amounts | Tensor, now: Amounts, share: float) -> Amounts:
+    """At one rank: this `share` of the way from `before`."""
+    before_N = before.expand(len(now)) if isinstance(before, Tensor) else before
+    amounts_N = empty_halves(len(now))
+    for piece in pieces(len(now)):
+        before_P = before_N[piece].float()
+        amounts_N[piece] = before_P + share * (now[piece] - before_P)
+    return Amounts(amounts_N)
+
+
+def unsettled(notes: Mapping[str, Note]) -> list[str]:
+    """The members that have finished, and have yet to make room for what another one has learnt apart from them."""
+    return [
+        name
+        for name, note in notes.items()
+        if note.is_final
+        and any(
+            known.num_open
+            and other in notes
+            and notes[other].history.apart.get(name, Apart()).num_own > known.num_settled
+            for other, known in note.history.apart.items()
+        )
+    ]

@@ -1,0 +1,175 @@
+"""Takes the members' contributions out of the exchange as they arrive, and refuses those that do not fit."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections.abc import Callable, Collection, Iterator, Mapping
+from concurrent.futures import Future, wait
+from typing import TYPE_CHECKING
+
+from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
+from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
+from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.snapshot import START
+from p2pcodistill.errors import MalformedError, NonFiniteError, RefusedError, SchemaMismatchError
+from p2pcodistill.federated.global_model.contribution import (
+    Contribution,
+    Layout,
+    Note,
+    SpreadReference,
+    are_finite,
+)
+from p2pcodistill.federated.global_model.vectors import Amounts, is_large
+
+if TYPE_CHECKING:
+    from p2pcodistill.core.codistill.exchange import Inbox, MemberExchange
+
+RETRY_S = 1.0
+"""How soon frames that could not be read are tried again."""
+MAX_FAILURES = 30
+
+
+class OtherStartError(SchemaMismatchError):
+    """A contribution, which has this `note`, is to another start than this site's."""
+
+    def __init__(self, why: str, note: Note) -> None:
+        super().__init__(why)
+        self.note = note
+
+
+class Arrivals:
+    """The newest frames of `members`, this site included: the node offers its own, too. For rank 0.
+
+    With one large fragment, what a member's frames have decoded to is its contribution. Newer frames move that in place
+    and may yet be refused, so the version that counts is copied first. Members queue for this, and one copy serves them all.
+    """
+
+    def __init__(
+        self, exchange: MemberExchange, members: Collection[str], layout: Layout, start: Start
+    ) -> None:
+        self._exchange, self._members, self._layout, self._start = exchange, [*members], layout, start
+        self._decoding: dict[str, tuple[Offer, Future[Reference]]] = {}
+        self._settled: dict[str, Offer] = {}
+        self._fitting: dict[str, object] = {}
+        self._num_failures: dict[str, int] = {}
+        self._retry_s: dict[str, float] = {}
+        self._offers: Mapping[str, Offer] = {}
+        self.newest: Mapping[str, Version] = {}
+        """The newest version that each member has announced."""
+        self._uncopied: weakref.WeakValueDictionary[str, Amounts] = weakref.WeakValueDictionary()
+        self._copied: str | None = None  # the member whose turn it is
+        self._queued: list[str] = []
+        self.before_copy: Callable[[str], None] = lambda _member: None
+        """Called when it is a member's turn."""
+        self.shut_out: set[str] = set()
+        """Members whose key is not trusted, or who have published nothing under their new one. What the node still offers
+        of them counts."""
+
+    def is_decoding(self, member: str) -> bool:
+        """Whether frames of `member` are on their way from the node."""
+        return member in self._decoding or member in self._queued
+
+    def is_newer_coming(self, member: str) -> bool:
+        """Whether `member` has announced a version that has not been taken yet."""
+        taken = self._settled.get(member)
+        return member in self.newest and (taken is None or taken.version < self.newest[member])
+
+    def note(self, inbox: Inbox) -> None:
+        """Remember what the node has for `take`."""
+        self._offers, self.newest = inbox.offers, inbox.newest
+        self.shut_out = {
+            name
+            for name, first in inbox.trusted_from.items()
+            if name not in inbox.offers or is_overtaken(inbox.offers[name].version, first)
+        }
+
+    def has_work(self, now_s: float) -> bool:
+        """Whether `take` has anything to do."""
+        return bool(self._decoding) or any(self._is_due(name, now_s) for name in self._members)
+
+    @property
+    def is_next_turn_due(self) -> bool:
+        """Whether a member's frames only wait for the next call of `take`."""
+        return bool(self._queued) and self._copied not in self._decoding
+
+    def wait(self, timeout_s: float) -> bool:
+        """Wait so long at most for the frames that are being decoded. Returns whether there are any."""
+        wait([decoded for _, decoded in self._decoding.values()], timeout_s, "FIRST_COMPLETED")
+        return bool(self._decoding)
+
+    def leave_out(self, member: str) -> None:
+        """Take nothing more of `member`, and free what its frames have decoded to."""
+        self._members.remove(member)
+        self._queued = [name for name in self._queued if name != member]
+        if (amounts := self._uncopied.pop(member, None)) is not None:
+            amounts.copy_parts()
+        if self._decoding.pop(member, None) or member in self._settled:
+            self._exchange.forget(member)
+
+    def take(self, now_s: float) -> Iterator[tuple[Offer, Contribution | RefusedError]]:
+        """What has been decoded since the last call, or why it is refused. Never waits."""
+        if self._copied not in self._decoding:
+            self._copied = None
+        queued, self._queued = self._queued, []
+        for name in dict.fromkeys([*queued, *self._members]):
+            if name not in self._decoding and self._is_due(name, now_s):
+                self._decode(self._offers[name])
+            if name not in self._decoding or not self._decoding[name][1].done():
+                continue
+            offer, decoded = self._decoding.pop(name)
+            result: Contribution | RefusedError
+            try:
+                result = self._read(name, decoded.result())
+            except RefusedError as error:
+                result = error
+            except OSError as error:  # newer frames have replaced these, or the node will fetch them again
+                num_failures = self._num_failures[name] = self._num_failures.get(name, 0) + 1
+                if num_failures < MAX_FAILURES:
+                    self._retry_s[name] = now_s + RETRY_S
+                    continue
+                result = MalformedError(f"its frames cannot be read: {error}")
+            self._num_failures.pop(name, None)
+            self._settled[name] = offer
+            yield offer, result
+
+    def _is_due(self, name: str, now_s: float) -> bool:
+        offer = self._offers.get(name)
+        return offer not in (None, self._settled.get(name)) and now_s >= self._retry_s.get(name, -math.inf)
+
+    def _decode(self, offer: Offer) -> None:
+        name = offer.teacher
+        if (amounts := self._uncopied.get(name)) is not None:
+            if self._copied is not None:
+                self._queued.append(name)
+                return
+            self._copied = name
+            self.before_copy(name)
+            amounts.copy_parts()
+            del self._uncopied[name]
+        self._decoding[name] = offer, self._exchange.prepare(offer)
+
+    def _read(self, member: str, reference: Reference) -> Contribution:
+        start = reference.tensors.get(START)
+        outline = (
+            [(name, reference.dtypes[name], tensor.shape) for name, tensor in reference.tensors.items()],
+            reference.aliases,
+            None if start is None or not start.numel() else raw_bytes(start).numpy().tobytes(),
+        )
+        is_known = outline == self._fitting.get(member)  # the checks take longer than decoding adapters
+        if not is_known:
+            self._layout.schema.check(reference.schema)
+        contribution = self._layout.from_reference(reference)
+        if not (math.isfinite(contribution.amounts.rms) and are_finite(contribution.buffers)):
+            raise NonFiniteError("its contribution is not finite")
+        if not is_known and not self._start.is_same(start):
+            raise OtherStartError(
+                "it began with other weights than this site: give all sites the same training.seed or, in a script, call "
+                "torch.manual_seed with the same number before the model is built",
+                contribution.note,
+            )
+        self._fitting[member] = outline
+        if is_large(self._layout.num_weights) and not isinstance(reference, SpreadReference):
+            self._uncopied[member] = contribution.amounts
+        return contribution

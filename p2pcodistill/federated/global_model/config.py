@@ -1,0 +1,104 @@
+"""The table `[global_model]` of a site's file."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, Self
+
+from pydantic import Field, model_validator
+
+from p2pcodistill.core.config.strict import NonNegativeFloat, StrictModel
+from p2pcodistill.errors import ConfigError
+
+MAX_MEMBERS = 64
+"""Every member fetches and holds the contributions of all others, so traffic and memory grow with their number."""
+MAX_WEIGHT = 1e15
+MAX_STAGE = 1000
+MAX_BUDGET_TOKENS = 10**17
+_OUTER_SETTINGS = {"none": (1.0, 0.0), "nesterov": (0.7, 0.5), "orthogonal": (1.5, 0.6)}
+"""The default rate and momentum of each outer optimizer."""
+
+
+class GlobalModelConfig(StrictModel):
+    """All members end with the same model. The table switches this on, even if it is empty; every member needs it."""
+
+    weight: Annotated[float, Field(gt=0, le=MAX_WEIGHT)] | None = None
+    """How much this site counts; the other members see it. none: its number of training examples, rounded to two digits,
+    which built-in tasks and the `Trainer` count and a script passes to `join`."""
+    stage: Annotated[int, Field(ge=1, le=MAX_STAGE)] = 1
+    """Raise this at all sites to go on from the last model, with new rows, more steps or new members. `p2pcodistill
+    continue` does that."""
+    outer_optimizer: Literal["none", "nesterov", "orthogonal"] = "none"
+    """The step that each site takes on its progress before it contributes that; the same at all sites. `orthogonal` is for
+    training from scratch, `nesterov` is DiLoCo, and `none` is for fine-tuning. With an outer optimizer, shares go by the
+    tokens of an interval, which the site tells the others, and not by `weight` and importance."""
+    outer_rate: Annotated[float, Field(gt=0, le=10)] | None = None
+    """The learning rate of the outer optimizer; none: 1.5 for `orthogonal`, and 0.7 for `nesterov`."""
+    outer_momentum: Annotated[float, Field(ge=0, le=0.99)] | None = None
+    """The Nesterov momentum of the outer optimizer; none: 0.6 for `orthogonal`, and 0.5 for `nesterov`."""
+    num_tokens: Annotated[int, Field(gt=0, le=MAX_BUDGET_TOKENS)] | None = None
+    """The tokens that all members together train on; the same at all sites. It needs an outer optimizer. Nobody then waits
+    for a slow or absent site, and the share of this budget that is spent drives the learning rate and the end. none: each
+    site makes its own number of steps, and the members keep pace."""
+    wait_s: NonNegativeFloat = 600.0
+    """The longest that this site waits for other members: at the start, when it is ahead of them, and at the end. After
+    that, it goes on without them. 0: never wait."""
+    max_lead_intervals: NonNegativeFloat = 0.2
+    """How long this site trains on, in exchange intervals, while another member's contribution is overdue; then it pauses.
+    With 0, all train in lockstep. More hides slow links and costs accuracy, the more so above 1. It is not used with
+    `num_tokens`."""
+    max_share: Annotated[float, Field(gt=0, le=0.5)] | None = None
+    """No member counts for more than this share, whatever size it claims, and every site shortens a contribution that is
+    longer than this share of all. It has to be the same at all sites, and most members have to train. none: no cap."""
+    corrects_label_shift: bool = True
+    """Whether a classifier trains for the class frequencies of all members instead of this site's. To this end, the site
+    tells the others roughly how frequent each class is in its data. The tasks `table` and `token-classification` have
+    `false` as their default."""
+    uses_importance: bool = True
+    """Whether a site's share in each weight also depends on how large its gradients for that weight are. Otherwise, shares
+    go by `weight` alone, as in FedAvg."""
+    tells_batch_size: bool = False
+    """Whether this site tells the size of its batches, to a power of two. Two sites that do are warned if unlike batches
+    distort their importance."""
+    distillation_weight: NonNegativeFloat = 1.0
+    """A site that trains after others have finished learns from the predictions of the global model as they left it, so
+    that the model does not forget them. This multiplies that loss; 0: no distillation, as with any outer optimizer."""
+    own_model_share: Annotated[float, Field(ge=0, le=10)] = 0.3
+    """When the global model is done, the site codistils its own model from it, for this share of the run's steps. That needs
+    no peer, and sends nothing. 0: no own model, which is the default with an outer optimizer, and with more than 500
+    million trained weights."""
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if self.has_outer_optimizer:
+            if "own_model_share" not in self.model_fields_set:
+                self.__dict__["own_model_share"] = 0.0
+            return self
+        for key in ("outer_rate", "outer_momentum", "num_tokens"):
+            if getattr(self, key) is not None:
+                raise ConfigError(
+                    f'{key} needs an outer optimizer: add outer_optimizer = "orthogonal", or remove it'
+                )
+        return self
+
+    @property
+    def has_outer_optimizer(self) -> bool:
+        """Whether sites take a step on their progress."""
+        return self.outer_optimizer != "none"
+
+    @property
+    def distils(self) -> bool:
+        """Whether a site learns from the model as absent members have left it. In training from scratch, such a teacher
+        would soon be far worse than its student."""
+        return self.distillation_weight > 0 and not self.has_outer_optimizer
+
+    @property
+    def outer_settings(self) -> tuple[float, float]:
+        """The rate and the momentum of the outer optimizer."""
+        rate, momentum = _OUTER_SETTINGS[self.outer_optimizer]
+        return self.outer_rate or rate, momentum if self.outer_momentum is None else self.outer_momentum
+
+    @property
+    def outer_gain(self) -> float:
+        """How many times as long as a site's progress its steps become at a steady pace; at least 1."""
+        rate, momentum = self.outer_settings
+        return max(1.0, rate / (1 - momentum))

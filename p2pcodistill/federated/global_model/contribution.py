@@ -1,0 +1,309 @@
+"""A member's contribution to the global model, and how it travels as the tensors of a frame."""
+
+from __future__ import annotations
+
+import bisect
+import copy
+import functools
+import itertools
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, fields, replace
+from typing import Any
+
+import msgpack
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.fragments import cut
+from p2pcodistill.core.checkpoint.snapshot import MAX_NOTE_BYTES, NOTE, START, Schema, Snapshot
+from p2pcodistill.errors import ConfigError, MalformedError
+from p2pcodistill.federated.global_model.config import MAX_WEIGHT
+from p2pcodistill.federated.global_model.history import MAX_COUNT, Heard, History
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.vectors import Amounts, Joined, is_large, rms, zeros
+from p2pcodistill.federated.global_model.work import Work
+
+HIDDEN_SHARE = 0.035
+"""The error (rms) that compression may leave in a contribution, relative to its size. Later frames make up for it."""
+MAX_CLASSES = MAX_NOTE_BYTES // 2
+IMPORTANCE = "p2pcodistill.importance"
+_MIN_NOTE_BYTES = 1024
+"""Notes are padded to this times a power of two: a delta frame needs tensors of the same shapes as the frame before."""
+_MAX_DIGEST_CHARACTERS = 64
+_NUM_FIRST_FIELDS = 11
+"""A note has at least the fields up to `digest`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Note:
+    """What a member says about its contribution. Later versions may add fields at the end, which this one ignores."""
+
+    serial: int = 0
+    """Counts the notes of this member."""
+    step: int = 0
+    """The updates that have gone into the contribution in this stage of the run."""
+    num_exchanges: int = 0
+    """How often the contribution has changed."""
+    num_steps: int = 0
+    """The updates that the member will make in all; 0 if it does not know."""
+    interval_steps: int = 1
+    weight: float = 1.0
+    largest_progress: float = 0.0
+    """The farthest (rms) that its weights have moved in one interval."""
+    has_importance: bool = False
+    is_final: bool = False
+    class_rarities: bytes = b""
+    """For each class, -2 log2 of its frequency at the site, rounded; empty if the site does not tell."""
+    digest: str = ""
+    """Of the global model with which the member has ended; empty before that."""
+    discarded_progress: float = 0.0
+    """How far its weights moved in its last interval, if it discarded that as too far."""
+
+    history: History = field(default_factory=History)
+    work: Work = field(default_factory=Work)
+    """Without an outer optimizer, this only has the `first` updates."""
+
+    @property
+    def version(self) -> Heard:
+        """What others remember of the contribution when they train on it."""
+        branches = self.history.branches
+        return Heard(self.history.line, self.num_exchanges, branches[-1].name if branches else "")
+
+    @property
+    def done_share(self) -> float:
+        """How much of its training in this stage the member has done, if it has told how much that is."""
+        return (
+            min(1.0, self.step / self.num_steps) if self.num_steps else float(self.is_final and self.step > 0)
+        )
+
+    def with_history(self, **changes: Any) -> Note:
+        """This note, with these fields of its history replaced."""
+        return replace(self, history=replace(self.history, **changes))
+
+    def encode(self) -> Tensor:
+        """The tensor called `NOTE`."""
+        plain = [getattr(self, each.name) for each in fields(self)[:_NUM_PLAIN_FIELDS]]
+        work = [] if self.work == Work() else [self.work.encode()]
+        body = msgpack.packb([*plain, self.history.encode(), *work])
+        num_bytes = max(_MIN_NOTE_BYTES, 1 << (len(body) - 1).bit_length())
+        return torch.frombuffer(bytearray(body.ljust(num_bytes, b"\0")), dtype=torch.uint8)
+
+    @classmethod
+    def decode(cls, tensor: Tensor | None) -> Note:
+        """The inverse of `encode`, for untrusted bytes. Raises MalformedError."""
+        if tensor is None:
+            raise MalformedError("its checkpoints are no contributions to a global model")
+        unpacker = msgpack.Unpacker(max_buffer_size=MAX_NOTE_BYTES, max_array_len=64, max_map_len=0)
+        try:
+            unpacker.feed(tensor.numpy().tobytes())
+            values = unpacker.unpack()
+        except (ValueError, msgpack.UnpackException):
+            values = None
+        known = values[: len(_FIELD_TYPES)] if type(values) is list else []
+        if [*map(type, known)] != _FIELD_TYPES[: max(len(known), _NUM_FIRST_FIELDS)]:
+            raise MalformedError("the note of its contribution cannot be read")
+        records = zip((History.decode, Work.decode), known[_NUM_PLAIN_FIELDS:], strict=False)
+        note = cls(*known[:_NUM_PLAIN_FIELDS], *(decode(data) for decode, data in records))
+        counts = (note.serial, note.step, note.num_exchanges, note.num_steps, note.interval_steps - 1)
+        if not (
+            all(0 <= count < MAX_COUNT for count in counts)
+            and 0 < note.weight <= MAX_WEIGHT
+            and all(0 <= size < math.inf for size in (note.largest_progress, note.discarded_progress))
+            and len(note.digest) <= _MAX_DIGEST_CHARACTERS
+        ):
+            raise MalformedError("the note of its contribution has an impossible weight or step")
+        return note
+
+
+_NUM_PLAIN_FIELDS = len(fields(Note)) - 2
+_FIELD_TYPES = [*(type(each.default) for each in fields(Note)[:_NUM_PLAIN_FIELDS]), bytes, bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class Contribution:
+    """What a member adds to the global model. N counts the trained weights that a rank owns: see `owners`.
+
+    `importance_N` holds powers of two as their exponents. `buffers` are the member's own, such as running statistics.
+    """
+
+    note: Note
+    amounts: Amounts
+    importance_N: Tensor | Joined
+    buffers: Mapping[str, Tensor]
+
+
+@dataclass(slots=True)
+class SpreadReference(Reference):
+    """What the frames of a model with many fragments decode to. Its `tensors` only have the shapes of the weights."""
+
+    amounts: Amounts
+    importance_N: Tensor | Joined
+
+
+class Layout:
+    """Where each trained parameter of `state`, a model's snapshot, lies in one flat vector. They are sorted by name."""
+
+    def __init__(self, state: Snapshot) -> None:
+        """Raises ConfigError for parameters that are not real numbers."""
+        names = sorted(state.tensors)
+        self._dtypes = {name: state.tensors[name].dtype for name in names if name not in state.buffers}
+        for name, dtype in self._dtypes.items():
+            if not dtype.is_floating_point:
+                raise ConfigError(f"the parameter {name!r} is {dtype}, but a global model needs real numbers")
+        self._buffers = {
+            name: (state.tensors[name].shape, state.tensors[name].dtype)
+            for name in names
+            if name in state.buffers
+        }
+        self._base_note = state.note
+        self._place({name: tuple(state.tensors[name].shape) for name in self._dtypes})
+        sizes = dict(zip(self.shapes, self._sizes, strict=True))
+        self.fragments = cut(sizes)
+        """The names in each fragment of the whole model."""
+        self.fragment_sizes = [sum(sizes[name] for name in names) for names in self.fragments]
+
+    def _place(self, shapes: dict[str, tuple[int, ...]]) -> None:
+        self.shapes = shapes
+        self._sizes = [math.prod(shape) for shape in shapes.values()]
+        self.num_weights = sum(self._sizes)
+        ends = itertools.pairwise([0, *itertools.accumulate(self._sizes)])
+        self.places = {name: slice(*place) for name, place in zip(shapes, ends, strict=True)}
+        self._coarse = [
+            (place, self._dtypes[name])
+            for name, place in self.places.items()
+            if self._dtypes[name].itemsize < 4
+        ]
+        self.is_exact = not self._coarse
+        """Whether the weights can hold any float32."""
+
+    def held_by(self, owners: Owners) -> Layout:
+        """The layout of this rank's vectors, which only have its own fragments."""
+        held = copy.copy(self)
+        held._place({name: self.shapes[name] for index in owners.places for name in self.fragments[index]})
+        return held
+
+    def split(self, vector_N: Tensor) -> dict[str, Tensor]:
+        """Views of `vector_N` in the shapes of the parameters."""
+        parts = vector_N.split_with_sizes(self._sizes)
+        return {
+            name: part.view(size=shape)
+            for (name, shape), part in zip(self.shapes.items(), parts, strict=True)
+        }
+
+    def round_like_weights(self, values_P: Tensor, piece: slice) -> Tensor:
+        """`values_P`, this `piece` of a vector, rounded in place to the precision of the weights there."""
+        first = bisect.bisect_right(self._coarse, piece.start, key=lambda each: each[0].stop)
+        for place, dtype in self._coarse[first:]:
+            if place.start >= piece.stop:
+                break
+            part = values_P[max(0, place.start - piece.start) : place.stop - piece.start]
+            part.copy_(part.to(dtype))
+        return values_P
+
+    def nothing(
+        self, note: Note, buffers: Mapping[str, Tensor], owners: Owners | None = None
+    ) -> Contribution:
+        """A contribution that adds nothing, and takes next to no memory. Without `owners`, one rank holds all of it."""
+        owners = owners or Owners(self.fragment_sizes)
+        amounts = owners.make(Amounts, owners.make(_zeros, owners, torch.float16))
+        return Contribution(note, amounts, owners.make(_zeros, owners, torch.int8), buffers)
+
+    @functools.cached_property
+    def schema(self) -> Schema:
+        """What the frames of all members have in common."""
+        tensors = self._outline(self.shapes, has_importance=True) | {
+            name: torch.empty(shape, dtype=dtype, device="meta")
+            for name, (shape, dtype) in self._buffers.items()
+        }
+        return Snapshot(0, tensors, {}, note=self._base_note).schema
+
+    def schema_of(self, names: Collection[str], *, has_importance: bool) -> Schema:
+        """What the frames of the fragment with these `names` have in common."""
+        return Snapshot(0, self._outline(names, has_importance=has_importance), {}).schema
+
+    def _outline(self, names: Collection[str], *, has_importance: bool) -> dict[str, Tensor]:
+        tensors = {name: torch.empty(self.shapes[name], dtype=torch.float16, device="meta") for name in names}
+        if has_importance:
+            size = sum(map(torch.numel, tensors.values()))
+            tensors[IMPORTANCE] = torch.empty(size, dtype=torch.int8, device="meta")
+        return tensors
+
+    def record_of(self, contribution: Contribution, start: Tensor) -> dict[str, Tensor]:
+        """The tensors that travel beside amounts and importance. `start` tells which weights the site began with."""
+        start = start if self._base_note is None else self._base_note.write_into(start)
+        buffers = {name: contribution.buffers[name] for name in self._buffers}
+        return buffers | {NOTE: contribution.note.encode(), START: start}
+
+    def spread_reference(
+        self, record: Reference, amounts: Amounts, importance_N: Tensor | Joined
+    ) -> SpreadReference:
+        """The reference of a version with this `record`."""
+        outline = self._outline(self.shapes, has_importance=True)
+        tensors = record.tensors | outline
+        dtypes = record.dtypes | {name: tensor.dtype for name, tensor in outline.items()}
+        return SpreadReference(
+            record.step, tensors, dtypes, record.aliases, record.checksum, amounts, importance_N
+        )
+
+    def to_snapshot(
+        self,
+        contribution: Contribution,
+        *,
+        step: int,
+        start: Tensor,
+        is_exact: bool,
+        tolerances: Mapping[str, float] | None = None,
+    ) -> Snapshot:
+        """The snapshot to publish, if the model is one fragment. `start` is as in `record_of`.
+
+        With `is_exact`, the amounts lose nothing, so a member can repeat what others hold. Otherwise, each tensor may be off
+        by its entry in `tolerances` (rms), or without any by `HIDDEN_SHARE` of its size.
+        """
+        amounts = self.split(contribution.amounts.flat_N)
+        record = self.record_of(contribution, start)
+        importance = {IMPORTANCE: contribution.importance_N[0 : self.num_weights]}
+        exact = {name: record[name] for name in self._buffers} | importance | record
+        tensors = amounts | exact
+        if is_exact:
+            return Snapshot(step, tensors, {}, frozenset(tensors))
+        return Snapshot(step, tensors, {}, frozenset(exact), tolerances or tolerances_of(amounts))
+
+    def from_reference(self, reference: Reference) -> Contribution:
+        """What a member's frames have decoded to. Raises RefusedError if its note is wrong.
+
+        The reference must have this `schema`. The amounts of one large fragment are its own tensors, so they have to
+        `copy_parts` before it moves. No frame moves the importance: it is replaced.
+        """
+        tensors = reference.tensors
+        if isinstance(reference, SpreadReference):
+            amounts, importance_N = reference.amounts, reference.importance_N
+        else:
+            amounts, importance_N = (
+                Amounts(*(tensors[name].view(-1) for name in self.shapes)),
+                tensors[IMPORTANCE],
+            )
+            if not is_large(self.num_weights):
+                amounts.copy_parts()
+        buffers = {  # the names of empty ones hold digests, which may differ with the precision of a base
+            name: tensors[name].to(dtype, copy=True)
+            if shape.numel()
+            else torch.empty(shape, dtype=dtype, device="cpu")
+            for name, (shape, dtype) in self._buffers.items()
+        }
+        return Contribution(Note.decode(tensors.get(NOTE)), amounts, importance_N, buffers)
+
+
+def tolerances_of(amounts: Mapping[str, Tensor]) -> dict[str, float]:
+    """The error (rms) that a frame may leave in each of these tensors, without an outer optimizer."""
+    return {name: HIDDEN_SHARE * rms(amount.view(-1)) for name, amount in amounts.items()}
+
+
+def _zeros(owners: Owners, dtype: torch.dtype) -> Tensor:
+    return zeros(owners.size, dtype)
+
+
+def are_finite(buffers: Mapping[str, Tensor]) -> bool:
+    """Whether all their values are."""
+    return all(bool(buffer.isfinite().all()) for buffer in buffers.values())

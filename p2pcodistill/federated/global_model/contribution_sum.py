@@ -1,0 +1,174 @@
+"""The global model as one site knows it: the start, and the sum of the contributions that it holds."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import statistics
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
+from p2pcodistill.federated.global_model.contribution import Contribution
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.shares import capped
+from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector, pieces
+
+
+class Term(NamedTuple):
+    """What a member adds to the start: its `amounts`, times what a cap leaves of them."""
+
+    amounts: Amounts
+    factor: float
+
+    def of(self, piece: slice) -> Tensor:
+        """A new tensor with this piece of it, in float32."""
+        values_P = self.amounts[piece].float()
+        return values_P if self.factor == 1 else values_P.mul_(self.factor)
+
+
+class Sum(NamedTuple):
+    """The global model at one moment: its start, and the `terms` of all members in the order of their names."""
+
+    start_N: Tensor | StoredVector
+    terms: Mapping[str, Term]
+
+    def of(self, piece: slice) -> Tensor:
+        """A new tensor with this piece of it. The order is fixed, so that it has the same bits on every machine."""
+        sum_P = torch.zeros(piece.stop - piece.start, dtype=torch.float32, device="cpu")
+        for term in self.terms.values():
+            sum_P += term.of(piece)
+        return sum_P.add_(self.start_N[piece])
+
+    def fill(self, vector_N: Tensor) -> None:
+        """Write it into this rank's vector."""
+        for piece in pieces(len(vector_N)):
+            vector_N[piece] = self.of(piece)
+
+    def digests(self, owners: Owners) -> dict[int, str]:
+        """Of each of this rank's fragments."""
+        return {index: digest_of(map(self.of, pieces(place))) for index, place in owners.places.items()}
+
+
+class ContributionSum:
+    """Holds the contributions that count. Their sum is not kept: whoever needs it adds it up piece by piece.
+
+    With `max_share`, a contribution that is longer than that share of all is shortened to it. Without `owners`,
+    the model is one fragment.
+    """
+
+    def __init__(
+        self, start_N: Tensor | StoredVector, max_share: float | None = None, owners: Owners | None = None
+    ) -> None:
+        self._start_N, self._max_share = start_N, max_share
+        self.owners = owners or Owners([len(start_N)])
+        self._lengths: dict[str, float] = {}
+        self.counted: dict[str, Contribution] = {}
+        """The contributions that are part of the global model, in the order of the members' names."""
+        self.factors: dict[str, float] = {}
+        """What is left of those that the cap shortens."""
+        self.on_change: Callable[[Sum, Collection[int]], None] = lambda _before, _turns: None
+        """Called with the earlier sum and the turns in which that differs, whenever the global model has changed."""
+
+    def put(self, member: str, contribution: Contribution) -> frozenset[int]:
+        """Take a newer version of the contribution of `member`. Returns the turns in which the global model has changed."""
+        before, factors, owners = self.sum(), self.factors, self.owners
+        self.counted = dict(sorted((self.counted | {member: contribution}).items()))
+        turns = owners.all_turns
+        if member in before.terms:
+            old = before.terms[member].amounts
+            turns = frozenset().union(*owners.each(_differing_turns, owners, old, contribution.amounts))
+        if not turns:
+            return turns
+        if self._max_share is not None:
+            self._lengths[member] = _length(contribution.amounts, owners)
+            lengths = self._lengths
+            least = statistics.median_high(lengths.values())  # so that most members are never held
+            kept = {name: max(least, length) for name, length in capped(lengths, self._max_share).items()}
+            self.factors = {
+                name: kept[name] / lengths[name] for name in lengths if kept[name] < lengths[name]
+            }
+        if self.factors != factors:
+            turns = owners.all_turns
+        self.on_change(before, turns)
+        return turns
+
+    def sum(self, without: str | None = None) -> Sum:
+        """The global model as it is now, `without` the contribution of one member."""
+        counted = (item for item in self.counted.items() if item[0] != without)
+        return Sum(
+            self._start_N, {name: Term(each.amounts, self.factors.get(name, 1.0)) for name, each in counted}
+        )
+
+    @property
+    def weights(self) -> dict[str, float]:
+        """How much each member counts by its size."""
+        return capped({name: each.note.weight for name, each in self.counted.items()}, self._max_share)
+
+    def digest(self, buffers: Mapping[str, Tensor]) -> str:
+        """The name of the global model: the beginning of the SHA-256 of its trained weights and its `buffers`. With many
+        fragments, their own digests stand for the weights."""
+        now, owners, ordered = self.sum(), self.owners, [buffers[name] for name in sorted(buffers)]
+        if len(owners.rank_of) == 1:
+            return digest_of(map(now.of, pieces(owners.size)), ordered)
+        digests = sorted(item for of_rank in owners.each(now.digests, owners) for item in of_rank.items())
+        data = bytearray.fromhex("".join(digest for _, digest in digests))
+        return digest_of([torch.frombuffer(data, dtype=torch.uint8)], ordered)
+
+    def buffers(self) -> dict[str, Tensor]:
+        """The buffers of the global model: the members' mean by weight, or under a cap their median. Whole numbers are those
+        of the first member. Those of a member that has not finished belong to other weights, and are left out."""
+        counted = [*self.counted.values()]
+        trained = [each for each in counted if each.note.num_exchanges] or counted
+        trained = [each for each in trained if each.note.is_final and each.note.step] or trained
+        total_weight = sum(each.note.weight for each in trained)
+        means = {}
+        for name, first in trained[0].buffers.items() if trained else ():
+            if not first.is_floating_point() or all(
+                torch.equal(first, each.buffers[name]) for each in trained
+            ):
+                means[name] = first
+            elif self._max_share is not None:
+                means[name] = torch.stack([each.buffers[name] for each in trained]).median(dim=0).values
+            else:
+                mean = torch.zeros_like(first, dtype=torch.float64)
+                for each in trained:
+                    mean += each.buffers[name].double() * (each.note.weight / total_weight)
+                means[name] = mean.to(first.dtype)
+        return means
+
+
+def _differing_turns(owners: Owners, one: Amounts, other: Amounts) -> list[int]:
+    return [
+        turn for turn, place in enumerate(owners.turns) if not one.within(place).equals(other.within(place))
+    ]
+
+
+def _length(amounts: Amounts, owners: Owners) -> float:
+    """The Euclidean norm, with the same bits on every machine and any number of ranks: whole numbers add up in any order."""
+    largest = max(owners.each(_largest, amounts))
+    if not largest:
+        return 0.0
+    unit = math.ldexp(1.0, math.frexp(largest)[1] - 20)
+    return unit * math.isqrt(sum(owners.each(_whole_squares, amounts, unit)))
+
+
+def _largest(amounts: Amounts) -> float:
+    return max((float(amounts[piece].abs().max()) for piece in pieces(len(amounts))), default=0.0)
+
+
+def _whole_squares(amounts: Amounts, unit: float) -> int:
+    wholes = (amounts[piece].float().div_(unit).round_().long() for piece in pieces(len(amounts)))
+    return sum(int(whole_P.square_().sum()) for whole_P in wholes)
+
+
+def digest_of(*groups: Iterable[Tensor]) -> str:
+    """The beginning of the SHA-256 of the bytes of all these tensors."""
+    digest = hashlib.sha256()
+    for group in groups:
+        for tensor in group:
+            digest.update(raw_bytes(tensor).numpy().data)
+    return digest.hexdigest()[:16]

@@ -1,0 +1,127 @@
+"""The one vector that passes between the training thread and the member: the weights on their way out, and what has to be
+taken from them on its way in.
+
+    a site's weights = the global model as it knows it + progress + excess
+
+An exchange turns all progress into excess, since the site's share of it then is in the global model. Whatever changes the
+global model changes the excess by as much in the other direction. Taking the excess from the weights leaves the progress
+that they have made meanwhile, so training need not wait for any of this. While the excess stays in the weights, the site's
+own progress stands in for the frames that are still on their way.
+
+Weights in half precision cannot hold the global model. For them, it counts as they would round it.
+
+Each turn of the fragments goes through this by itself, in its own place of the vector.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Collection
+
+from torch import Tensor
+
+from p2pcodistill.federated.global_model.contribution import Layout
+from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, Sum, Term
+from p2pcodistill.federated.global_model.owners import Owners
+
+
+class CorrectionVector:
+    """A rank's part of the vector, for the tensors that it has `held`, and the arithmetic on it. `wait` returns once no
+    device copies from or to `vector_N`."""
+
+    def __init__(self, held: Layout, owners: Owners, vector_N: Tensor, wait: Callable[[], None]) -> None:
+        self._held, self._owners, self.vector_N, self._wait = held, owners, vector_N, wait
+
+    def measure(self, model: Sum, turns: Collection[int]) -> None:
+        """Take the global model from these `turns`."""
+        self._wait()
+        for piece in self._owners.pieces(turns):
+            self.vector_N[piece].sub_(self._rounded(model, piece))
+
+    def zero(self, turns: Collection[int]) -> None:
+        """Clear these `turns`."""
+        for turn in turns:
+            self.vector_N[self._owners.turns[turn]].zero_()
+
+    def fill(self, model: Sum) -> None:
+        """Replace all of it by the global model."""
+        self._wait()
+        model.fill(self.vector_N)
+
+    def add_into(self, weights_N: Tensor, model: Sum, excess: Collection[int]) -> None:
+        """Fill `weights_N` with the global model, plus the turns that have an `excess`."""
+        self._wait()
+        for turn in self._owners.all_turns:
+            for piece in self._owners.pieces([turn]):
+                weights_P = self._rounded(model, piece)
+                weights_N[piece] = weights_P.add_(self.vector_N[piece]) if turn in excess else weights_P
+
+    def follow(self, before: Sum, now: Sum, turns: Collection[int], excess: Collection[int]) -> None:
+        """In full precision and without a cap, this is one pass over the `turns`, however many members there are."""
+        self._wait()
+        changed = [name for name, term in now.terms.items() if term != before.terms.get(name)]
+        for turn in turns:
+            for piece in self._owners.pieces([turn]):
+                if self._held.is_exact:
+                    losses = (_loss(before.terms.get(name), now.terms[name], piece) for name in changed)
+                    loss_P = functools.reduce(Tensor.add_, losses)
+                else:
+                    loss_P = self._rounded(before, piece).sub_(self._rounded(now, piece))
+                (Tensor.add_ if turn in excess else Tensor.copy_)(self.vector_N[piece], loss_P)
+
+    def _rounded(self, model: Sum, piece: slice) -> Tensor:
+        return self._held.round_like_weights(model.of(piece), piece)
+
+
+class Correction:
+    """At rank 0: what brings a site's weights to the global model `known`. It is kept in the `vector` and its twins. For one
+    thread at a time."""
+
+    def __init__(self, known: ContributionSum, vector: CorrectionVector) -> None:
+        self._known, self._vector, self._each = known, vector, known.owners.each
+        self.excess: frozenset[int] = frozenset()
+        """The turns in which the vector holds something to take from the weights."""
+        self.replaces = True
+        """Whether the weights are to be replaced instead, with all their progress."""
+        self._unfollowed: frozenset[int] = frozenset()
+        known.on_change = self._follow
+
+    def clear(self, turns: Collection[int]) -> None:
+        """The weights of these `turns` have been corrected. If they were to be replaced, these are all turns."""
+        self.excess, self.replaces, self._unfollowed = self.excess.difference(turns), False, frozenset()
+
+    def replace(self) -> None:
+        """The weights have no progress that is worth keeping."""
+        self.excess, self.replaces = frozenset(), True
+
+    def stop_following(self, turns: Collection[int]) -> None:
+        """These `turns` will be measured again, so no change of the global model needs to reach them before that."""
+        self._unfollowed = frozenset(turns)
+
+    def measure(self, turns: Collection[int]) -> Tensor:
+        """These `turns` of the vector have been filled with weights. Returns it with their progress, until the global model
+        changes. Weights that are to be replaced have none."""
+        self._each(self._vector.measure, self._known.sum(), turns)
+        if self.replaces:
+            self._each(self._vector.zero, turns)
+        else:
+            self.excess, self._unfollowed = self.excess.union(turns), frozenset()
+        return self._vector.vector_N
+
+    def fill(self, without: str | None = None) -> None:
+        """Fill the vector with the global model, in place of any excess; `without` the contribution of one member."""
+        self._each(self._vector.fill, self._known.sum(without))
+
+    def without_progress(self, weights_N: Tensor) -> None:
+        """Fill another vector with what the weights would be without their progress."""
+        self._each(self._vector.add_into, weights_N, self._known.sum(), self.excess)
+
+    def _follow(self, before: Sum, turns: Collection[int]) -> None:
+        if not self.replaces and (followed := frozenset(turns) - self._unfollowed):
+            self._each(self._vector.follow, before, self._known.sum(), followed, self.excess)
+            self.excess |= followed
+
+
+def _loss(before: Term | None, now: Term, piece: slice) -> Tensor:
+    """How much less a member adds than before."""
+    return now.of(piece).neg_() if before is None else before.of(piece).sub_(now.of(piece))

@@ -1,0 +1,216 @@
+"""After the last step: a member waits for the last contributions, adds them up, and compares the result with the others."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from p2pcodistill.errors import GroupError
+from p2pcodistill.federated.global_model.absence import unsettled
+from p2pcodistill.federated.global_model.contribution import Note
+from p2pcodistill.federated.global_model.events import GlobalModelFinished
+from p2pcodistill.federated.global_model.member import Member
+
+CONFIRMATION_WAIT_S = 30.0
+"""The longest wait for the others to say that they have the same model, once most have, or if they have another one."""
+STORED_WAIT_S = 60.0
+"""The longest wait for the node to store this site's last frame. A full disk may have lost it, so what it decodes to is then
+published again without compression. The others hold the same bits, whichever of the two frames they get."""
+SLOW_WEIGHTS_PER_S = 1e6
+"""The wait for that frame to be encoded is longer by the weights at this rate."""
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """Of the global model with which a site ends, whose weights are the sum that its member knows. Sites with the same
+    `recipe` have added up the same versions, and their weights differ by no more than the last bits of their starts."""
+
+    buffers: dict[str, Tensor]
+    digest: str
+    recipe: str
+
+
+class Ending:
+    """The end of `member`, which has published its last contribution. Call `poll` until it returns the result."""
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._begun_s = member.clock()
+        self._has_sent = self._is_sent_in_doubt = False
+        self._result: Result | None = None
+        self._flaw: str | None = None
+        self._confirming_s = 0.0
+        member.waiting.begin_end(self._begun_s)
+
+    def poll(self) -> Result | None:
+        """The global model, once the others have confirmed it or time is up. Never waits.
+
+        Raises GroupError if the contributions that are here do not make a model.
+        """
+        member = self._member
+        has_changed = bool(member.listen())
+        now_s = member.clock()
+        if self._result is None:
+            awaited = member.worth_awaiting({*self._unfinished(), *unsettled(member.vetting.notes)})
+            is_waiting = member.waiting.goes_on(awaited, "end", step=member.own.note.step, now_s=now_s)
+            if not self._take_sent(now_s) or is_waiting:
+                return None
+            self._confirming_s = now_s
+        recipe = self._recipe()
+        if self._result is None or has_changed or recipe != self._result.recipe:
+            buffers = member.known.buffers()
+            self._result = Result(buffers, member.known.digest(buffers), recipe)
+            self._flaw = self._find_flaw()
+            member.repeat(*(("", "") if self._flaw else (self._result.digest, recipe)))
+        if now_s - self._confirming_s < min(member.config.wait_s, self._patience_s(self._result)):
+            return None
+        if self._flaw is not None:
+            raise GroupError(f"no global model is saved: {self._flaw}")
+        return self._result
+
+    def _patience_s(self, result: Result) -> float:
+        """How long it is worth waiting for the others to confirm `result`."""
+        member, notes = self._member, self._member.others
+        if self._flaw is not None:
+            return CONFIRMATION_WAIT_S
+        silent = member.worth_awaiting(
+            name
+            for name in member.trusted
+            if name in notes and notes[name].is_final and not _agrees(notes[name], result)
+        )
+        if not silent:
+            return 0.0
+        is_needed = not self._has_majority(result) and any(not notes[name].digest for name in silent)
+        return member.config.wait_s if is_needed else CONFIRMATION_WAIT_S
+
+    def _has_majority(self, result: Result) -> bool:
+        """Whether most members have `result`, so that no others can agree on another model."""
+        notes, trusted = self._member.others, self._member.trusted
+        num_agreeing = 1 + sum(name in notes and _agrees(notes[name], result) for name in trusted)
+        return 2 * num_agreeing > 1 + len(trusted)
+
+    def _take_sent(self, now_s: float) -> bool:
+        """Whether this site's contribution is what its frames decode to."""
+        member = self._member
+        if not (self._has_sent or member.take_sent()):
+            if member.roster.others:  # a lone site is told nothing
+                overdue_s = now_s - self._begun_s - STORED_WAIT_S
+                is_encoded = overdue_s >= 0 and member.take_encoded()
+                if not is_encoded and overdue_s < member.origin.layout.num_weights / SLOW_WEIGHTS_PER_S:
+                    return False
+                self._is_sent_in_doubt = not is_encoded
+            member.repeat()
+            member.known.put(member.roster.site, member.own)
+        self._has_sent = True
+        return True
+
+    def _unfinished(self) -> list[str]:
+        notes = self._member.others
+        return [name for name in self._member.trusted if name not in notes or not notes[name].is_final]
+
+    def _recipe(self) -> str:
+        member = self._member
+        versions = [
+            (
+                name,
+                *note.version,
+                note.weight,
+                note.is_final,
+                name in member.known.factors,
+                [each.num_met for each in note.history.apart.values()],
+            )
+            for name, note in member.vetting.notes.items()
+            if note.num_exchanges
+        ]
+        made_of: tuple[object, ...] = (versions, member.config.max_share)
+        if (
+            self._is_sent_in_doubt
+        ):  # the others may hold two forms of this version, so only equal digests agree
+            made_of += (member.roster.site,)
+        return hashlib.sha256(repr(made_of).encode()).hexdigest()[:16]
+
+    def _find_flaw(self) -> str | None:
+        """Why the sum is no model, and what to do; None if it is one."""
+        member, vetting = self._member, self._member.vetting
+        for name, witnesses in sorted(vetting.lost().items()):
+            if name in vetting.refused and name not in vetting.replaced:
+                return f"the contribution of {name} is refused: {vetting.refused[name]}"
+            advice = (
+                f"it is lost: revoke {name}, so that the others train again, or begin a run with another name"
+            )
+            if len(witnesses) == 1 and len(vetting.notes) > 2:
+                advice = f"check {witnesses[0]}, since no other member says so"
+            return (
+                f"{', '.join(witnesses)} trained on a contribution of {name} that this site does not have. Run the same "
+                f"command again while the other members' nodes run. If that does not help, {advice}"
+            )
+        if names := unsettled(vetting.notes):
+            return (
+                f"{', '.join(names)} trained without hearing of some members, and has to make room for what these have "
+                "learnt: run the same command again at all sites, at the same time. If that does not help, the members "
+                "mend the sum by training on: see `p2pcodistill continue --help`"
+            )
+        if names := vetting.oversized():
+            return (
+                f"the contribution of {names[0]} is too large to be training: check that site, or revoke it"
+            )
+        history, origin = member.own.note.history, member.origin
+        most_steps = max(note.step for note in vetting.notes.values())
+        if origin.num_spent and history.without and 2 * most_steps < origin.empty.note.num_steps:
+            return (
+                f"the members' privacy budgets only had {most_steps} steps left to train again. The saved model still owes "
+                "something to the revoked member. A run with another name spends a new budget"
+            )
+        if not most_steps and (history.without or history.stage > 1):
+            return (
+                "no member has made a step, although they had to train again. A script has to begin without its training "
+                "checkpoints, and a private site needs a run with another name"
+            )
+        return None
+
+    def describe(self, result: Result) -> GlobalModelFinished:
+        """What went into `result`, and who has the same."""
+        member, vetting, roster = self._member, self._member.vetting, self._member.roster
+        notes, own = vetting.notes, member.own.note
+        ended = {name: note for name, note in member.others.items() if note.digest and name in member.trusted}
+        left_out = dict.fromkeys(
+            sorted({*roster.withdrawals} - {roster.site, *roster.others}), "it is revoked"
+        )
+        left_out |= {name: "it has retired" for name in roster.retired if name not in notes}
+        lineage = {
+            stage: digest
+            for note in (*notes.values(), own)
+            for stage, digest in note.history.lineage
+            if digest
+        }
+        return GlobalModelFinished(
+            step=own.step,
+            digest=result.digest,
+            steps={name: note.step for name, note in notes.items()},
+            weights=_weights_of(notes),
+            unfinished=[name for name in self._unfinished() if name not in vetting.refused],
+            left_out=left_out,
+            refused=dict(vetting.refused),
+            confirmed=sorted(name for name, note in ended.items() if _agrees(note, result)),
+            differing=sorted(name for name, note in ended.items() if not _agrees(note, result)),
+            lacks_majority=not self._has_majority(result),
+            stage=own.history.stage,
+            lineage={str(stage): lineage[stage] for stage in sorted(lineage)},
+            without=sorted({*own.history.without}),
+            retired=[name for name in roster.retired if name in notes],
+            capped=dict(member.known.factors),
+        )
+
+
+def _weights_of(notes: Mapping[str, Note]) -> dict[str, float]:
+    """How much each member has counted: its tokens if shares go by these, and otherwise the size that it tells."""
+    trained = [note for note in notes.values() if note.step]
+    by_tokens = bool(trained) and all(note.work.num_tokens for note in trained)
+    return {name: float(note.work.num_tokens) if by_tokens else note.weight for name, note in notes.items()}
+
+
+def _agrees(note: Note, result: Result) -> bool:
+    return note.digest == result.digest or (bool(note.digest) and note.history.recipe == result.recipe)

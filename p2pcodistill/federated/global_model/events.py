@@ -1,0 +1,155 @@
+"""The events that the ranks report of the global model."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from p2pcodistill.core.telemetry.event import Event
+
+
+@dataclass(frozen=True, slots=True)
+class GlobalModelJoined(Event):
+    """The site trains a global model with the other `members`, in which it counts with `weight`. Their contributions are
+    then reported as `TeacherSwapped` and `TeacherRefused`."""
+
+    name: ClassVar[str] = "global-model-joined"
+    members: list[str]
+    weight: float
+    tells_class_frequencies: bool
+
+
+@dataclass(frozen=True, slots=True)
+class BudgetSpent(Event):
+    """As far as this site knows, all members together have trained on this `share` of the run's `budget_tokens`, and the
+    site itself on `own_tokens`. The site tells so when it joins, and at each exchange."""
+
+    name: ClassVar[str] = "budget-spent"
+    share: float
+    budget_tokens: int
+    own_tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class MembersAwaited(Event):
+    """The site waits at most `wait_s` for these `members`; none: it has stopped waiting. `reason`: `start` (they have not
+    been heard of), `pace` (they are behind) or `end` (they have not finished). Short waits are not reported."""
+
+    name: ClassVar[str] = "members-awaited"
+    step: int
+    members: list[str]
+    reason: str
+    wait_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class MembersGivenUp(Event):
+    """The site has waited `wait_s` for these `members`, and goes on without them. `reason` is as in `MembersAwaited`."""
+
+    name: ClassVar[str] = "members-given-up"
+    step: int
+    members: list[str]
+    reason: str
+    wait_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class ContributionLeftOut(Event):
+    """The training of `member`, which is this site, has diverged, and its last interval is left out of the global model.
+    Earlier releases also told this of other members."""
+
+    name: ClassVar[str] = "contribution-left-out"
+    step: int
+    member: str
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingBegunAgain(Event):
+    """The site has given up its contribution, and trains again `without` these revoked members. With differential privacy,
+    it cannot make the `num_spent` steps again."""
+
+    name: ClassVar[str] = "training-begun-again"
+    without: list[str]
+    num_spent: int
+
+
+@dataclass(frozen=True, slots=True)
+class GlobalModelFinished(Event):
+    """The site has ended with the global model that has this `digest`.
+
+    `steps` and `weights` are those of each member whose contribution went into it. The `unfinished` members may contribute
+    more. `left_out` and `refused` say why a member's contribution, or its newest version, did not go in. The `confirmed`
+    members have ended with the same model, the `differing` ones with another. `harmful` has, for each member without which
+    the model would be far better at this site, the validation loss with and without it.
+
+    If it `lacks_majority`, other members may have agreed on another model. `lineage` has the digests of the stages before
+    this `stage`. Training has begun again `without` these members; the contributions of the `retired` have stayed. Of the
+    `capped` ones, only that share counts. A site that `has_unseen_data` has not trained on the data that it has now.
+    """
+
+    name: ClassVar[str] = "global-model-finished"
+    step: int
+    digest: str
+    steps: dict[str, int]
+    weights: dict[str, float]
+    unfinished: list[str]
+    left_out: dict[str, str]
+    refused: dict[str, str]
+    confirmed: list[str]
+    differing: list[str]
+    harmful: dict[str, list[float]] = field(default_factory=dict)
+    lacks_majority: bool = False
+    stage: int = 1
+    lineage: dict[str, str] = field(default_factory=dict)
+    without: list[str] = field(default_factory=list)
+    retired: list[str] = field(default_factory=list)
+    capped: dict[str, float] = field(default_factory=dict)
+    has_unseen_data: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class OwnModelCompared(Event):
+    """What earlier releases wrote in place of `ModelsCompared`: the validation `loss` and `metrics` of the site's own model,
+    beside the loss of the global one. It `is_saved` if its loss is lower, and that `is_clear` if the site's `num_rows`
+    validation rows rule out chance."""
+
+    name: ClassVar[str] = "own-model-compared"
+    loss: float | None
+    global_loss: float | None
+    is_saved: bool
+    metrics: dict[str, float] = field(default_factory=dict)
+    is_clear: bool = False
+    num_rows: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class OwnModelAdvanced(Event):
+    """After the global model is done, the site has made `step` of the `num_steps` updates of its own model."""
+
+    name: ClassVar[str] = "own-model-advanced"
+    step: int
+    num_steps: int
+
+
+@dataclass(frozen=True, slots=True)
+class ModelsCompared(Event):
+    """The `losses` of the site's models (`global`, `own`, `lone`) on `num_rows` of its rows, which were held out, or
+    cross-validated in `num_folds`. A loss is null if it is not finite, or if there are no such rows.
+
+    The `recommended` model is at `place`. `joint` is the better one of those that come from taking part, by which the gain
+    is judged. `differences["own-lone"]` has the first loss minus the second, and then the ends of its 95 % interval, if
+    there is one. `calibration` has each model's points: predicted, observed, and the ends of that interval.
+    """
+
+    name: ClassVar[str] = "models-compared"
+    loss_name: str
+    losses: dict[str, float]
+    recommended: str
+    joint: str
+    num_rows: int | None = None
+    num_folds: int = 0
+    differences: dict[str, list[float]] = field(default_factory=dict)
+    metrics: dict[str, dict[str, float]] = field(default_factory=dict)
+    calibration: dict[str, list[list[float]]] = field(default_factory=dict)
+    place: str = ""

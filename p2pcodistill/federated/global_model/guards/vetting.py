@@ -1,0 +1,187 @@
+"""The other members' contributions at one site: which of the versions that arrive count, and which are missing."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import replace
+
+from p2pcodistill.errors import OtherColumnsError, RefusedError, SchemaMismatchError
+from p2pcodistill.federated.global_model.arrivals import OtherStartError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.contribution import Contribution, Note
+from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
+from p2pcodistill.federated.global_model.guards.soundness import size_limit
+from p2pcodistill.federated.global_model.history import Roster, agreed_without, name_of, num_lacking
+from p2pcodistill.federated.global_model.vectors import Amounts, pieces, sum_of_squares
+
+REPAIR_WAIT_S = 30.0
+"""How long a member is still awaited once its model has been refused: the frames may be outdated, and newer ones fit."""
+MAX_LACKING_EXCHANGES = 2
+"""So much of a contribution may be on its way, or be made again after a crash, although others have trained on it. It
+counts for each turn of the fragments."""
+
+
+class UnfitError(SchemaMismatchError):
+    """A version of a contribution does not fit those on which the members have trained."""
+
+    reason = "unfit"
+
+
+class ReplacedError(UnfitError):
+    """A member has replaced the contribution on which this site has trained."""
+
+
+class Vetting:
+    """Judges what the members of `roster` send, and looks up in `known` what counts. A version that is refused leaves the
+    one before it in place."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        config: GlobalModelConfig,
+        known: ContributionSum,
+        start_rms: float,
+        *,
+        owes_all: bool,
+    ) -> None:
+        """A model that `owes_all` members something does so from its start, whether they have trained or not."""
+        self._owes_all = owes_all
+        self._roster, self._config, self._known, self._start_rms = roster, config, known, start_rms
+        self._max_lacking = MAX_LACKING_EXCHANGES * known.owners.num_turns
+        self.told: dict[str, Note] = {}
+        """The newest note of each member, whether it counts or not."""
+        self.refused: dict[str, str] = {}
+        """The members whose newest frames do not fit, each with the reason."""
+        self.replaced: set[str] = set()
+        """Those of them that have replaced the contribution on which this site has trained."""
+        self._refused_s: dict[str, float] = {}
+        self._num_discarded: Counter[str] = Counter()
+
+    @property
+    def notes(self) -> dict[str, Note]:
+        """Those of the contributions that count, this site's included."""
+        return {name: each.note for name, each in self._known.counted.items()}
+
+    def hear(self, name: str, arrived: Contribution | RefusedError) -> None:
+        """Remember what `name` tells, before it is judged."""
+        if isinstance(arrived, Contribution | OtherStartError):
+            self.told[name] = arrived.note
+
+    def without(self, own: Note, *also: Note) -> tuple[str, ...]:
+        """Without whom the site has to train, whose notes are `own` and those in its training checkpoint."""
+        history, roster = own.history, self._roster
+        owed = set().union(*map(self._owed_by, (own, *also)))
+        if self._owes_all:
+            owed |= {*(Counter(roster.withdrawals) - Counter(history.without))}
+        for note in self.told.values():
+            if note.history.without == history.without:
+                owed |= self._owed_by(note) - {*history.without}
+        return agreed_without(roster, history, owed, {name: note.history for name, note in self.told.items()})
+
+    def _owed_by(self, note: Note) -> set[str]:
+        return self._roster.withdrawn_in(note.history, has_trained=note.num_exchanges > 0)
+
+    def is_outdated(self, name: str, own: Note) -> bool:
+        """Whether `name` has yet to begin again, as this site has."""
+        note = self.told.get(name)
+        if note is None or not (
+            Counter(own.history.without) - Counter(note.history.without) or self._owed_by(note)
+        ):
+            return False
+        self.refused.pop(name, None)
+        self.replaced.discard(name)
+        if note.history.heard is None and name not in self._roster.retired:
+            self.refused[name] = (
+                "its release cannot train again without a revoked member: update it, and run it again"
+            )
+        return True
+
+    def judge(
+        self, name: str, arrived: Contribution | RefusedError, own: Note, now_s: float
+    ) -> Contribution | RefusedError:
+        """`arrived` as it counts beside this site's `own` note, or why it does not."""
+        if isinstance(arrived, Contribution):
+            arrived = self._unfit(name, arrived, own) or arrived
+        (self.replaced.add if isinstance(arrived, ReplacedError) else self.replaced.discard)(name)
+        if isinstance(arrived, RefusedError):
+            self.refused[name] = str(arrived)
+            # Damaged frames are fetched again, however long that takes. A table can be corrected before training.
+            may_pass = isinstance(arrived, OtherColumnsError) and not own.step
+            if isinstance(arrived, SchemaMismatchError) and not may_pass:
+                self._refused_s.setdefault(name, now_s)
+            return arrived
+        self.refused.pop(name, None)
+        self._refused_s.pop(name, None)
+        if (held := self._known.counted.get(name)) is None or held.note.version != arrived.note.version:
+            self._num_discarded[name] = 0
+        elif arrived.note.step > held.note.step:
+            self._num_discarded[name] += 1
+        if arrived.note.history.stage < own.history.stage:  # it has not begun this one
+            work = replace(arrived.note.work, num_tokens=0, spent_tokens=0)
+            return replace(arrived, note=replace(arrived.note, step=0, is_final=False, digest="", work=work))
+        return arrived
+
+    def is_diverging(self, name: str) -> bool:
+        """Whether `name` has discarded its last intervals, and not just one."""
+        return self._num_discarded[name] > 1
+
+    def _unfit(self, name: str, arrived: Contribution, own: Note) -> UnfitError | None:
+        history, held = arrived.note.history, self._known.counted.get(name)
+        if names := Counter(history.without) - Counter(own.history.without):
+            return UnfitError(
+                f"it has begun again without {', '.join(names)}: give all sites the same `revoked`"
+            )
+        if history.stage > own.history.stage:
+            return UnfitError(
+                f"it has gone on to stage {history.stage} of the run: see `p2pcodistill continue --help`"
+            )
+        heard = (own.history.heard or {}).get(self._roster.alias(name))
+        if heard is not None and num_lacking(heard, history, arrived.note.num_exchanges) > self._max_lacking:
+            return ReplacedError("it has replaced the contribution on which this site has trained")
+        if held is None or arrived.amounts.rms <= (limit := self._limit(name, arrived.note)):
+            return None
+        owners = self._known.owners
+        jump = math.sqrt(
+            sum(owners.each(_squared_distance, arrived.amounts, held.amounts)) / owners.num_weights
+        )
+        if jump <= limit:
+            return None
+        return UnfitError("it has jumped farther than training goes: check that site, or revoke it")
+
+    def _limit(self, name: str, note: Note) -> float:
+        if self._config.max_share is not None:  # which holds any contribution to a fair size
+            return math.inf
+        others = [each for other, each in self.notes.items() if other != name]
+        num_turns = self._known.owners.num_turns
+        return self._config.outer_gain * size_limit(
+            note, others, start_rms=self._start_rms, num_turns=num_turns
+        )
+
+    def oversized(self) -> list[str]:
+        """The members whose contributions are too large to be training. A first version has nothing to jump from."""
+        return [
+            name
+            for name, each in self._known.counted.items()
+            if name != self._roster.site and each.amounts.rms > self._limit(name, each.note)
+        ]
+
+    def lost(self) -> dict[str, list[str]]:
+        """The members of whom far more has been trained on than counts here, each with those who say that they have."""
+        notes = self.notes
+        found: dict[str, list[str]] = {}
+        for witness, note in notes.items():
+            for alias, heard in (note.history.heard or {}).items():
+                held = notes.get(name_of(alias), Note())
+                if num_lacking(heard, held.history, held.num_exchanges) > self._max_lacking:
+                    found.setdefault(name_of(alias), []).append(witness)
+        return found
+
+    def worth_awaiting(self, members: Iterable[str], now_s: float) -> list[str]:
+        """These `members`, without those whose models have been refused for a while."""
+        return [name for name in members if self._refused_s.get(name, math.inf) > now_s - REPAIR_WAIT_S]
+
+
+def _squared_distance(one: Amounts, other: Amounts) -> float:
+    return sum_of_squares(one[piece].float() - other[piece] for piece in pieces(len(one)))

@@ -1,0 +1,166 @@
+"""What a contribution rests on. Members tell each other this in their notes.
+
+Each contribution answers the others, and large parts of them cancel. So none can be taken out of the sum, or replaced, once
+others have trained on it. These records show who has trained on what: when all have to begin again, and whether a sum is
+whole. Everything here is pure.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, NamedTuple
+
+from pydantic import Field, TypeAdapter, ValidationError
+
+from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION
+from p2pcodistill.errors import MalformedError
+from p2pcodistill.federated.global_model.config import MAX_STAGE
+
+MAX_COUNT = 1 << 48
+MAX_LINEAGE = 32
+"""Of more stages, the oldest are forgotten."""
+MAX_BRANCHES = 16
+"""Likewise for launches."""
+_MAX_NAMES = 1024
+
+_Count = Annotated[int, Field(ge=0, lt=MAX_COUNT)]
+_Word = Annotated[str, Field(max_length=400, pattern=r"^[\x21-\x7e]*$")]
+_Stage = Annotated[int, Field(ge=1, le=MAX_STAGE)]
+
+
+class Heard(NamedTuple):
+    """A version of a contribution: its `History.line`, how often it had changed, and the `Branch` that it was on."""
+
+    line: _Word
+    num_exchanges: _Count
+    branch: _Word = ""
+
+
+class Branch(NamedTuple):
+    """What one launch has added to a contribution after `num_before` exchanges, named by a digest of its first version. A
+    launch from a backup does not go on with what the others have heard, and this shows it."""
+
+    name: _Word
+    num_before: _Count
+
+
+class Apart(NamedTuple):
+    """The exchanges that two members have made without hearing of each other, as one of them counts them."""
+
+    num_own: _Count = 0
+    """All of its own."""
+    num_open: _Count = 0
+    """Those of its own since the two last trained together."""
+    num_settled: _Count = 0
+    """All of the other's that it knows of."""
+    num_met: Annotated[float, Field(ge=0, lt=MAX_COUNT)] = 0.0
+    """Those of the other's for which it has made room since they last trained together."""
+
+
+class PastStage(NamedTuple):
+    """An earlier stage of the run, and the digest of the model with which it ended; empty if it never did."""
+
+    stage: _Stage
+    digest: _Word
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """Later versions may add fields, which this one ignores."""
+
+    stage: _Stage = 1
+    """Of the run. A contribution goes on growing from stage to stage, and its steps are counted anew."""
+    without: Annotated[tuple[_Word, ...], Field(max_length=_MAX_NAMES)] = ()
+    """Training has begun again without these members; sorted. Only contributions that agree in this add up."""
+    line: _Word = ""
+    """A digest of the contribution's first version, which tells it from another one that the member may have begun."""
+    heard: Annotated[dict[_Word, Heard], Field(max_length=_MAX_NAMES)] | None = None
+    """What it has been trained on, by `Roster.alias`. None: it is from a release that did not tell."""
+    apart: Annotated[dict[_Word, Apart], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
+    recipe: _Word = ""
+    """A digest of the versions that went into the model with which the member has ended."""
+    branches: Annotated[tuple[Branch, ...], Field(max_length=MAX_BRANCHES)] = ()
+    lineage: Annotated[tuple[PastStage, ...], Field(max_length=MAX_LINEAGE)] = ()
+    frames_version: _Count = FORMAT_VERSION
+    """The newest version of frames that the member reads."""
+
+    def encode(self) -> bytes:
+        """As JSON."""
+        return _ADAPTER.dump_json(self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> History:
+        """The inverse of `encode`, for untrusted bytes. Raises MalformedError."""
+        try:
+            return _ADAPTER.validate_json(data, strict=True)
+        except ValidationError:
+            raise MalformedError("the note of its contribution does not say what that rests on") from None
+
+
+_ADAPTER = TypeAdapter(History)
+
+
+@dataclass(frozen=True, slots=True)
+class Roster:
+    """The name of this `site`, and those of the `others` whose contributions count.
+
+    The `retired` among them add nothing more. `withdrawals` has a name for each revocation after which the model must owe
+    that member nothing; a name that has been admitted again is also among the `others`.
+    """
+
+    site: str
+    others: Sequence[str]
+    retired: Collection[str] = ()
+    withdrawals: Sequence[str] = ()
+
+    def alias(self, name: str) -> str:
+        """The name, with a prime for each revoked member that had it before."""
+        return name + "'" * self.withdrawals.count(name)
+
+    def withdrawn_in(self, history: History, *, has_trained: bool) -> set[str]:
+        """The revoked members to whom a contribution owes something."""
+        if history.heard is None:
+            return set(self.withdrawals) if has_trained else set()
+        return {name_of(alias) for alias in history.heard if len(alias) < len(self.alias(name_of(alias)))}
+
+
+def name_of(alias: str) -> str:
+    """The inverse of `Roster.alias`."""
+    return alias.rstrip("'")
+
+
+def agreed_without(
+    roster: Roster, own: History, owed: Collection[str], others: Mapping[str, History]
+) -> tuple[str, ...]:
+    """Without whom this site has to train. If that is not what its `own` history says, it has to begin again.
+
+    Some contribution is `owed` to these revoked members. Other members' word is taken for a member that this site has
+    revoked too. A revoked member that has been restored is only known from their word, so most of them have to agree. A
+    single one is not believed by a site that has trained, unless that is the restored member.
+    """
+    without = Counter(own.without) + Counter(owed)
+    told = Counter(history.without for history in others.values())
+    for names, num_members in told.items():
+        is_credible = num_members > 1 or not own.heard or names == (roster.site,)
+        if is_credible and 2 * num_members > len(roster.others) - len(roster.retired):
+            without |= Counter(
+                name for name in names if name in (roster.site, *roster.others, *roster.withdrawals)
+            )
+        without |= Counter({*names} & {*roster.withdrawals})
+    return tuple(sorted(without.elements()))
+
+
+def num_lacking(heard: Heard, history: History, num_exchanges: int) -> int:
+    """How many exchanges of what was `heard` are not in the version of that contribution with this `history`."""
+    if history.line and heard.line and history.line != heard.line:
+        return heard.num_exchanges
+    ends = [*(branch.num_before for branch in history.branches[1:]), num_exchanges]
+    for branch, end in zip(history.branches, ends, strict=False):
+        if branch.name == heard.branch:
+            return max(0, heard.num_exchanges - end)
+    is_remembered = history.branches and heard.num_exchanges > history.branches[0].num_before
+    if heard.branch and is_remembered and heard.num_exchanges <= num_exchanges:
+        return heard.num_exchanges  # the two have parted, who knows when
+    return max(0, heard.num_exchanges - num_exchanges)

@@ -1,0 +1,246 @@
+"""Rank 0's side of the strategy: it has the member do its work, and tells all ranks what follows for their weights."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+
+from torch import Tensor
+
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.strategies.offers import PoolsBuffers
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.federated.global_model.background import Background
+from p2pcodistill.federated.global_model.correction import Correction
+from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.mismatches import Mismatches
+from p2pcodistill.federated.global_model.shares import label_shift
+from p2pcodistill.federated.global_model.work import Interval
+
+MAX_LISTENING_S = 2.0
+"""How long the background goes on taking in frames, before what it has so far reaches the weights."""
+_DECODING_POLL_S = 0.02
+
+
+@dataclass(slots=True)
+class Orders:
+    """What rank 0 tells all ranks at a sync. Those from `replaces` to `subtracts` are followed by a vector."""
+
+    stop_requested: bool = False
+    is_held: bool = False
+    step: int = 0
+    teaching_share: float = 0.0
+    progress: float = 0.0
+    """The share of the run's budget that is spent."""
+    is_busy: bool = False
+    """Whether the member is at work in the background."""
+    resets_optimizer: bool = False
+    drops_interval: bool = False
+    """Whether the updates since the last exchange count for nothing."""
+    replaces: bool = False
+    loads_teacher: bool = False
+    shifts_labels: bool = False
+    subtracts: frozenset[int] = frozenset()
+    """The turns whose correction is taken from the weights."""
+    due: frozenset[int] = frozenset()
+    """The turns that are to be exchanged."""
+
+    def as_numbers(self) -> list[float]:
+        """What goes to the other ranks."""
+        *plain, subtracts, due = (getattr(self, each.name) for each in fields(self))
+        return [*plain, as_mask(subtracts), as_mask(due)]
+
+    @classmethod
+    def from_numbers(cls, numbers: Sequence[float]) -> Orders:
+        """The inverse of `as_numbers`."""
+        *plain, subtracts, due = numbers
+        values = [type(each.default)(number) for each, number in zip(fields(cls), plain, strict=False)]  # type: ignore[misc]
+        return replace(cls(*values), subtracts=from_mask(subtracts), due=from_mask(due))
+
+
+def as_mask(turns: Iterable[int]) -> int:
+    """A set of turns as one number."""
+    return sum(1 << turn for turn in turns)
+
+
+def from_mask(mask: float) -> frozenset[int]:
+    """The inverse of `as_mask`."""
+    return frozenset(turn for turn in range(int(mask).bit_length()) if int(mask) >> turn & 1)
+
+
+class Lead:
+    """With a `background`, whatever passes over the weights during training is done there. Between `collect` and the next
+    job, the member and the correction are the training thread's.
+
+    The members in `gone` had finished far ahead when the training checkpoint was written.
+    """
+
+    def __init__(
+        self,
+        member: Member,
+        correction: Correction,
+        background: Background | None,
+        context: Context,
+        class_counts: Sequence[float] | None,
+        gone: Sequence[str],
+    ) -> None:
+        self.member, self.correction, self._background = member, correction, background
+        self._context, self._class_counts, self._gone = context, class_counts, gone
+        self.shift_K: Tensor | None = None
+        """What follows the order `shifts_labels`."""
+        self.mismatches: Mismatches | None = None
+        """None at a site that tells nothing of its first updates."""
+        self.has_batches = True
+        """Whether the training loop shows its batches, on which a teacher could run."""
+        self._changed: set[str] = set()
+        self._standing_in: frozenset[int] = (
+            frozenset()
+        )  # the turns whose weights hold all their last progress
+        self._far_ahead: list[str] = []
+        self._teaching: dict[str, float] = {}
+        """The members that teach instead of training along, each with its share in that."""
+        self._pooled: list[tuple[str, int, float]] = []
+
+    @property
+    def gone(self) -> list[str]:
+        """The members that have finished far ahead."""
+        others = self.member.others
+        finished = (name for name in self._far_ahead if name in others and others[name].is_final)
+        return sorted({*self._gone, *finished})
+
+    # --- the member's work -------------------------------------------------------------------------------------------
+
+    def is_busy(self) -> bool:
+        """Whether `collect` would wait."""
+        return self._background is not None and self._background.is_busy()
+
+    def collect(self) -> None:
+        """Wait for the member's work, and raise what that has raised."""
+        if self._background is not None:
+            self._background.collect()
+
+    def listen(self, *, is_beside: bool) -> Callable[[], None] | None:
+        """Take in what has arrived. If that `is_beside` training, return the job that does it, if one is needed."""
+        if not is_beside:
+            self._changed |= self.member.listen()
+        elif self.member.read_inbox():
+            return self._listen_for_a_while
+        return None
+
+    def _listen_for_a_while(self) -> None:
+        assert self._background is not None
+        member, is_wanted, end_s = self.member, self._background.is_wanted, time.monotonic() + MAX_LISTENING_S
+        self._changed |= member.listen()
+        while not is_wanted.is_set() and time.monotonic() < end_s and member.arrivals.wait(_DECODING_POLL_S):
+            self._changed |= member.listen()
+
+    def contribute(
+        self,
+        interval: Interval,
+        turns: frozenset[int],
+        buffers: Mapping[str, Tensor],
+        exponents_N: Tensor | None,
+        *,
+        is_final: bool,
+        measured_again: frozenset[int],
+    ) -> None:
+        """Contribute the weights of these `turns`, which have been read into the correction. The correction does not
+        follow the global model in the turns that will be `measured_again`."""
+        member, correction = self.member, self.correction
+        progress_N = correction.measure(turns)
+        if correction.replaces:  # these steps went on from weights that had diverged
+            exponents_N = None
+        correction.stop_following(measured_again)
+        if self.mismatches is not None:
+            self.mismatches.note_interval(progress_N, interval, turns)
+        member.contribute(progress_N, interval, turns, buffers, exponents_N, is_final=is_final)
+        self._standing_in |= turns
+        if member.has_diverged:
+            correction.replace()
+        self._changed.add(member.roster.site)
+        if self._background is not None and turns != member.owners.all_turns:
+            self._changed |= member.listen()  # the next turn may be due before a job can do that
+
+    # --- orders ------------------------------------------------------------------------------------------------------
+
+    def decide(self, interval: Interval, *, may_correct: bool, due: frozenset[int]) -> Orders:
+        """After `collect`. A site that is held is corrected once it goes on, except in the turns that are `due`."""
+        member, correction = self.member, self.correction
+        is_held = member.must_wait(interval)
+        drops_interval, member.has_fallen_behind = member.has_fallen_behind, False
+        if drops_interval:
+            interval, due = Interval(), frozenset()
+            correction.replace()
+        if member.catch_up():
+            self._changed.add(member.roster.site)
+            is_held = member.must_wait(Interval())
+        orders = Orders(member.stop_requested, is_held, member.own.note.step, drops_interval=drops_interval)
+        orders.progress = member.progress(interval)
+        orders.due = due | member.due_turns(interval) if may_correct else due
+        orders.resets_optimizer, member.has_diverged = member.has_diverged, False
+        if not member.has_greeted:
+            return orders
+        changed, self._changed = self._changed, set()
+        for warning in self.mismatches.new_warnings() if changed and self.mismatches else ():
+            self._context.report(WorkerWarned(warning))
+        if changed or correction.replaces:
+            self._far_ahead = member.far_ahead([*self._far_ahead, *self._gone])
+            before, self._teaching = self._teaching, self._teachers()
+            orders.loads_teacher = bool(
+                changed.intersection(self._teaching) or self._teaching.keys() - before.keys()
+            )
+        orders.teaching_share = sum(self._teaching.values())
+        orders.replaces = correction.replaces
+        # An exchange in the background needs the vector, and a teacher's weights pass through it.
+        corrected = orders.due if self._background is not None else orders.due & member.news
+        if orders.loads_teacher or orders.replaces:
+            corrected = member.owners.all_turns
+        elif may_correct and not is_held:
+            pending = correction.excess | self._standing_in | member.news
+            corrected |= {turn for turn in pending if not self._holds_back(turn, interval)}
+        orders.subtracts = correction.excess & corrected
+        self._standing_in -= corrected
+        member.news -= corrected
+        notes = member.vetting.notes
+        pooled = [(name, note.history.stage, note.weight) for name, note in notes.items()]
+        if pooled != self._pooled:
+            self._pooled, weights = pooled, member.known.weights
+            self._pool_buffers()
+            if self._class_counts is not None:
+                orders.shifts_labels = True
+                told = [replace(note, weight=weights[name]) for name, note in notes.items()]
+                self.shift_K = label_shift(self._class_counts, told)
+        return orders
+
+    def _holds_back(self, turn: int, interval: Interval) -> bool:
+        """Whether the correction of a `turn` waits: for the late frames for which the site's own progress stands in, or, if
+        nothing but early frames have come, for the site's own exchange."""
+        if turn in self._standing_in:
+            return bool(self.member.late(turn))
+        has_progress = interval.num_steps > 0 or self.member.owners.num_turns > 1
+        return has_progress and turn not in self.member.news
+
+    def _pool_buffers(self) -> None:
+        """Let a model that scales its inputs by statistics of its data take those of all members, as that of `table` does.
+        DistributedDataParallel passes its buffers on to the other ranks."""
+        if isinstance(module := self._context.teachers.student.module, PoolsBuffers):
+            weights = self.member.known.weights
+            for warning in module.pool_buffers(
+                {name: (weights[name], each.buffers) for name, each in self.member.known.counted.items()}
+            ):
+                self._context.report(WorkerWarned(warning))
+
+    def _teachers(self) -> dict[str, float]:
+        """The members that do not train along, each with its share of all weight. Of one that has left early, only the part
+        of its training that it has done counts: a model that has hardly begun to learn would hold the others back."""
+        if not (self.member.config.distils and self.has_batches) or self._context.gate.outputs.kind == "none":
+            return {}
+        notes, weights = self.member.others, self.member.known.weights
+        done = {
+            name: (notes[name].history.stage - 1 + notes[name].done_share) / self.member.config.stage
+            for name in self.member.absent
+            if name in notes
+        }
+        done |= dict.fromkeys(self._far_ahead, 1.0)
+        return {name: share * weights[name] / sum(weights.values()) for name, share in done.items() if share}

@@ -1,0 +1,300 @@
+"""Warns of members whose training does not fit this site's, although their models do. Rank 0 runs this.
+
+| mistake | what shows it |
+|---|---|
+| both draw the same batches | their first updates have the same direction |
+| their token ids mean different things | their first updates of the output layer favour unrelated ids |
+| one sums its loss, or has no Adam for most weights | their first importances, which are far apart |
+| unlike batches | the smaller batches have the larger importance; both sites have to tell their size |
+| tokens are not counted | under an outer optimizer, a member tells none |
+
+Members begin with the same weights, so their first updates can be compared; later ones answer each other. Nothing here
+reads a batch: a hash of one would let a member confirm a guess of its rows. `FirstUpdates` has what is told for this.
+"""
+
+from __future__ import annotations
+
+import base64
+import itertools
+import math
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
+
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.core.checkpoint.snapshot import own_names
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Note
+from p2pcodistill.federated.global_model.member import IMPORTANCE_INTERVALS, Member, Origin
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.shares import NO_IMPORTANCE
+from p2pcodistill.federated.global_model.vectors import Joined
+from p2pcodistill.federated.global_model.work import FirstUpdates, Interval
+
+DIRECTION_STEPS = 4
+"""With a budget, intervals end at other steps at each site, and with turns, no exchange has all weights. The direction is
+then taken after this many updates."""
+_NUM_DIRECTION_SUMS = 31
+"""A prime, so that no sum follows the columns of a matrix."""
+_MAX_SAME_DISTANCE = 0.06
+"""Between two directions of length 1. Other hardware makes small differences, and other batches far larger ones."""
+_MIN_INEXACT_WEIGHTS = 10_000
+"""A smaller model may well move alike on other batches, so its directions have to be equal."""
+_NUM_COMPARED_TOKENS = 512
+_MIN_VOCABULARY = 64
+_MIN_COMMON_SHARE = 0.25
+"""The least share of the output layer's progress that its rows have in common, if some tokens are far rarer than others."""
+_MIN_TOKEN_CORRELATION, _MIN_TOKEN_SIGMAS = 0.4, 2.5
+"""Token ids fit if their levels correlate this well, or by this many standard errors."""
+_MIN_OUTWEIGHING_EXPONENT = 4
+_MIN_BATCH_RATIO = 4
+_NUM_SAMPLED_WEIGHTS = 1 << 16
+
+
+class Mismatches:
+    """Warns once of each member. `output_layer` names the matrix that predicts tokens, if their ids are in doubt."""
+
+    def __init__(self, member: Member, output_layer: str | None) -> None:
+        self._member, self._output_layer = member, output_layer
+        self._compared: set[tuple[str, str]] = set()
+
+    # --- what this site tells ----------------------------------------------------------------------------------------
+
+    def note_direction(self, progress_N: Tensor, num_steps: int) -> None:
+        """The site's first `num_steps` updates have made this progress."""
+        if self._first.num_steps or num_steps < DIRECTION_STEPS - 1:
+            return
+        self._tell(num_steps=num_steps, direction=_direction_of(progress_N, self._member.owners))
+
+    def note_interval(self, progress_N: Tensor, interval: Interval, turns: Collection[int]) -> None:
+        """The site is about to contribute the progress of these `turns`."""
+        member, owners = self._member, self._member.owners
+        num_exchanges = member.own.note.num_exchanges
+        if num_exchanges >= owners.num_turns or not interval.num_steps or not member.roster.others:
+            return
+        self._tell()
+        if owners.num_turns == 1:
+            self.note_direction(progress_N, interval.num_steps)
+        if member.config.tells_batch_size and member.wants_importance and interval.num_tokens:
+            exponent = round(math.log2(interval.num_tokens / interval.num_steps))
+            self._tell(batch_tokens=1 << max(0, exponent))
+        is_late = any(note.num_exchanges > owners.num_turns for note in member.others.values())
+        fragments = zip(member.origin.layout.fragments, owners.turn_of, strict=True)
+        name = self._output_layer
+        if (
+            name is not None
+            and not is_late
+            and any(name in names and turn in turns for names, turn in fragments)
+        ):
+            num_tokens = interval.num_tokens * (1 + num_exchanges)
+            self._tell(token_levels=self._token_levels(name, progress_N, num_tokens))
+
+    @property
+    def _first(self) -> FirstUpdates:
+        return self._member.own.note.work.first or FirstUpdates()
+
+    def _tell(self, **told: int | str) -> None:
+        own = self._member.own
+        work = replace(own.note.work, first=replace(self._first, **told))  # type: ignore[arg-type]
+        self._member.own = replace(own, note=replace(own.note, work=work))
+
+    def _token_levels(self, name: str, progress_N: Tensor, num_tokens: int) -> str:
+        """A new model first learns how frequent each token is. Empty if progress on so many tokens cannot show that."""
+        origin = self._member.origin
+        (num_ids, width), start = origin.layout.shapes[name], origin.layout.places[name].start
+        # Tokenizers have their first ids in common: bytes, and in large ones reserved tokens.
+        first_id = 1280 if num_ids >= 4096 else 260 if num_ids >= 640 else 0
+        last_id = min(num_ids, first_id + _NUM_COMPARED_TOKENS) // 4 * 4
+        place = slice(start + first_id * width, start + last_id * width)
+        progress_VD = origin.owners.read(progress_N, place).view(-1, width).double()
+        # By Zipf's law, most of these tokens would not have come up.
+        is_short = 0 < num_tokens < 3 * (first_id + last_id)
+        if is_short or not _is_random(origin.owners.read(origin.weights_N, place).view(-1, width).double()):
+            return ""
+        common_D = progress_VD.mean(0)
+        if not float(common_D.square().sum()) > _MIN_COMMON_SHARE * float(progress_VD.square().sum(1).mean()):
+            return ""
+        rarities_V = progress_VD @ common_D
+        low, high = float(rarities_V.quantile(0.02)), float(rarities_V.quantile(0.98))
+        if not high - low > low - float(rarities_V.min()):  # hardly any tokens occur
+            return ""
+        levels_V = (4 * (rarities_V - low) / (high - low)).clamp(0, 3).long().tolist()
+        quads = zip(*[iter(levels_V)] * 4, strict=True)
+        return base64.b64encode(bytes(a | b << 2 | c << 4 | d << 6 for a, b, c, d in quads)).decode()
+
+    # --- what it finds -----------------------------------------------------------------------------------------------
+
+    def new_warnings(self) -> Iterator[str]:
+        """What the contributions that are here show, and has not been said."""
+        member, own = self._member, self._member.own
+        num_turns = member.owners.num_turns
+        if own.note.num_exchanges < num_turns:
+            return
+        uncounted = [member.roster.site] if _is_uncounted(own.note) and member.roster.others else []
+        if own.note.work.last_tokens:
+            uncounted = [name for name, note in member.others.items() if _is_uncounted(note)]
+        for name in uncounted:
+            if self._is_new(name, "counts"):
+                yield (
+                    f"{name} does not count its tokens, so all members' shares go by their steps, which is only right for "
+                    "equal batches: its script should call codistiller.step(num_tokens=...) or codistiller.loss"
+                )
+        for name, other in member.known.counted.items():
+            if name == member.roster.site or other.note.num_exchanges < num_turns:
+                continue
+            if (theirs := other.note.work.first) is not None and self._is_new(name, "updates"):
+                yield from self._compare_updates(name, theirs)
+            are_first = all(
+                each.note.has_importance and each.note.num_exchanges <= IMPORTANCE_INTERVALS * num_turns
+                for each in (own, other)
+            )
+            if are_first and self._is_new(name, "importance"):
+                yield from _compare_importance({member.roster.site: own, name: other}, member.origin)
+
+    def _is_new(self, name: str, topic: str) -> bool:
+        is_new = (name, topic) not in self._compared
+        self._compared.add((name, topic))
+        return is_new
+
+    def _compare_updates(self, name: str, theirs: FirstUpdates) -> Iterator[str]:
+        ours, is_small = self._first, self._member.origin.layout.num_weights < _MIN_INEXACT_WEIGHTS
+        if ours.direction and theirs.direction and ours.num_steps == theirs.num_steps:
+            distance = float((_unit(ours.direction) - _unit(theirs.direction)).norm())
+            if distance <= (0.0 if is_small else _MAX_SAME_DISTANCE):
+                yield (
+                    f"{name} has made the same first updates as this site, so both draw the same batches, and together "
+                    "learn no more than one: give each site its own part of the data, or its own seed for their order "
+                    "(data_seed in the Trainer), and keep the same seed for the model"
+                )
+        if ours.token_levels and _are_unrelated(ours.token_levels, theirs.token_levels):
+            yield (
+                f"the token ids that are frequent at {name} are unrelated to those here, as with another tokenizer, which "
+                "makes the global model worse for both: make all token files with one tokenizer. If only the kind of text "
+                "differs, all is well, and a script can confirm that with vocabulary= at all sites"
+            )
+
+
+def output_layer_of(part: ModelPart, layout: Layout) -> str | None:
+    """The name of the trained matrix by which a language model predicts its tokens. None for any other model, and for one
+    whose vocabulary the members compare anyway."""
+    modules = [*part.module.modules()]
+    sizes = {each.num_embeddings for each in modules if isinstance(each, nn.Embedding)}
+    last = next((each for each in reversed(modules) if isinstance(each, nn.Linear)), None)
+    if part.knows_vocabulary or last is None or last.out_features < _MIN_VOCABULARY:
+        return None
+    if not any(size <= last.out_features <= 1.01 * size for size in sizes):  # it may be padded
+        return None
+    own_name = own_names(part.module)
+    names = (
+        own_name(name)
+        for name, weight in part.module.named_parameters(remove_duplicate=False)
+        if weight is last.weight
+    )
+    return next((name for name in names if name in layout.shapes), None)
+
+
+def _is_uncounted(note: Note) -> bool:
+    """A private site, which tells nothing of its first updates, must not count its tokens either."""
+    return note.work.first is not None and note.work.last_steps > 0 and not note.work.last_tokens
+
+
+def _direction_sums(progress_N: Tensor, owners: Owners) -> list[float]:
+    """At one rank: sums over every 31st weight of its fragments."""
+    sums_K = torch.zeros(_NUM_DIRECTION_SUMS, dtype=torch.float32, device="cpu")
+    for progress_F in (progress_N[place] for place in owners.places.values()):
+        num_rows = len(progress_F) // len(sums_K)
+        sums_K += progress_F[: num_rows * len(sums_K)].view(num_rows, len(sums_K)).sum(0)
+    return [*sums_K.tolist()]
+
+
+def _direction_of(progress_N: Tensor, owners: Owners) -> str:
+    """The sums of all ranks, as bytes. Empty if there are too few weights, or if they have not moved."""
+    if owners.num_weights < 2 * _NUM_DIRECTION_SUMS:
+        return ""
+    sums_K = torch.tensor(
+        owners.each(_direction_sums, progress_N, owners), dtype=torch.float32, device="cpu"
+    ).sum(0)
+    sums_K -= sums_K.mean()
+    if not 0 < (largest := float(sums_K.abs().max())) < math.inf:
+        return ""
+    return bytes((sums_K / largest * 127).round().add(127).int().tolist()).hex()
+
+
+def _unit(direction: str) -> Tensor:
+    sums_K = torch.tensor([*bytes.fromhex(direction)], dtype=torch.float64, device="cpu") - 127
+    return sums_K.div_(sums_K.norm())
+
+
+def _is_random(start_VD: Tensor) -> bool:
+    """Whether these rows look freshly initialised: trained ones have a common part, and unequal lengths."""
+    squares_V, (num_rows, width) = start_VD.square().sum(1), start_VD.shape
+    mean_square = float(squares_V.mean())
+    is_centred = float(start_VD.mean(0).square().sum()) <= 4 * mean_square / num_rows
+    return is_centred and float(squares_V.var()) <= 8 / width * mean_square**2
+
+
+def _are_unrelated(levels: str, other_levels: str) -> bool:
+    """Neighbouring ids are compared, because most tokenizers number their tokens roughly by frequency."""
+    ours, theirs = (
+        [byte >> shift & 3 for byte in base64.b64decode(text) for shift in (0, 2, 4, 6)]
+        for text in (levels, other_levels)
+    )
+    if len(ours) != len(theirs):
+        return False
+    ours_V, theirs_V = torch.tensor([ours, theirs], dtype=torch.float64, device="cpu").diff()
+    products_V = ours_V * theirs_V
+    return float(products_V.sum()) <= min(
+        _MIN_TOKEN_CORRELATION * float(ours_V.norm() * theirs_V.norm()),
+        _MIN_TOKEN_SIGMAS * float(products_V.norm()),
+    )
+
+
+def _compare_importance(pair: Mapping[str, Contribution], origin: Origin) -> Iterator[str]:
+    owners, stride = origin.owners, (origin.layout.num_weights // _NUM_SAMPLED_WEIGHTS) | 1
+    samples = (owners.each(_sample, each.importance_N, owners, stride) for each in pair.values())
+    samples_2S = torch.tensor([[*itertools.chain(*of_ranks)] for of_ranks in samples], device="cpu").float()
+    excess_S = samples_2S[:, (samples_2S > NO_IMPORTANCE).all(0)].diff(dim=0)
+    excess = float(excess_S.mean()) if excess_S.numel() else 0.0
+    weaker, stronger = pair if excess >= 0 else reversed([*pair])
+    for lacking, having in ((weaker, stronger), (stronger, weaker)):
+        importances = pair[lacking].importance_N, pair[having].importance_N
+        if 2 * sum(owners.each(_num_unmeasured, *importances, origin.held)) > owners.num_weights:
+            yield (
+                f"{having} outweighs {lacking} in most weights, for which only its optimizer measures an importance: use "
+                "the same optimizers at all sites and pass all of them to join, or set global_model.uses_importance = false"
+            )
+            return
+    weak, strong = pair[weaker].note, pair[stronger].note
+    if abs(excess) >= _MIN_OUTWEIGHING_EXPONENT - 0.5:
+        if 0 not in weak.class_rarities:  # a site with nearly one class is meant to count little
+            yield (
+                f"the gradients of {stronger} are about {2 ** round(abs(excess))} times as large as those of {weaker}, so "
+                f"its importance outweighs that site. If {stronger} sums its loss, let it take the mean, also over "
+                "accumulated batches; otherwise, set global_model.uses_importance = false at all sites"
+            )
+        return
+    large, small = ((note.work.first or FirstUpdates()).batch_tokens for note in (weak, strong))
+    is_unlike = (
+        small and large >= _MIN_BATCH_RATIO * small and large / small > 2 * weak.weight / strong.weight
+    )
+    if is_unlike and abs(excess) >= 0.25:
+        yield (
+            f"the batches of {weaker} are about {large // small} times as large as those of {stronger}, yet their calmer "
+            "gradients give it less importance: use like batches, for example by accumulating gradients, or set "
+            "global_model.uses_importance = false, or an outer_optimizer, whose shares go by tokens"
+        )
+
+
+def _sample(importance_N: Tensor | Joined, owners: Owners, stride: int) -> list[int]:
+    return [value for place in owners.places.values() for value in importance_N[place][::stride].tolist()]
+
+
+def _num_unmeasured(lacking_N: Tensor | Joined, having_N: Tensor | Joined, layout: Layout) -> int:
+    """At one rank: the weights of the tensors that have an importance at one member, and none at all at the other."""
+    return sum(
+        place.stop - place.start
+        for place in layout.places.values()
+        if place.stop > place.start
+        and int(lacking_N[place].max()) <= NO_IMPORTANCE < int(having_N[place].max())
+    )

@@ -1,0 +1,101 @@
+"""The outer optimizer: the step that a site takes on its own progress, before it adds that to its contribution.
+
+    direction     = progress; for `orthogonal`, with the singular values of each matrix replaced by their mean
+    velocity      = momentum * velocity + direction
+    contribution += share * rate * (direction + momentum * velocity)
+
+Nesterov momentum is linear, so with `nesterov`, the sum of the sites' steps is the step of DiLoCo's server (Douillard et
+al. 2023). `orthogonal` evens out the singular values as Muon does (Jordan et al. 2024). Each site does that to its own
+progress, so no two machines have to compute the same bits, and the global model stays a plain sum.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.contribution import Layout
+from p2pcodistill.federated.global_model.vectors import Amounts, pieces, rms, zeros
+
+CODING_ERROR_SHARE = 0.5
+"""The error (rms) that a frame may leave, relative to the step that it carries. The next frame makes up for it."""
+_LAST_CODING_ERROR_SHARE = 0.1
+_NEWTON_SCHULZ = (3.4445, -4.775, 2.0315)
+"""Muon's coefficients: five steps take all but the smallest singular values to between 0.7 and 1.2."""
+_NUM_NEWTON_SCHULZ_STEPS = 5
+
+
+def orthogonalised(matrix: Tensor) -> Tensor:
+    """`matrix` with nearly equal singular values, scaled to be as close to it as possible."""
+    norm = float(matrix.norm())
+    if not norm:
+        return matrix
+    is_tall = matrix.shape[0] > matrix.shape[1]
+    wide = (matrix.T if is_tall else matrix) / norm
+    linear, cubic, quintic = _NEWTON_SCHULZ
+    for _ in range(_NUM_NEWTON_SCHULZ_STEPS):
+        gram = wide @ wide.T
+        wide = torch.addmm(wide, torch.addmm(gram, gram, gram, beta=cubic, alpha=quintic), wide, beta=linear)
+    even = (wide.T if is_tall else wide).contiguous()
+    return even.mul_(even.view(-1).dot(matrix.reshape(-1)) / even.view(-1).dot(even.view(-1)))
+
+
+class OuterOptimizer:
+    """The momentum of one rank, in float32 on the host. N counts the weights of `layout`, which that rank owns."""
+
+    def __init__(self, config: GlobalModelConfig, layout: Layout) -> None:
+        self._layout, self._is_orthogonal = layout, config.outer_optimizer == "orthogonal"
+        self._rate, self._momentum = config.outer_settings
+        self._velocity_N = zeros(layout.num_weights, torch.float32)
+        self.share = 1.0
+        """The site's share in its last step."""
+        self._step_sizes: dict[str, float] = {}
+
+    def step(
+        self, progress_N: Tensor, fragment: slice | None = None, *, share: float, factor: float
+    ) -> Iterator[tuple[slice, Tensor]]:
+        """What the site adds to its contribution for `factor` times `progress_N`, in pieces, each with its place. Only the
+        tensors within the place of a `fragment` take the step."""
+        self.share = share
+        for name, place in self._layout.places.items():
+            if fragment is not None and not fragment.start <= place.start <= place.stop <= fragment.stop:
+                continue
+            direction_T, shape = progress_N[place] * factor, self._layout.shapes[name]
+            if self._is_orthogonal and len(shape) > 1 and len(direction_T):
+                direction_T = orthogonalised(direction_T.view(shape[0], -1)).view(-1)
+            velocity_T = self._velocity_N[place].mul_(self._momentum).add_(direction_T)
+            step_T = direction_T.add_(velocity_T, alpha=self._momentum).mul_(share * self._rate)
+            self._step_sizes[name] = rms(step_T)
+            for piece in pieces(len(step_T)):
+                yield slice(place.start + piece.start, place.start + piece.stop), step_T[piece]
+
+    def tolerances(self, *, is_last: bool) -> dict[str, float]:
+        """The error (rms) that the frame after the last `step` may leave in each tensor; empty before any step."""
+        share = _LAST_CODING_ERROR_SHARE if is_last else CODING_ERROR_SHARE
+        return {name: share * size for name, size in self._step_sizes.items()}
+
+    def skip(self, num_intervals: float) -> None:
+        """The run has made so many intervals without this site, which makes its momentum as much older."""
+        self._velocity_N.mul_(self._momentum**num_intervals)
+
+    def velocity(self) -> Tensor:
+        """For a training checkpoint, which also needs the `share`."""
+        return self._velocity_N.view(-1)
+
+    def resume(self, velocity_N: Tensor, share: float, saved: Amounts, own: Amounts, num_lost: int) -> None:
+        """Go on from a training checkpoint, in which the site's contribution was `saved`.
+
+        If its `own` contribution has grown for `num_lost` intervals since, the mean of those steps takes the place of the
+        momentum that the kill has cost: at a steady pace, a step is the velocity times share and rate.
+        """
+        self._velocity_N.copy_(velocity_N)
+        self.share = share
+        for place in self._layout.places.values() if num_lost > 0 else ():
+            if own.within(place).equals(saved.within(place)):  # its turn had not come again
+                continue
+            for piece in pieces(place):
+                velocity_P = own[piece].float().sub_(saved[piece]).div_(num_lost * share * self._rate)
+                self._velocity_N[piece].lerp_(velocity_P, 1 - self._momentum**num_lost)

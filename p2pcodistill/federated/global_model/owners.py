@@ -1,0 +1,147 @@
+"""The ranks of a site as owners of fragments: where a rank's fragments lie in its vectors, and how whole vectors are made.
+
+Every vector of the global model is spread: a rank holds the numbers of its own fragments, one fragment after the other.
+N counts those, and W the weights of the whole model. A small model is one fragment, which rank 0 owns.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.fragments import owners_of, turns_of
+from p2pcodistill.federated.global_model import vectors
+from p2pcodistill.federated.global_model.twins import Twins
+from p2pcodistill.federated.global_model.vectors import Amounts, Joined, StoredVector
+
+Vector: TypeAlias = Tensor | Joined | StoredVector
+_BATCH = 1 << 21
+"""So many numbers of a vector go from one rank to another at a time."""
+
+
+class Owners:
+    """Of the fragments with these `sizes`, as `rank` sees them. They are the ranks of `twins`, or rank 0 alone. A rank may
+    keep temporary files in its `folder`.
+
+    `each`, `make`, `at` and `pair` are those of `Twins`. All methods but `pair` and `pieces` are for rank 0.
+    """
+
+    def __init__(
+        self, sizes: Sequence[int], twins: Twins | None = None, *, rank: int = 0, folder: Path | None = None
+    ) -> None:
+        twins = twins or Twins()
+        self.each, self.make, self.at, self.pair = twins.each, twins.make, twins.at, twins.pair
+        self.close, self.folder = twins.close, folder
+        self.is_spread = twins.num_ranks > 1
+        """Whether other ranks than 0 take part."""
+        self.num_weights = sum(sizes)
+        self.rank_of, self.turn_of = owners_of(sizes, twins.num_ranks), turns_of(sizes)
+        """By fragment."""
+        self._whole_places = _places(sizes)
+        own = [index for index, owner in enumerate(self.rank_of) if owner == rank]
+        self.places = dict(zip(own, _places(sizes[index] for index in own), strict=True))
+        """Of this rank's fragments, in its vectors."""
+        self.size = sum(sizes[index] for index in own)
+        self.all_turns = frozenset(self.turn_of)
+        self.num_turns = len(self.all_turns)
+        self.turns = _places(
+            sum(sizes[index] for index in own if self.turn_of[index] == turn)
+            for turn in range(self.num_turns)
+        )
+        """The place of each turn in this rank's vectors."""
+        twins.pair(self)
+
+    def pieces(self, turns: Iterable[int]) -> Iterator[slice]:
+        """The pieces of this rank's vectors that belong to these `turns`."""
+        return itertools.chain.from_iterable(vectors.pieces(self.turns[turn]) for turn in sorted(turns))
+
+    def num_weights_in(self, turns: Iterable[int]) -> int:
+        """How many weights these `turns` have at all ranks together."""
+        chosen = {*turns}
+        places = zip(self._whole_places, self.turn_of, strict=True)
+        return sum(place.stop - place.start for place, turn in places if turn in chosen)
+
+    def rms(self, vector_N: Vector, turns: Iterable[int]) -> float:
+        """The root mean square of these `turns` of a vector, over all ranks."""
+        chosen = [*turns]
+        return math.sqrt(
+            sum(self.each(_squares, self, vector_N, chosen)) / max(1, self.num_weights_in(chosen))
+        )
+
+    def new_vector(self, dtype: torch.dtype = torch.float32) -> Tensor:
+        """An unfilled vector."""
+        return self.make(_empty, self, dtype)
+
+    def read(self, vector_N: Vector, place: slice) -> Tensor:
+        """The numbers at this `place` of the whole vector."""
+        return torch.cat([*self._batches(vector_N, place)])
+
+    def gathered(self, vector_N: Vector) -> Tensor | StoredVector:
+        """The whole vector, for a training checkpoint. That of many fragments goes to the disk, if there is a folder.
+        Raises OSError."""
+        if len(self.rank_of) == 1 and isinstance(vector_N, Amounts):
+            return vector_N.flat_N
+        if not self.is_spread and not isinstance(vector_N, Joined):
+            return vector_N
+        return self.joined(self._batches(vector_N, slice(0, self.num_weights)))
+
+    def joined(self, parts: Iterable[Tensor]) -> Tensor | StoredVector:
+        """One vector of these `parts`, on the disk if there is a folder. Raises OSError."""
+        return torch.cat([*parts]) if self.folder is None else StoredVector(parts, self.folder)
+
+    def dealt(self, vector_W: Tensor) -> Tensor:
+        """The inverse of `gathered`, for any number of ranks. `vector_W` is read once, batch by batch."""
+        if not self.is_spread:
+            return vector_W.cpu()
+        vector_N = self.new_vector(vector_W.dtype)
+        self.deal_into(vector_N, vector_W)
+        return vector_N
+
+    def deal_into(self, vector_N: Tensor, vector_W: Tensor) -> None:
+        """The same into a vector that exists."""
+        for index, batch, whole_batch in self._cuts(slice(0, self.num_weights)):
+            values = vector_W[whole_batch].cpu().numpy()
+            self.at({self.rank_of[index]: functools.partial(_write, self, vector_N, index, batch, values)})
+
+    def _batches(self, vector_N: Vector, place: slice) -> Iterator[Tensor]:
+        for index, batch, _ in self._cuts(place):
+            call = functools.partial(_read, self, vector_N, index, batch)
+            yield torch.from_numpy(self.at({self.rank_of[index]: call})[self.rank_of[index]])
+
+    def _cuts(self, place: slice) -> Iterator[tuple[int, slice, slice]]:
+        """The batches of a `place` of the whole vector: the fragment of each, and its place in that and in the whole."""
+        for index, fragment in enumerate(self._whole_places):
+            last = min(place.stop, fragment.stop)
+            for start in range(max(place.start, fragment.start), last, _BATCH):
+                stop = min(last, start + _BATCH)
+                yield index, slice(start - fragment.start, stop - fragment.start), slice(start, stop)
+
+
+def _places(sizes: Iterable[int]) -> list[slice]:
+    return [slice(*ends) for ends in itertools.pairwise([0, *itertools.accumulate(sizes)])]
+
+
+def _squares(owners: Owners, vector_N: Vector, turns: Sequence[int]) -> float:
+    return vectors.sum_of_squares(vector_N[piece] for piece in owners.pieces(turns))
+
+
+def _empty(owners: Owners, dtype: torch.dtype) -> Tensor:
+    return vectors.empty(owners.size, dtype)
+
+
+def _read(owners: Owners, vector_N: Vector, index: int, batch: slice) -> NDArray[Any]:
+    values_N = vector_N.mapped() if isinstance(vector_N, StoredVector) else vector_N
+    start = owners.places[index].start
+    return values_N[start + batch.start : start + batch.stop].numpy()
+
+
+def _write(owners: Owners, vector_N: Tensor, index: int, batch: slice, values: NDArray[Any]) -> None:
+    vector_N[owners.places[index]][batch].numpy()[:] = values

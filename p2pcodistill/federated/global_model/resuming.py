@@ -1,0 +1,161 @@
+"""The contribution with which a launch begins: from the site's last frame, from its training checkpoint, or an empty one."""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, cast
+
+from torch import Tensor
+
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.contribution import Contribution, Note
+from p2pcodistill.federated.global_model.history import MAX_LINEAGE, History, PastStage
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.vectors import Amounts, as_tensor
+from p2pcodistill.federated.global_model.work import Interval, Work
+
+_COUNTERS = ("step", "num_exchanges", "largest_progress")
+
+
+@dataclass(frozen=True, slots=True)
+class Unpublished:
+    """What a site had learnt in the `interval` between its last exchange and a training checkpoint, and before
+    that in the fragments whose turn had not come."""
+
+    progress_N: Tensor
+    interval: Interval
+    buffers: Mapping[str, Tensor]
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """What a training checkpoint holds of a site's contribution. `before` is that of `Separations`, and `outer` has the
+    velocity and the share of the outer optimizer.
+
+    A checkpoint has whole vectors, so that rank 0 alone can write it, and any number of ranks can go on from it.
+    """
+
+    own: Contribution
+    unpublished: Unpublished | None = None
+    before: Mapping[str, Amounts | Tensor] = field(default_factory=dict)
+    outer: tuple[Tensor, float] | None = None
+
+    def state_dict(self, owners: Owners) -> dict[str, Any]:
+        """Plain data and tensors, without what is `unpublished`. Raises OSError."""
+
+        @functools.cache
+        def whole(vector_N: Amounts | Tensor) -> Tensor:
+            is_scalar = isinstance(vector_N, Tensor) and not vector_N.ndim
+            return cast("Tensor", vector_N) if is_scalar else as_tensor(owners.gathered(vector_N))
+
+        note, outer = self.own.note, self.outer
+        return {
+            "amounts": whole(self.own.amounts),
+            **{key: getattr(note, key) for key in (*_COUNTERS, "weight")},
+            "history": note.history.encode().decode(),
+            "before": {name: whole(each) for name, each in self.before.items()},
+            "work": note.work.encode().decode(),
+            "outer": None if outer is None else {"velocity": whole(outer[0]), "share": outer[1]},
+        }
+
+    @classmethod
+    def of(
+        cls, state: Mapping[str, Any], empty: Contribution, unpublished: Unpublished | None, owners: Owners
+    ) -> Saved:
+        """The inverse of `state_dict`. What that does not keep is taken from the site's `empty` contribution."""
+
+        @functools.cache
+        def dealt(vector_W: Tensor) -> Amounts:
+            return owners.make(Amounts, owners.dealt(vector_W))
+
+        note = replace(
+            empty.note,
+            **{key: state[key] for key in (*_COUNTERS, "weight") if key in state},
+            history=History.decode(state["history"].encode()) if "history" in state else History(),
+            work=Work.decode(state["work"].encode()) if "work" in state else Work(),
+        )
+        own = replace(empty, note=note, amounts=dealt(state["amounts"]))
+        before = {
+            name: dealt(each) if each.ndim else each.cpu() for name, each in state.get("before", {}).items()
+        }
+        outer = state.get("outer")
+        return cls(own, unpublished, before, outer and (owners.dealt(outer["velocity"]), outer["share"]))
+
+
+def why_stale(saved: Note, published: Note | None, stage: int) -> str | None:
+    """Why training cannot go on from a checkpoint in this `stage`, given the site's last frame; None if it can."""
+    ours = saved.history
+    if ours.stage < stage:
+        return f"the run has gone on to stage {stage}"
+    if published is None:
+        return None
+    if names := Counter(published.history.without) - Counter(ours.without):
+        return f"the members train again without {', '.join(names)}"
+    if ours.without == published.history.without and len({ours.line, published.history.line} - {""}) > 1:
+        return "the other members hold another contribution of this site"
+    return None
+
+
+def resume(
+    empty: Contribution, saved: Saved | None, published: Contribution | None, *, num_spent: int
+) -> tuple[Contribution, Unpublished | None]:
+    """The later one of what was `saved` and `published`, in the stage of the site's `empty` contribution, and what remains
+    to be added to it. Until the site trains again, it goes on telling the size that it has trained with.
+
+    Of the steps that it plans, `num_spent` cannot be made any more. Raises ConfigError if it was in a later stage before.
+    """
+    own, unpublished = published, None
+    if saved is not None and (published is None or _place(saved.own.note) > _place(published.note)):
+        own, unpublished = saved.own, saved.unpublished
+        if published is not None:  # the training checkpoint was written, and its frame was not
+            note = replace(
+                own.note, serial=published.note.serial, has_importance=published.note.has_importance
+            )
+            own = replace(published, note=note, amounts=own.amounts)
+    elif saved is not None and published is not None and _place(saved.own.note) == _place(published.note):
+        unpublished = saved.unpublished
+    if own is None:
+        return begin(empty, empty, num_spent=num_spent), None
+    note, now = own.note, empty.note
+    stage = now.history.stage
+    if note.history.stage > stage:
+        raise ConfigError(
+            f"this site has trained in stage {note.history.stage} of the run, but its file has global_model.stage = "
+            f"{stage}: use the newest file"
+        )
+    if note.history.stage < stage:
+        lineage = (*note.history.lineage, PastStage(note.history.stage, note.digest))[-MAX_LINEAGE:]
+        note = replace(note, step=0).with_history(stage=stage, lineage=lineage)
+    if not note.step and unpublished is None:
+        return begin(empty, replace(own, note=note), num_spent=num_spent), None
+    has_more_steps = now.num_steps > note.num_steps > 0 and not num_spent
+    is_longer = has_more_steps or now.work.budget_tokens > note.work.spent_tokens
+    note = replace(
+        note,
+        num_steps=note.num_steps if num_spent else now.num_steps,
+        interval_steps=now.interval_steps,
+        class_rarities=note.class_rarities if now.class_rarities else b"",
+        is_final=note.is_final and not is_longer,
+        work=replace(now.work, num_tokens=note.work.num_tokens, spent_tokens=note.work.spent_tokens),
+    )
+    return replace(own, note=note), unpublished
+
+
+def begin(empty: Contribution, own: Contribution, *, num_spent: int) -> Contribution:
+    """`own` before its first step of a stage, with what the site's `empty` contribution tells of its data and its plan."""
+    kept = ("serial", "num_exchanges", "largest_progress", "has_importance", "history")
+    note = replace(
+        empty.note,
+        **{key: getattr(own.note, key) for key in kept},
+        num_steps=max(0, empty.note.num_steps - num_spent),
+    )
+    if not note.num_exchanges and note.history.heard is None:
+        note = note.with_history(heard={})
+    return replace(own, note=note.with_history(recipe=""), buffers=empty.buffers)
+
+
+def _place(note: Note) -> tuple[int, int, int]:
+    return len(note.history.without), note.history.stage, note.step

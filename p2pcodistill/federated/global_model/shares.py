@@ -1,0 +1,192 @@
+"""How much each member counts: shares by size and importance, the cap on them, and class frequencies."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.federated.global_model.contribution import Contribution, Note
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.vectors import Joined, pieces
+
+_MIN_EXCESS = 2
+"""Importance stands out from this power of two on; rounding alone makes a difference of one."""
+_LOWEST_EXCESS = torch.iinfo(torch.int8).min
+_BIAS = 64
+"""What `root_exponents` makes of 1."""
+_EXPONENTS = (-32, 8)
+"""Importance is kept within these powers of two, so that no member's claim can be absurd."""
+NO_IMPORTANCE = _EXPONENTS[0]
+"""The importance of a weight that has had no gradient, or whose optimizer keeps no second moments."""
+
+
+def root_exponents(moments: Tensor, divisor: float | Tensor) -> Tensor:
+    """round(log2(sqrt(`moments` / `divisor`))) + `_BIAS` as int8, in the time of a copy: that is the highest byte of four
+    times the quotient. Zero gives 0, and what is not finite 127 or -1."""
+    return (moments.float() * (4 / divisor)).view(torch.int32).bitwise_right_shift_(24).to(torch.int8)
+
+
+def importance_of(exponents_N: Tensor) -> Tensor:
+    """The root of each weight's mean squared gradient, as the exponent of a power of two, from its `root_exponents`.
+
+    It is not normalised: a site that has nothing left to learn, as with a single class, should count little everywhere.
+    """
+    return exponents_N.sub(_BIAS).clamp_(*_EXPONENTS)
+
+
+def highest_exponent(owners: Owners, exponents_N: Tensor, turns: Collection[int]) -> float:
+    """Among the `root_exponents` of these `turns` at one rank: 0 if nothing is measured, and infinite if a moment is."""
+    parts = [exponents_N[owners.turns[turn]].numpy() for turn in turns]
+    lowest, highest = min(part.min(initial=0) for part in parts), max(part.max(initial=0) for part in parts)
+    return math.inf if lowest < 0 or highest == torch.iinfo(torch.int8).max else float(highest)
+
+
+def with_importance(
+    owners: Owners, told_N: Tensor | Joined, exponents_N: Tensor, turns: Collection[int]
+) -> Joined:
+    """At one rank: the importance that has been `told_N`, with that of these `turns` taken from their `root_exponents`."""
+    importance = Joined(told_N) if isinstance(told_N, Tensor) else told_N
+    for place in (owners.turns[turn] for turn in turns):
+        importance = importance.replaced(place, importance_of(exponents_N[place]))
+    return importance
+
+
+def cap_of(masses_M: Tensor, max_share: float) -> Tensor:
+    """The most that one member may count, so that none has more than `max_share` of what then remains of all. The first axis
+    has the members. Too few of them for that count equally."""
+    num_members = len(masses_M)
+    share = max(max_share, 1 / num_members)
+    # With the k largest held to it, the cap is that share of k times itself and the rest.
+    rests_M = masses_M.sort(dim=0).values.cumsum(dim=0).flip(0)
+    caps = [rests_M[k] * (share / (1 - k * share)) for k in range(num_members) if k * share < 1 - 1e-9]
+    return torch.stack(caps).amin(dim=0)
+
+
+def capped(masses: Mapping[str, float], max_share: float | None) -> dict[str, float]:
+    """What counts of these `masses` under the run's cap, if it has one."""
+    if max_share is None or not masses:
+        return dict(masses)
+    cap = float(cap_of(torch.tensor([*masses.values()], dtype=torch.float64, device="cpu"), max_share))
+    return {name: min(mass, cap) for name, mass in masses.items()}
+
+
+class Shares:
+    """The share of its own progress that a member adds to each weight. Where all members know the same, these add up to 1.
+
+    `own` has the importance that was last told to the others. Whoever has told none is taken to have the same. Beside those
+    that are `present`, members that are `gone` still count for the weights that stand out in their importance, such as those
+    of their own classes. All other weights are learnt at full pace. Without `owners`, the model is one fragment.
+    """
+
+    def __init__(
+        self,
+        own: Contribution,
+        present: Collection[Contribution],
+        gone: Collection[Contribution] = (),
+        max_share: float | None = None,
+        owners: Owners | None = None,
+    ) -> None:
+        # The buffers stay at rank 0.
+        own, *others = (replace(each, buffers={}) for each in (own, *present, *gone))
+        present, gone = others[: len(present)], others[len(present) :]
+        self._own, self._present, self._max_share = own, present, max_share
+        self._step_ratio = _step_ratio([own.note, *(other.note for other in present)], max_share)
+        owners = owners or Owners([len(own.importance_N)])
+        self._gone = [
+            (other, _median_excess(own, other, owners)) for other in gone if self._compares_with(other)
+        ]
+
+    def step(self, progress_N: Tensor, place: slice, *, factor: float) -> Iterator[tuple[slice, Tensor]]:
+        """The share of `factor` times `progress_N` within the `place` of a fragment, in pieces, each with its place."""
+        return ((piece, self[piece].mul_(factor).mul_(progress_N[piece])) for piece in pieces(place))
+
+    def __getitem__(self, piece: slice) -> Tensor:
+        """A new tensor with those of a piece."""
+        ones_P = torch.ones(piece.stop - piece.start, dtype=torch.float32, device="cpu")
+        if self._max_share is None:
+            for other in self._present:
+                ones_P.add_(self._importance_ratio(other, piece), alpha=self._size_ratio(other))
+            share_P = ones_P.reciprocal_()
+        else:
+            masses = (
+                ones_P * self._size_ratio(other) * self._importance_ratio(other, piece)
+                for other in self._present
+            )
+            masses_MP = torch.stack([ones_P, *masses])
+            masses_MP = masses_MP.minimum(cap_of(masses_MP, self._max_share))
+            share_P = masses_MP[0] / masses_MP.sum(dim=0)
+        if self._step_ratio != 1:
+            share_P.mul_(self._step_ratio).clamp_(max=1.0)
+        return self._beside_gone(share_P, piece) if self._gone else share_P
+
+    def _beside_gone(self, share_P: Tensor, piece: slice) -> Tensor:
+        ratio_P = torch.zeros_like(share_P)
+        for other, median in self._gone:
+            excess_P = _excess(self._own, other, piece).float().sub_(median)
+            ratio_P += self._size_ratio(other) * excess_P.exp2() * (excess_P >= _MIN_EXCESS)
+        least = 0.0 if self._max_share is None else 1 - self._max_share
+        return share_P * (1 / (1 + share_P * ratio_P)).clamp(min=least)
+
+    def _compares_with(self, other: Contribution) -> bool:
+        return self._own.note.has_importance and other.note.has_importance
+
+    def _size_ratio(self, other: Contribution) -> float:
+        return other.note.weight / self._own.note.weight
+
+    def _importance_ratio(self, other: Contribution, piece: slice) -> Tensor | float:
+        return _excess(self._own, other, piece).float().exp2_() if self._compares_with(other) else 1.0
+
+
+def _excess(own: Contribution, other: Contribution, piece: slice) -> Tensor:
+    """By how many powers of two the importance of `other` is higher."""
+    return other.importance_N[piece].clamp(*_EXPONENTS).sub_(own.importance_N[piece])
+
+
+def _median_excess(own: Contribution, other: Contribution, owners: Owners) -> int:
+    counts = torch.tensor(owners.each(_count_excess, own, other), device="cpu").sum(0)
+    return _LOWEST_EXCESS + int((2 * counts.cumsum(0) < owners.num_weights).sum())
+
+
+def _count_excess(own: Contribution, other: Contribution) -> list[int]:
+    counts = torch.zeros(-2 * _LOWEST_EXCESS, dtype=torch.int64, device="cpu")
+    for piece in pieces(len(other.importance_N)):
+        counts += _excess(own, other, piece).int().sub_(_LOWEST_EXCESS).bincount(minlength=len(counts))
+    return [*counts.tolist()]
+
+
+def _step_ratio(notes: Sequence[Note], max_share: float | None) -> float:
+    """The members' mean number of steps over that of the first. Without this factor, a large site that trains by epochs
+    would count its size twice (FedNova; Wang et al. 2020)."""
+    if not all(note.num_steps for note in notes):
+        return 1.0
+    weights = capped({str(index): note.weight for index, note in enumerate(notes)}, max_share)
+    steps = capped({key: weights[key] * notes[int(key)].num_steps for key in weights}, max_share)
+    return sum(steps.values()) / sum(weights.values()) / notes[0].num_steps
+
+
+def class_rarities(class_counts: Sequence[float]) -> bytes:
+    """What a site tells of its class frequencies: each is rounded to a power of the square root of two."""
+    return bytes(min(255, round(-2 * math.log2(share))) for share in _frequencies(class_counts).tolist())
+
+
+def label_shift(class_counts: Sequence[float], notes: Collection[Note]) -> Tensor:
+    """log(the site's class frequencies) - log(those of all members whose `notes` tell theirs, the site's own included).
+
+    A model that is trained with this added to its logits predicts for the frequencies of all (Menon et al. 2021).
+    """
+    told = [note for note in notes if len(note.class_rarities) == len(class_counts)]
+    rarities_MK = torch.tensor([[*note.class_rarities] for note in told], dtype=torch.float64, device="cpu")
+    weights_M = torch.tensor([note.weight for note in told], dtype=torch.float64, device="cpu")
+    overall_K = weights_M / weights_M.sum() @ (-math.log(2) / 2 * rarities_MK).softmax(1)
+    if len(told) < 2:
+        return torch.zeros(len(class_counts), device="cpu")
+    return (_frequencies(class_counts).log() - overall_K.log()).float()
+
+
+def _frequencies(class_counts: Sequence[float]) -> Tensor:
+    counts_K = torch.tensor(class_counts, dtype=torch.float64, device="cpu") + 1.0
+    return counts_K / counts_K.sum()

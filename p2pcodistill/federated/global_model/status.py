@@ -1,0 +1,251 @@
+"""What a site's events say of the global model, and that in words."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import NodeStarted
+from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall
+from p2pcodistill.federated.global_model.budget_status import BudgetState
+from p2pcodistill.federated.global_model.events import (
+    BudgetSpent,
+    ContributionLeftOut,
+    GlobalModelFinished,
+    GlobalModelJoined,
+    MembersAwaited,
+    MembersGivenUp,
+    OwnModelCompared,
+    TrainingBegunAgain,
+)
+
+GLOBAL_MODEL_EVENTS = (
+    ContributionLeftOut,
+    GlobalModelFinished,
+    MembersAwaited,
+    MembersGivenUp,
+    OwnModelCompared,
+    TrainingBegunAgain,
+)
+_MIN_KEPT_SHARE = 0.5
+"""The cap shortens honest contributions a little, too."""
+_WAITS = {"start": "to start", "pace": "to catch up", "end": "to finish", "sum": "to add to a sum"}
+
+
+@dataclass(slots=True)
+class GlobalModelState:
+    """Of the workers' current launch. Text of peers in it has not been made printable."""
+
+    joined: GlobalModelJoined
+    awaited: MembersAwaited | None = None
+    left_out: dict[str, ContributionLeftOut] = field(default_factory=dict)
+    """The last time that each member's training was found to have diverged; this site may be among them."""
+    finished: GlobalModelFinished | None = None
+    own_model: OwnModelCompared | None = None
+
+    def update(self, event: Event) -> None:
+        """Take one of `GLOBAL_MODEL_EVENTS` into account."""
+        match event:
+            case MembersAwaited():
+                self.awaited = event if event.members else None
+            case ContributionLeftOut():
+                self.left_out[event.member] = event
+            case GlobalModelFinished():
+                self.finished, self.awaited = event, None
+            case OwnModelCompared():
+                self.own_model = event
+
+
+@dataclass
+class GlobalModelStatus(CoreState):
+    """The part of a site's state that concerns the global model."""
+
+    global_model: GlobalModelState | None = None
+    """None unless the site's workers train a global model."""
+    expects_global_model: bool = False
+    """Whether the site's file asks for a global model, which is known before the workers have joined."""
+    budget: BudgetState = field(default_factory=BudgetState)
+
+    def take(self, event: Event) -> None:
+        """See `CoreState`."""
+        super().take(event)
+        match event:
+            case NodeStarted():
+                self.expects_global_model = event.has_global_model
+            case BudgetSpent():
+                self.budget.update(event, self.time_s)
+            case GlobalModelJoined():
+                self.global_model, self.budget = GlobalModelState(event), BudgetState()
+            case _ if self.global_model is not None and isinstance(event, GLOBAL_MODEL_EVENTS):
+                self.global_model.update(event)
+                if isinstance(event, GlobalModelFinished):  # frames that only confirm the model are no steps
+                    self.step = event.step
+
+    @property
+    def has_global_model(self) -> bool:
+        """Whether the site trains a global model, or is about to."""
+        return self.expects_global_model or self.global_model is not None
+
+    @property
+    def numbers_frames_by_steps(self) -> bool:
+        """With a budget of tokens, rounds number the frames."""
+        return self.budget.spent is None
+
+    @property
+    def done_share(self) -> float | None:
+        """The share of the site's steps that is done, or else of the run's budget of tokens."""
+        return super().done_share if self.num_steps else self.budget.share
+
+    @property
+    def time_left_s(self) -> float | None:
+        """Without a number of steps, the seconds until the budget of tokens is spent."""
+        left_s = super().time_left_s
+        return self.budget.time_left_s if left_s is None and self.state == "training" else left_s
+
+    def exchange_shortfalls(self) -> list[Shortfall] | None:
+        """What is missing from the global model."""
+        if self.global_model is None:
+            return super().exchange_shortfalls()
+        return [Shortfall(*found) for found in shortfalls_of(self.global_model, self.site)]
+
+
+def wait_in_words(members: Sequence[str], reason: str) -> str:
+    """For whom a site waits and why, given the fields of `MembersAwaited` or of a card."""
+    return f"waits for {_listed(members)} {_WAITS.get(reason, '')}".rstrip()
+
+
+def event_in_words(event: Event, site: str) -> str | None:
+    """What `site` tells its user when one of `GLOBAL_MODEL_EVENTS` happens; None if there is nothing to say."""
+    match event:
+        case MembersAwaited() if event.members:
+            return f"{wait_in_words(event.members, event.reason)}, for at most {event.wait_s:g} s"
+        case MembersGivenUp():
+            return f"has waited {event.wait_s:g} s for {_listed(event.members)} {_WAITS.get(event.reason, '')}, and goes on"
+        case ContributionLeftOut() if event.member == site:
+            return f"has diverged before step {event.step}, and does not add that to the global model: {event.why}"
+        case ContributionLeftOut():
+            return f"leaves {event.member} out of the global model: {event.why}"
+        case TrainingBegunAgain():
+            spent = (
+                f"; {event.num_spent} of its steps are spent from its privacy budget, and are not made again"
+            )
+            return (
+                f"trains again from the start, without {_listed(event.without)}, so that the global model owes nothing to a "
+                f"revoked member{spent * bool(event.num_spent)}"
+            )
+        case GlobalModelFinished():
+            num_others = len(event.steps.keys() - {site, *event.retired})
+            confirmed = len(event.steps.keys() & event.confirmed)
+            others = (
+                f"; {confirmed} of {num_others} other members have confirmed the same" if num_others else ""
+            )
+            trained = (
+                _listed([name for name, step in event.steps.items() if step or not event.weights]) or "nobody"
+            )
+            stage = f" in stage {event.stage}" * (event.stage > 1)
+            without = f", anew without {_listed(event.without)}" * bool(event.without)
+            if event.has_unseen_data:  # said now, as the node may serve for minutes before it ends
+                others += ". It has not trained on its changed data: see `p2pcodistill continue --help`"
+            return f"ends with the global model {event.digest}, trained{stage} by {trained}{without}{others}"
+        case OwnModelCompared(float(loss), float(global_loss), True, is_clear=False):
+            rows = (
+                f" on {event.num_rows} validation row{'s' * (event.num_rows > 1)}" if event.num_rows else ""
+            )
+            return (
+                f"has also saved its own model, with {_against(loss, global_loss)}{rows}. That may be chance: use the "
+                "folder model, unless a test on other data shows that own-model is better"
+            )
+        case OwnModelCompared(float(loss), float(global_loss), True):
+            return (
+                f"has also saved its own model, which is better on its validation data: {_against(loss, global_loss)}. Use "
+                "own-model for data like this site's, and the folder model for data of all members"
+            )
+    return None
+
+
+def state_in_words(state: GlobalModelState, site: str) -> list[str]:
+    """What holds for `site` now: whom it waits for or leaves out, and how it has ended."""
+    events = [state.awaited, *state.left_out.values(), state.finished, state.own_model]
+    return [told for event in events if event is not None and (told := event_in_words(event, site))]
+
+
+def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
+    """What is missing from the model with which `site` has ended: a sentence each, and whether it has to be corrected."""
+    end = state.finished
+    if end is None:
+        advice = "call codistiller.finish() after the last step, and save the model after that"
+        return [(f"it has not taken the global model: {advice}", True)]
+    found = [(f"it refused the contribution of {name}: {why}", True) for name, why in end.refused.items()]
+    if end.unfinished:
+        parts = [
+            f"{name} after step {end.steps[name]}" if end.steps.get(name) else name for name in end.unfinished
+        ]
+        advice = "when they have finished, run the same command again to take that in"
+        if end.lacks_majority:
+            advice += (
+                ". Until most members confirm this model, they may end with another one. If they have left for good, list "
+                "them under `retired`, or have the lead run `p2pcodistill revoke --keep`"
+            )
+        is_fault = len(end.steps) < 2 or end.lacks_majority
+        found.append((f"the global model lacks the training of {_listed(parts)}; {advice}", is_fault))
+    elif end.lacks_majority and not end.weights:  # from sums, whose totals the same command would only repeat
+        advice = (
+            "to sum anew while all nodes run, see `p2pcodistill continue --help`. If the others have left for good, list "
+            "them under `retired`, or have the lead run `p2pcodistill revoke --keep`"
+        )
+        found.append(
+            (
+                f"at least half of the members were missing from its sums, and may have another model; {advice}",
+                True,
+            )
+        )
+    elif end.lacks_majority and not (end.differing or end.refused):
+        advice = "run the same command again while their nodes run"
+        found.append(
+            (f"most members have not confirmed that they have the same global model; {advice}", True)
+        )
+    if end.has_unseen_data:
+        advice = "to go on from this model with them, see `p2pcodistill continue --help`"
+        found.append(
+            (
+                f"its data have changed since it trained, and nothing was trained on the new ones; {advice}",
+                True,
+            )
+        )
+    # If the cap holds all who have finished, it was set by members that hardly trained.
+    finished = end.steps.keys() - {*end.unfinished, *end.retired}
+    holds_all = all(end.capped.get(name, 1.0) < _MIN_KEPT_SHARE for name in finished)
+    for name, kept_share in end.capped.items():
+        if kept_share < _MIN_KEPT_SHARE:
+            advice = "check that site, and that most members have trained"
+            found.append(
+                (
+                    f"global_model.max_share holds {name} to {kept_share:.2g} of its contribution; {advice}",
+                    holds_all,
+                )
+            )
+    for name, event in state.left_out.items():
+        if name == site:
+            advice = "lower the learning rate, or check this site's data"
+            found.append((f"its own training has diverged ({event.why}); {advice}", True))
+        elif name in end.left_out:
+            found.append((f"the training of {name} has diverged, and is left out: {event.why}", False))
+    if end.differing:
+        advice = "run the same command again there while this site's node runs, and then here"
+        found.append((f"{_listed(end.differing)} ended with another global model; {advice}", True))
+    for name, (loss, without) in end.harmful.items():
+        advice = "if other members name it too, check its labels, or revoke it and run the same command again"
+        evidence = f"the validation loss is {loss:.3f} with it, and {without:.3f} without"
+        found.append((f"{name} makes the global model worse here: {evidence}; {advice}", False))
+    return found
+
+
+def _listed(names: Sequence[str]) -> str:
+    return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
+
+
+def _against(loss: float, global_loss: float) -> str:
+    """With as many decimals as it takes to tell the two apart."""
+    decimals = next((count for count in range(3, 9) if round(loss, count) != round(global_loss, count)), 3)
+    return f"a loss of {loss:.{decimals}f} against the global model's {global_loss:.{decimals}f}"

@@ -1,0 +1,655 @@
+"""The global model as a strategy. Rank 0 decides as the `Lead`, and all ranks change their weights as it says."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import shutil
+import tempfile
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.fragments import turns_between
+from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.strategies.base import Batch, Context, Evaluate, unmeasured
+from p2pcodistill.core.strategies.checks.inference import Inference
+from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS, steps_of
+from p2pcodistill.core.strategies.optimizers import Optimizers
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model import vectors
+from p2pcodistill.federated.global_model.background import Background, background_for
+from p2pcodistill.federated.global_model.collaboration import GlobalCollaboration, Interim
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.contribution import Layout, Note
+from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
+from p2pcodistill.federated.global_model.elastic import ElasticMember
+from p2pcodistill.federated.global_model.ending import Ending, Result
+from p2pcodistill.federated.global_model.events import GlobalModelJoined
+from p2pcodistill.federated.global_model.guards.harm import find_harmful, suspects_of
+from p2pcodistill.federated.global_model.history import History, Roster
+from p2pcodistill.federated.global_model.interim import interim_of
+from p2pcodistill.federated.global_model.lead import Lead, Orders, as_mask, from_mask
+from p2pcodistill.federated.global_model.member import Member, Origin
+from p2pcodistill.federated.global_model.mismatches import DIRECTION_STEPS, Mismatches, output_layer_of
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
+from p2pcodistill.federated.global_model.shares import class_rarities
+from p2pcodistill.federated.global_model.training.frozen_teacher import FrozenTeacher
+from p2pcodistill.federated.global_model.training.local_training import LocalTraining as LocalTraining
+from p2pcodistill.federated.global_model.training.local_training import budget_of, counts_of, weight_of
+from p2pcodistill.federated.global_model.training.standing_in import global_model_in
+from p2pcodistill.federated.global_model.training.weights import Weights, forget_moments
+from p2pcodistill.federated.global_model.twins import Twins
+from p2pcodistill.federated.global_model.work import Interval, Work
+
+if TYPE_CHECKING:
+    from p2pcodistill.core.codistill.exchange import MemberExchange
+
+_CHECKPOINT_BYTES = 14
+"""For each weight, at most: the start, the contribution, the momentum, and the progress since the last exchange."""
+
+T = TypeVar("T")
+
+
+class GlobalModel(GlobalCollaboration):
+    """All members of `roster` train one model; the package's docstring has the formula."""
+
+    name = "global_model"
+    is_tied_to_run = gathers_logits = True
+    _tells_first_updates = True
+
+    def __init__(self, config: GlobalModelConfig, roster: Roster, local: LocalTraining) -> None:
+        """Raises ConfigError for a weight or class counts that no site can have."""
+        self._config, self._roster, self._local = config, roster, local
+        self.describe_site()
+        self._orders = Orders(is_held=True)
+        self._lead: Lead | None = None
+        self._background: Background | None = None
+        self._saved: Mapping[str, Any] | None = None
+        self._ending: Ending | None = None
+        self._shift_K: Tensor | None = None
+        self._is_start_pooled = False
+        self._gone: list[str] = []
+        """Members that had finished far ahead when the training checkpoint was written."""
+        self._has_polled = self._has_begun = self._has_published_last = False
+        self._due: frozenset[int] = frozenset()
+        """The turns that wait for their exchange."""
+        self._has_rest = False
+        """Whether the last exchange has left out fragments that have progress."""
+        self._has_saved_start = self._has_batches = False
+        self._data_digest = self._trained_digest = ""
+        self._interval = Interval()
+        self._num_update_tokens = 0
+
+    @property
+    def wants_class_counts(self) -> bool:
+        return self._config.corrects_label_shift
+
+    def describe_site(self, **known: Any) -> None:
+        self._local = local = replace(self._local, **known)
+        self._optimizers = Optimizers.of(local.optimizer)
+        self._weight = weight_of(self._config, local.weight)
+        self._budget_tokens = budget_of(self._config, local.num_tokens)
+        self._num_steps = 0 if self._budget_tokens else steps_of(local.num_steps)
+        self._class_counts = counts_of(local.class_counts) if self.wants_class_counts else None
+
+    def describe_data(self, digest: str) -> None:
+        self._data_digest = digest
+
+    def setup(self, context: Context) -> None:
+        self._context, self._part = context, context.teachers.student
+        assert context.exchange is not None, "a student on its own has no such strategy"
+        self._link = cast("MemberExchange", context.exchange)
+        self._is_rank_zero = context.ranks.place[0] == 0
+        self._inference = Inference(context, distils=self.distils)
+        self._layout = Layout(self._part.read())
+        self._owners = self._make_owners()
+        self._weights = Weights(self._part, self._layout, self._owners, context.ranks)
+        self._owners.pair(self._weights)
+        self._weights.paired(self._weights.held)
+        self._reads_on_all_ranks = self._part.is_sharded or self._owners.is_spread
+        may_be_needed = self.distils and bool(self._roster.others)
+        self._teacher = FrozenTeacher(context, self._layout, may_be_needed=may_be_needed)
+        self._read_start()
+
+    def _make_owners(self) -> Owners:
+        (rank, num_ranks), sizes, folder = (
+            self._context.ranks.place,
+            self._layout.fragment_sizes,
+            self._link.folder,
+        )
+        if folder is not None and not folder.is_dir():  # of a job, only rank 0 has one
+            folder = Path(tempfile.gettempdir())
+        if len(sizes) == 1 or num_ranks == 1 or num_ranks != dist.get_world_size():
+            owners = Owners(sizes, rank=rank, folder=folder)
+        else:
+            owners = Owners(sizes, Twins.of_all_ranks(), rank=rank, folder=folder)
+            self._link.after_close(owners.close)
+        needed_bytes = _CHECKPOINT_BYTES * owners.num_weights
+        if len(sizes) > 1 and folder is not None and shutil.disk_usage(folder).free < needed_bytes:
+            warning = (
+                f"each training checkpoint passes up to {needed_bytes / 1e9:.3g} GB through {folder}, which has less room: "
+                "make room there, or give a job another TMPDIR"
+            )
+            self._context.report(WorkerWarned(warning))
+        return owners
+
+    def take_start(self) -> None:
+        assert not self._has_polled, "nothing has been built on the start yet"
+        self._is_start_pooled = True
+        self._read_start()
+
+    def _read_start(self) -> None:
+        samples = Start(self._part.read())
+        start_N = vectors.empty(self._owners.size)
+        buffers = self._weights.read(start_N)
+        self._weights.wait()
+        kept_N = self._weights.paired(_kept(self._owners, start_N))
+        if not self._has_saved_start:
+            self._samples, self._buffers = samples, buffers
+            if self._is_rank_zero:
+                self._keep_start(kept_N)
+
+    def _keep_start(self, start_N: Tensor | vectors.StoredVector) -> None:
+        self._start_N = start_N
+        self._whole_start: Tensor | vectors.StoredVector | None = None
+        if isinstance(start_N, Tensor) and _belongs_on_disk(self._owners):
+            why = f"they cannot be written to {self._owners.folder}"
+            self._context.report(WorkerWarned(f"the initial weights stay in memory, because {why}"))
+
+    # --- during training ---------------------------------------------------------------------------------------------
+
+    @property
+    def part(self) -> ModelPart:
+        """The part of the student that travels."""
+        return self._part
+
+    @property
+    def distils(self) -> bool:
+        return self._config.distils
+
+    @property
+    def is_held(self) -> bool:
+        return self._orders.is_held
+
+    @property
+    def stop_requested(self) -> bool:
+        return self._orders.stop_requested
+
+    @property
+    def published_steps(self) -> int:
+        return self._orders.step
+
+    @property
+    def progress(self) -> float | None:
+        return self._orders.progress if self._budget_tokens else None
+
+    def count_tokens(self, num_tokens: int | None) -> None:
+        if self._budget_tokens and num_tokens is None:
+            raise ConfigError(UNCOUNTED_TOKENS)
+        self._num_update_tokens = num_tokens or 0
+
+    @property
+    def logit_shift(self) -> Tensor | None:
+        return self._shift_K
+
+    def running(self, step: int) -> Collection[str]:
+        return (self.name,) if self._teacher.runs(is_wanted=self._orders.teaching_share > 0) else ()
+
+    def loss(self, batch: Batch, step: int) -> Tensor | None:
+        self.last_loss, self._has_batches = None, True
+        if self.distils:
+            batch = self._inference.check(batch)
+        if (psi := self._teacher.loss(batch, is_wanted=self._orders.teaching_share > 0)) is None:
+            return None
+        self.last_loss = psi.detach()
+        return self._config.distillation_weight * self._orders.teaching_share * psi
+
+    def after_update(self, step: int) -> None:
+        self._inference.after_update(step)
+        if self._lead is not None:
+            self._lead.has_batches = self._has_batches
+        self._teacher.after_update(has_batches=self._has_batches)
+        self._has_published_last = False
+        self._interval = self._interval.after_update(self._num_update_tokens)
+        if (
+            not self._has_begun
+        ):  # this update was made without the others' contributions, and is replaced by them
+            self.poll()
+        else:
+            self._note_direction(step)
+            self._go_on(self._turns_ending_at(step), step)
+        self._exchange_if_stopped()
+
+    def _turns_ending_at(self, step: int) -> frozenset[int]:
+        """The turns are spread evenly over an interval. With a budget, the member says when one ends."""
+        if self._budget_tokens or step == self._num_steps:
+            return frozenset()
+        num_turns, interval_steps = self._owners.num_turns, self._context.config.exchange_interval_steps
+        return turns_between(
+            (step - 1) * num_turns // interval_steps, step * num_turns // interval_steps, num_turns
+        )
+
+    def _note_direction(self, step: int) -> None:
+        """Once in a run with a budget or with turns, on every rank; see `mismatches`."""
+        is_due = self._budget_tokens and not self._orders.step and self._interval.num_steps == DIRECTION_STEPS
+        if self._owners.num_turns > 1:
+            is_due = step == DIRECTION_STEPS
+        if not is_due or (self._lead is None and not self._reads_on_all_ranks):
+            return
+        lead, weights = self._lead, self._weights
+        vector_N = weights.paired(vectors.empty(self._owners.size))
+        if lead is not None:
+            lead.collect()
+            lead.correction.without_progress(vector_N)
+        weights.meet()
+        weights.read_less(vector_N)
+        weights.meet()
+        if lead is not None and lead.mismatches is not None:
+            lead.mismatches.note_direction(vector_N, DIRECTION_STEPS)
+
+    def _go_on(self, ending: frozenset[int], step: int) -> None:
+        """An exchange that finds the background busy is put off until that is free, but by no more than an interval."""
+        context, is_overdue = self._context, bool(ending & self._due)
+        self._due |= ending
+        is_awaited = self._due or self._orders.is_busy or self._budget_tokens
+        if is_awaited or context.ranks.place[1] == 1 or step % context.config.agreement_interval_steps == 0:
+            self._sync(waits=is_overdue)
+        if self._due and not (self._orders.is_busy or self.stop_requested):
+            self._exchange(self._due, is_beside=self._background is not None)
+            if self._background is None:
+                self._sync()
+
+    def poll(self) -> None:
+        if not self._has_polled:
+            self._has_polled = True
+            self._background = background_for(self._layout.num_weights, self._config, self._link)
+            buffers, unpublished = self._read_resumed()
+            weights = self._weights
+            self._vector_N = self._owners.pair(weights.new_vector(self._owners.size))
+            vector = weights.paired(
+                CorrectionVector(weights.held, self._owners, self._vector_N, weights.wait)
+            )
+            if self._is_rank_zero:
+                self._lead = self._make_lead(buffers, unpublished, vector)
+        self._sync()
+        self._exchange_if_stopped()
+
+    def stop(self) -> None:
+        if self._lead is not None:
+            self._lead.collect()
+            self._lead.member.stop_requested = True
+        self.poll()
+
+    def _exchange_if_stopped(self) -> None:
+        """So that a restart loses nothing. The request may also come while the site waits for others."""
+        if self.stop_requested and self._has_progress:
+            self._exchange()
+
+    @property
+    def _has_progress(self) -> bool:
+        """Whether the weights have learnt something that the site has not contributed."""
+        return self._has_begun and (self._interval.num_steps > 0 or self._has_rest)
+
+    def interim(self, step: int, *, is_urgent: bool) -> Interim | None:
+        if self._lead is None or (self._lead.is_busy() and not is_urgent):
+            return None
+        self._lead.collect()
+        return interim_of(self._lead.member, self._part, step, is_urgent=is_urgent)
+
+    def global_weights(self) -> contextlib.AbstractContextManager[None]:
+        if not self._has_begun:
+            return contextlib.nullcontext()
+        if self._lead is not None:
+            self._lead.collect()
+        known = None if self._lead is None else self._lead.member.known
+        return global_model_in(self._weights, known, self._buffers, self._context.ranks)
+
+    def before_last_publish(self, step: int) -> None:
+        if self._has_begun and not self._has_published_last and not self.stop_requested:
+            self._exchange(is_final=True)
+            self._has_published_last = True
+
+    def _make_lead(
+        self, buffers: Mapping[str, Tensor], unpublished: Unpublished | None, vector: CorrectionVector
+    ) -> Lead:
+        context, layout, counts = self._context, self._layout, self._class_counts
+        note = Note(
+            num_steps=self._num_steps,
+            interval_steps=context.config.exchange_interval_steps,
+            weight=self._weight,
+            class_rarities=b"" if counts is None else class_rarities(counts),
+            history=History(self._config.stage, heard={}),
+            work=Work(self._config.outer_optimizer, self._budget_tokens),
+        )
+        empty = layout.nothing(note, self._buffers, self._owners)
+        saved = None
+        if self._saved is not None:
+            saved = Saved.of(self._saved, replace(empty, buffers=buffers), unpublished, self._owners)
+        context.report(GlobalModelJoined([*self._roster.others], self._weight, counts is not None))
+        spread = layout, self._weights.held, self._owners
+        origin = Origin(
+            *spread, self._start_N, self._samples, empty, self._num_spent(), self._is_start_pooled
+        )
+        kind = ElasticMember if self._budget_tokens else Member
+        member = kind(self._roster, self._config, origin, saved, self._link, context.clock)
+        lead = Lead(member, Correction(member.known, vector), self._background, context, counts, self._gone)
+        if self._tells_first_updates:
+            lead.mismatches = Mismatches(member, output_layer_of(self._part, layout))
+        return lead
+
+    def _num_spent(self) -> int:
+        """How many of its planned steps the site cannot make any more, even if it has to begin again."""
+        return 0
+
+    def _exchange(
+        self, turns: frozenset[int] | None = None, *, is_final: bool = False, is_beside: bool = False
+    ) -> None:
+        """Contribute what the fragments of these `turns` have learnt since their last time.
+
+        Without `turns`, training stops or ends, and all are contributed. A script may ask for that on rank 0 alone, unless
+        its model is sharded, so rank 0 then has the owners read their weights.
+        """
+        lead, weights, owners, vector_N = self._lead, self._weights, self._owners, self._vector_N
+        is_called = turns is None and owners.is_spread and not self._part.is_sharded
+        is_together, turns = self._reads_on_all_ranks and not is_called, turns or owners.all_turns
+        interval, self._interval, self._due = self._interval, Interval(), frozenset()
+        self._has_rest = turns != owners.all_turns
+        self._orders.is_busy |= is_beside
+        if lead is None and not is_together:
+            return
+
+        def read(method: Callable[[Tensor, frozenset[int]], T], chosen: frozenset[int]) -> T:
+            if is_called:
+                owners.each(_without_result, method, vector_N, chosen)
+                return method(vector_N, frozenset())
+            result = method(vector_N, chosen)
+            weights.meet()
+            return result
+
+        self._part.check_frozen()
+        wants = [0, 0]
+        if lead is not None:
+            lead.collect()
+            tells_importance = lead.member.wants_importance and not (is_final or is_called)
+            wants = [tells_importance, as_mask(lead.correction.excess & turns)]
+        wants_importance, mask = self._repeat(wants) if is_together else wants
+        exponents_N, excess = None, from_mask(mask)
+        if wants_importance and self._optimizers is not None:
+            exponents_N = owners.pair(weights.new_vector(owners.size, torch.int8))
+            weights.read_exponents(self._optimizers, exponents_N, turns)
+        if excess:  # early frames; at the end, also what the other ranks cannot be asked to take any more
+            read(weights.read_less, excess)
+        buffers = read(weights.read, turns - excess)
+        if lead is not None:
+            job = functools.partial(
+                lead.contribute,
+                interval,
+                turns,
+                buffers,
+                exponents_N,
+                is_final=is_final,
+                measured_again=excess,
+            )
+            self._start(job) if is_beside else job()
+        if excess:
+            if is_together:
+                weights.meet()
+            read(weights.read, excess)
+            if lead is not None and not lead.member.has_diverged:
+                lead.correction.measure(excess)
+
+    def _start(self, job: Callable[[], None]) -> None:
+        assert self._background is not None
+        self._background.start(job)
+
+    def _sync(self, *, waits: bool = False) -> None:
+        """Bring what has arrived into the weights of all ranks. Unless it `waits`, nothing has while the member is busy."""
+        lead, ranks, job = self._lead, self._context.ranks, None
+        if lead is not None:
+            self._orders, job = self._decide(lead, waits=waits)
+        if ranks.place[1] > 1:
+            self._orders = Orders.from_numbers(self._repeat(self._orders.as_numbers()))
+        orders, weights = self._orders, self._weights
+        self._due |= orders.due
+        if orders.drops_interval:
+            self._interval, self._due, self._has_rest = Interval(), frozenset(), False
+        if orders.resets_optimizer and self._optimizers is not None:
+            forget_moments(self._optimizers)
+        if orders.replaces:
+            weights.write(self._global_model())
+            if not self._has_begun:
+                self._has_begun, self._interval, self._has_rest, self._saved = True, Interval(), False, None
+        if orders.subtracts:
+            weights.subtract(weights.from_owners(self._vector_N, orders.subtracts, as_shards=True))
+            weights.meet()
+        if lead is not None and (orders.replaces or orders.subtracts):
+            lead.correction.clear(self._owners.all_turns if orders.replaces else orders.subtracts)
+        if orders.loads_teacher:
+            self._teacher.load(self._global_model)
+        if orders.shifts_labels and self._class_counts is not None:
+            shift_K = torch.empty(len(self._class_counts), dtype=torch.float32, device="cpu")
+            if lead is not None and lead.shift_K is not None:
+                shift_K = lead.shift_K
+            ranks.repeat(shift_K)
+            self._shift_K = shift_K.to(self._context.teachers.device)
+        if job is not None:
+            self._start(job)
+
+    def _decide(self, lead: Lead, *, waits: bool) -> tuple[Orders, Callable[[], None] | None]:
+        """The orders, and what the background is to do once they have been carried out."""
+        before, member = self._orders, lead.member
+        if not waits and lead.is_busy():
+            assert self._background is not None
+            self._link.inbox()  # the node takes this for a sign of life
+            if self._due:
+                self._background.is_wanted.set()
+            standing = before.stop_requested, before.is_held, before.step, before.teaching_share
+            return Orders(*standing, before.progress, is_busy=True), None
+        lead.collect()
+        job = lead.listen(is_beside=self._background is not None and self._has_begun)
+        if not self._has_begun:
+            lead.correction.replace()
+        orders = lead.decide(
+            self._interval if self._has_begun else Interval(),
+            may_correct=not self._has_published_last,
+            due=self._due,
+        )
+        if not self._has_begun and member.has_greeted and orders.step > (self._saved or {}).get("step", 0):
+            # Its last frame is later than any checkpoint.
+            self._weights.write_running_statistics(member.own.buffers)
+        orders.is_busy = job is not None and not (orders.due or orders.stop_requested)
+        return orders, job if orders.is_busy else None
+
+    def _global_model(self, without: str | None = None) -> Iterator[tuple[str, Tensor]]:
+        """On every rank: its weights as rank 0 knows them, `without` the contribution of one member."""
+        if self._lead is not None:
+            self._lead.correction.fill(without)
+        self._weights.meet()
+        yield from self._weights.from_owners(self._vector_N)
+        self._weights.meet()
+
+    def _repeat(self, numbers: Sequence[float]) -> list[float]:
+        """The numbers of rank 0."""
+        tensor = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+        self._context.ranks.repeat(tensor)
+        repeated: list[float] = tensor.tolist()
+        return repeated
+
+    # --- the end -----------------------------------------------------------------------------------------------------
+
+    def finish(self, evaluate: Evaluate, step: int) -> bool | None:
+        """Give the student the global model. With a real `evaluate`, also name the members that harm it at this site."""
+        if not self._has_begun:
+            self.poll()
+            return None
+        self.before_last_publish(step)
+        member = result = None
+        if self._lead is not None:
+            self._lead.collect()
+            member = self._lead.member
+            self._ending = self._ending or Ending(member)
+            result = self._ending.poll()
+        is_done, stop = self._repeat([result is not None, member is not None and member.stop_requested])
+        self._orders.stop_requested = bool(stop) and not is_done
+        if not is_done:
+            return None
+        harmful = {} if evaluate is unmeasured else self._find_harmful(evaluate, result)
+        self._adopt(result)
+        if self._ending is not None and result is not None:
+            self.result = replace(
+                self._ending.describe(result), harmful=harmful, has_unseen_data=self._has_unseen_data()
+            )
+            self._context.report(self.result)
+        return True
+
+    def _has_unseen_data(self) -> bool:
+        """Whether the site has other data than it has trained on, as far as their size and their digest show."""
+        member = None if self._lead is None else self._lead.member
+        if member is None or member.has_trained or not member.own.note.step:
+            return False
+        is_resized = self._config.weight is None and member.own.note.weight != self._weight
+        return is_resized or len({self._trained_digest, self._data_digest} - {""}) > 1
+
+    def _adopt(self, result: Result | None, without: str | None = None) -> None:
+        """Give all ranks the global model that rank 0 has as its `result`, `without` the contribution of one member."""
+        buffers = self._buffers if result is None else self._buffers | result.buffers
+        for tensor in buffers.values():
+            if tensor.numel():
+                self._context.ranks.repeat(tensor.reshape(-1).view(torch.uint8))
+        self._weights.write(itertools.chain(self._global_model(without), buffers.items()))
+        if self._lead is not None:
+            self._lead.correction.clear(self._owners.all_turns)
+
+    def _find_harmful(self, evaluate: Evaluate, result: Result | None) -> dict[str, list[float]]:
+        suspects = [] if self._lead is None else suspects_of(self._roster.site, self._lead.member.known)
+        num_suspects = int(self._repeat([len(suspects)])[0])
+        if not num_suspects:
+            return {}
+        losses = []
+        for without in [None, *(suspects if self._is_rank_zero else [None] * num_suspects)]:
+            self._adopt(result, without)
+            losses.append(evaluate())
+        return find_harmful(losses[0], dict(zip(suspects, losses[1:], strict=False)))
+
+    def close(self) -> None:
+        if self._background is None:
+            return
+        try:
+            self._background.collect()
+        except Exception as error:  # raising it would hide any other, and leave the link to the node open
+            why = str(error) or type(error).__name__
+            self._context.report(WorkerWarned(f"the exchange that was under way has failed: {why}"))
+        self._background.close()
+
+    # --- restarts ----------------------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any] | None:
+        if not self._is_rank_zero:
+            return None
+        lead, owners = self._lead, self._owners
+        if lead is not None:
+            lead.collect()
+        if self._whole_start is None:
+            self._whole_start = owners.gathered(self._start_N)
+        state: dict[str, Any] = {
+            "start": vectors.as_tensor(self._whole_start),
+            "samples": self._samples.state_dict(),
+            "own": self._saved,
+            "gone": self._gone,
+            "is_start_pooled": self._is_start_pooled,
+            "data_digest": self._trained_digest,
+        }
+        if lead is not None and (member := lead.member).has_greeted:
+            if self._has_progress:
+                member.note_training()
+            if member.has_trained or self._interval.num_steps:
+                state["data_digest"] = self._data_digest
+            state["gone"] = lead.gone
+            outer = None if member.outer is None else (owners.make(member.outer.velocity), member.outer.share)
+            saved = Saved(member.own, before=member.separations.before, outer=outer)
+            state["own"] = saved.state_dict(owners) | {"unpublished": self._describe_unpublished(lead)}
+        return state
+
+    def _describe_unpublished(self, lead: Lead) -> dict[str, Any] | None:
+        """The progress since the last exchange, which a crash would lose although the training checkpoint holds it."""
+        owners, interval = self._owners, self._interval._asdict()
+        if (unpublished := lead.member.unpublished) is not None:
+            return unpublished.interval._asdict() | {
+                "progress": vectors.as_tensor(owners.gathered(unpublished.progress_N))
+            }
+        if not self._has_progress:
+            return None
+        if lead.correction.replaces:  # training has diverged
+            return interval | {"progress": vectors.zeros(owners.num_weights, torch.float32)}
+        vector_N = owners.new_vector()
+        lead.correction.without_progress(vector_N)
+        if self._part.is_sharded:  # this rank cannot read the weights alone
+            return interval | {"aligned": vectors.as_tensor(owners.gathered(vector_N))}
+        if owners.is_spread:
+            return interval | {
+                "progress": vectors.as_tensor(owners.joined(self._weights.whole_less(vector_N)))
+            }
+        self._weights.read_less(vector_N)
+        return interval | {"progress": vector_N}
+
+    def _read_resumed(self) -> tuple[Mapping[str, Tensor], Unpublished | None]:
+        """The buffers of the training checkpoint, and the inverse of that description. On every rank, while the model has
+        the checkpoint's weights."""
+        saved, weights, progress_N = (self._saved or {}).get("unpublished"), self._weights, None
+        has_checkpoint = self._saved is not None or self._part.is_sharded
+        buffers = weights.read(None) if has_checkpoint else self._buffers
+        is_aligned = saved is not None and "aligned" in saved
+        if self._repeat([is_aligned])[0] if self._reads_on_all_ranks else is_aligned:
+            progress_N = weights.paired(vectors.empty(self._owners.size))
+            if saved is not None:
+                self._owners.deal_into(progress_N, saved["aligned"])
+            weights.meet()
+            weights.read_less(progress_N)
+        weights.wait()
+        if saved is None:
+            return buffers, None
+        if progress_N is None:
+            progress_N = self._owners.dealt(saved["progress"])
+        return buffers, Unpublished(
+            progress_N, Interval(saved["num_steps"], saved.get("num_tokens", 0)), buffers
+        )
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if self._is_rank_zero and self._lead is None:
+            self._keep_start(self._owners.make(_kept, self._owners, self._owners.dealt(state["start"])))
+            self._saved = state["own"]
+            self._gone, self._has_saved_start = state.get("gone", []), True
+            self._is_start_pooled = state.get("is_start_pooled", False)
+            self._trained_digest = state.get("data_digest", "")
+            self._samples.load_state_dict(state["samples"])
+
+    def restart(self, step: int, *, teacher: str | None) -> None:
+        """The global model replaces the weights of a training checkpoint."""
+        self._has_begun, self._due, self._orders.is_held = False, frozenset(), True
+
+
+def _without_result(function: Callable[..., object], *arguments: object) -> None:
+    function(*arguments)
+
+
+def _belongs_on_disk(owners: Owners) -> bool:
+    """Whether a rank's part of the start does: that of a large model is only read once in each exchange."""
+    return vectors.is_large(owners.num_weights) and owners.size > 0 and owners.folder is not None
+
+
+def _kept(owners: Owners, start_N: Tensor) -> Tensor | vectors.StoredVector:
+    """At one rank: its part of the start, on the disk if it belongs there and finds room."""
+    with contextlib.suppress(OSError):
+        if _belongs_on_disk(owners) and owners.folder is not None:
+            return vectors.StoredVector(start_N, owners.folder)
+    return start_N.view(-1)

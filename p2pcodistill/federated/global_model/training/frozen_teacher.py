@@ -1,0 +1,140 @@
+"""Distillation from members that are not there: without it, a site that trains last makes the model forget the others."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+import torch
+from torch import Tensor
+from torch.nn.modules.batchnorm import _NormBase
+
+from p2pcodistill.core.strategies.base import Batch, Context
+from p2pcodistill.core.strategies.distillation import distil_from
+from p2pcodistill.core.teachers.bank import State
+from p2pcodistill.core.teachers.copying import in_training_mode
+from p2pcodistill.core.teachers.device_memory import require_device_memory
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.teachers.precision import PackedTensor, copy_packed
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.contribution import Layout
+from p2pcodistill.federated.global_model.training.weights import Weights
+
+TRIAL_UPDATE = 3
+"""The update of each launch in which the teacher is tried. By then, the optimizer and a whole step have had their memory."""
+
+_logger = logging.getLogger("p2pcodistill")
+
+
+class FrozenTeacher:
+    """A frozen copy of the global model as those members left it. One forward pass teaches for all of them.
+
+    A member may leave hours into a run. So the copy is tried in an early update, and dropped again until it is needed. If
+    it cannot be made or run, the site says so then, and trains without it. All ranks call the same methods.
+    """
+
+    def __init__(self, context: Context, layout: Layout, *, may_be_needed: bool) -> None:
+        self._context, self._layout = context, layout
+        self._is_usable = may_be_needed
+        self._part: ModelPart | None = None
+        self._packed: Mapping[str, PackedTensor] = {}
+        self._has_weights = False
+        self._state: State = None
+        self._num_updates = 0
+        self._failure = ""
+
+    def runs(self, *, is_wanted: bool) -> bool:
+        """Whether `loss` runs the copy in the next update: on trial, or with weights whose teaching `is_wanted`."""
+        is_tried = self._num_updates + 1 == TRIAL_UPDATE
+        return self._part is not None and (is_tried or (is_wanted and self._has_weights))
+
+    def load(self, read_weights: Callable[[], Iterable[tuple[str, Tensor]]]) -> None:
+        """Teach from now on with the whole tensors that `read_weights` returns. It is not called if nobody can teach."""
+        if self._is_usable and self._part is None:
+            self._make()
+        if self._part is None:
+            return
+        weights = Weights(self._part, self._layout)
+        with in_training_mode(self._part.module):
+            weights.write(self._without_packed(read_weights()))
+            weights.wait()
+        self._has_weights = True
+
+    def _without_packed(self, tensors: Iterable[tuple[str, Tensor]]) -> Iterator[tuple[str, Tensor]]:
+        for name, values in tensors:
+            if (packed := self._packed.get(name)) is None:
+                yield name, values
+            else:
+                packed.copy_(values.to(packed.device))
+
+    def loss(self, batch: Batch, *, is_wanted: bool) -> Tensor | None:
+        """How far the student's predictions on `batch` are from those of the copy; None unless that teaches."""
+        if self._part is None or self._failure or not self.runs(is_wanted=is_wanted):
+            return None
+        try:
+            if is_wanted and self._has_weights:
+                psi, self._state = distil_from(self._part.module, self._context, batch, self._state)
+                return psi
+            # With its gradient, whose memory has to be there as well.
+            tried = batch._replace(logits=batch.logits.detach().requires_grad_())
+            torch.autograd.backward(distil_from(self._part.module, self._context, tried, None)[0])
+        except Exception as error:
+            if self._num_updates >= TRIAL_UPDATE:
+                raise
+            self._failure = _why(error)
+        return None
+
+    def after_update(self, *, has_batches: bool) -> None:
+        """Begin or end the trial. A script that `has_batches` shows its logits; without these, nobody can teach."""
+        self._num_updates += 1
+        if self._is_usable and self._num_updates <= TRIAL_UPDATE:
+            self._agree()
+        is_due = self._num_updates + 1 == TRIAL_UPDATE and self._context.gate.outputs.kind != "none"
+        if not has_batches or (self._num_updates == TRIAL_UPDATE and not self._has_weights):
+            self._drop()
+        elif is_due and self._is_usable and self._part is None:
+            self._make()
+
+    def _make(self) -> None:
+        student, precision = self._context.teachers.student, self._context.config.teacher_precision
+        try:
+            require_device_memory(student, precision, 1)
+            self._part, self._packed = copy_packed(student, precision, None)
+            for module in self._part.module.modules():
+                if isinstance(module, _NormBase):  # no running statistics belong to the weights that it gets
+                    module.train()
+        except Exception as error:
+            self._failure = _why(error)
+        self._agree()
+
+    def _agree(self) -> None:
+        """Give the teacher up on all ranks if it has failed on any."""
+        if not self._context.ranks.range_of(bool(self._failure))[1]:
+            return
+        self._is_usable = False
+        self._drop()
+        warning = (
+            "this site cannot distil from members that leave or are far ahead, so the global model may forget some of what "
+            f"they have taught: {self._failure or 'see the output of the other ranks'}. To do without this in silence, set "
+            "global_model.distillation_weight = 0 at all sites"
+        )
+        _logger.warning("%s", warning)
+        self._context.report(WorkerWarned(warning))
+
+    def _drop(self) -> None:
+        self._part, self._packed, self._state, self._has_weights = None, {}, None, False
+
+
+def _why(error: Exception) -> str:
+    if isinstance(error, ConfigError):
+        return str(error)
+    if isinstance(error, torch.OutOfMemoryError | MemoryError):
+        return (
+            "there is no memory for a teacher; lower codistillation.teacher_precision or the size of a batch"
+        )
+    reason = str(error).partition("\n")[0]
+    return (
+        f"a copy of the model fails as a teacher ({type(error).__name__}: {reason}); give p2pcodistill.join a forward= that "
+        "gets the logits from the inputs given to loss"
+    )

@@ -1,0 +1,69 @@
+"""What a training loop tells the global model of its site, and the checks of that."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from p2pcodistill.core.strategies.counts import tokens_of
+from p2pcodistill.core.strategies.optimizers import GivenOptimizers
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.config import MAX_WEIGHT, GlobalModelConfig
+from p2pcodistill.federated.global_model.contribution import MAX_CLASSES
+
+
+@dataclass(frozen=True, slots=True)
+class LocalTraining:
+    """What a training loop knows of its site; see `join`, which takes each of these."""
+
+    optimizer: GivenOptimizers | None = None
+    weight: float | None = None
+    class_counts: Sequence[float] | Tensor | None = None
+    num_steps: int | None = None
+    num_tokens: int | None = None
+
+
+def weight_of(config: GlobalModelConfig, counted: float | None) -> float:
+    """The weight that the site's file gives, or else its size to two digits: the others need not know it more exactly."""
+    if config.weight is not None:
+        return float(config.weight)
+    if counted is None and config.has_outer_optimizer:  # shares go by tokens
+        return 1.0
+    if counted is None:
+        raise ConfigError(
+            "the global model needs to know how much this site counts: pass its number of training examples as "
+            "weight= to p2pcodistill.join, codistil or the Lightning callback, or set global_model.weight in the site's file"
+        )
+    if not 0 < counted <= MAX_WEIGHT:
+        raise ConfigError(f"weight= is this site's number of training examples, and cannot be {counted}")
+    return float(f"{float(counted):.2g}")
+
+
+def budget_of(config: GlobalModelConfig, num_tokens: object) -> int:
+    """The run's budget of tokens: that of the site's file, or else that of its script; 0 if it has none."""
+    budget_tokens = config.num_tokens or tokens_of(num_tokens)
+    if budget_tokens and not config.has_outer_optimizer:
+        raise ConfigError(
+            'num_tokens= needs an outer optimizer: set outer_optimizer = "orthogonal" under [global_model] at all sites, or '
+            "pass num_steps= instead"
+        )
+    return budget_tokens
+
+
+def counts_of(class_counts: Sequence[float] | Tensor | None) -> list[float] | None:
+    """The site's `class_counts` as a list."""
+    if class_counts is None:
+        return None
+    try:
+        counts = [float(count) for count in class_counts] if not isinstance(class_counts, Mapping) else []
+    except (TypeError, ValueError):
+        counts = []
+    if not 2 <= len(counts) <= MAX_CLASSES or not all(0 <= count < math.inf for count in counts):
+        raise ConfigError(
+            f"class_counts= takes a list with the number of training examples of each of 2 to {MAX_CLASSES} classes, in "
+            "the order of the logits, such as labels.bincount(minlength=num_classes)"
+        )
+    return counts

@@ -1,0 +1,123 @@
+"""Tensors between their owner and the other ranks, over the job's own process group.
+
+All ranks make the same calls in the same order, on their training threads. Of a sharded tensor, only the shards travel.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Iterator, Mapping
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.shards import cut_like, has_plain_shards, is_sharded, own_part, whole
+from p2pcodistill.core.strategies.base import Ranks
+from p2pcodistill.core.teachers.part import ModelPart
+
+
+def split_like(batch: Tensor, shapes: Mapping[str, tuple[int, ...]]) -> Iterator[tuple[str, Tensor]]:
+    """The tensors with these `shapes`, which lie in the flat `batch` one after the other."""
+    parts = batch.split_with_sizes([*map(math.prod, shapes.values())])
+    return ((name, part.view(shape)) for (name, shape), part in zip(shapes.items(), parts, strict=True))
+
+
+class Transfers:
+    """For the weights of `part`, among `ranks` that are all those of the default process group."""
+
+    def __init__(self, part: ModelPart, ranks: Ranks) -> None:
+        self._part, self._ranks = part, ranks
+        self._rank, self._num_ranks = ranks.place
+
+    def broadcast(self, batch: Tensor | None, size: int, owner: int) -> Tensor:
+        """On every rank, the flat `batch` of its `owner`, which has this `size`."""
+        batch = self._empty(size) if batch is None else batch.to(self._device, non_blocking=True)
+        dist.broadcast(batch, owner)
+        return batch
+
+    def scatter(
+        self, batch: Tensor | None, shapes: Mapping[str, tuple[int, ...]], owner: int
+    ) -> Iterator[tuple[str, Tensor]]:
+        """On every rank, its part of each of the tensors with these `shapes` in the `batch` of their `owner`."""
+        sizes = [
+            sum(math.prod(self._shards[name][rank][1]) for name in shapes) for rank in range(self._num_ranks)
+        ]
+        sent, sent_sizes = self._empty(0), [0] * self._num_ranks
+        if batch is not None:
+            tensors = dict(split_like(batch.to(self._device, non_blocking=True), shapes))
+            ranks = range(self._num_ranks)
+            shards = [
+                self._shard_of(tensors[name], name, rank).reshape(-1) for rank in ranks for name in shapes
+            ]
+            sent, sent_sizes = torch.cat(shards), sizes
+        received = self._empty(sizes[self._rank])
+        dist.all_to_all_single(received, sent, self._only(owner, len(received)), sent_sizes)
+        return split_like(received, {name: self._shards[name][self._rank][1] for name in shapes})
+
+    def gather(self, name: str, tensor: Tensor, owner: int) -> Tensor | None:
+        """At its `owner`, all of the weight `name`, or of a `tensor` that is sharded like it. Other ranks may get None."""
+        if not is_sharded(tensor):
+            return tensor
+        shards, is_owner = self._shards[name], self._rank == owner
+        sizes = [math.prod(shape) for _, shape in shards]
+        if sum(sizes) != tensor.numel():  # several ranks hold the same numbers
+            return whole(tensor)
+        sent = own_part(tensor).to(self._device).reshape(-1)
+        received = sent.new_empty(tensor.numel() if is_owner else 0)
+        dist.all_to_all_single(
+            received, sent, sizes if is_owner else [0] * len(sizes), self._only(owner, len(sent))
+        )
+        if not is_owner:
+            return None
+        gathered = torch.empty_like(received).view(tensor.shape)
+        for rank, part in enumerate(received.split_with_sizes(sizes)):
+            self._shard_of(gathered, name, rank).copy_(part.view(shards[rank][1]))
+        return gathered
+
+    def _shard_of(self, tensor: Tensor, name: str, rank: int) -> Tensor:
+        offset, shape = self._shards[name][rank]
+        if not math.prod(shape):
+            return tensor.new_empty(shape)
+        return tensor.as_strided(shape, tensor.stride(), tensor.storage_offset() + offset)
+
+    @functools.cached_property
+    def _shards(self) -> dict[str, list[tuple[int, tuple[int, ...]]]]:
+        """For each weight and rank: where its shard begins in the whole tensor, and its shape. That is the whole tensor
+        unless the shards are plain boxes."""
+        state = self._part.read()
+        weights = {
+            name: tensor for name, tensor in sorted(state.tensors.items()) if name not in state.buffers
+        }
+        numbers = []
+        for weight in weights.values():
+            shard = torch.empty(weight.shape, device="meta")
+            if has_plain_shards(weight):
+                shard = cut_like(shard, weight)
+            numbers += [shard.storage_offset(), *shard.shape]
+        table = torch.zeros(self._num_ranks, len(numbers), dtype=torch.int64, device="cpu")
+        table[self._rank] = torch.tensor(numbers, device="cpu")
+        self._ranks.add_up(table)
+        columns = table.split_with_sizes([1 + weight.ndim for weight in weights.values()], dim=1)
+        return {
+            name: [(offset, tuple(shape)) for offset, *shape in rows.tolist()]
+            for name, rows in zip(weights, columns, strict=True)
+        }
+
+    @functools.cached_property
+    def _device(self) -> torch.device:
+        """The GPU if the group has NCCL, unless it also serves the host and the weights are there."""
+        backends, is_on_gpu = (
+            dist.get_backend_config(),
+            any(each.is_cuda for each in self._part.module.parameters()),
+        )
+        if "cuda:nccl" in backends and (is_on_gpu or "cpu:" not in backends):
+            return torch.device("cuda", torch.cuda.current_device())
+        return torch.device("cpu")
+
+    def _empty(self, size: int) -> Tensor:
+        return torch.empty(size, dtype=torch.float32, device=self._device)
+
+    def _only(self, rank: int, size: int) -> list[int]:
+        return [size if each == rank else 0 for each in range(self._num_ranks)]

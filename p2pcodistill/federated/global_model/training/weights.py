@@ -1,0 +1,317 @@
+"""Moves a model's trained weights between its devices and the flat vectors of their owners on the host.
+
+This is all that the training thread does with the weights of a large model. It never waits for a GPU here: copies go through
+pinned memory, and whoever uses that memory next has to `wait`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.shards import cut_like, is_sharded, own_part, whole
+from p2pcodistill.core.checkpoint.snapshot import own_names
+from p2pcodistill.core.strategies.base import Ranks
+from p2pcodistill.core.strategies.optimizers import Optimizers
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.federated.global_model import vectors
+from p2pcodistill.federated.global_model.contribution import Layout
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.shares import root_exponents
+from p2pcodistill.federated.global_model.training.transfers import Transfers, split_like
+
+_SECOND_MOMENT = "exp_avg_sq"
+"""Where Adam, AdamW and their relatives keep the moving average of squared gradients."""
+_MOMENTS = ("exp_avg", _SECOND_MOMENT, "max_exp_avg_sq", "step")
+_RUNNING = ("running_mean", "running_var", "num_batches_tracked")
+_BATCH = 1 << 22
+"""About so many numbers go to the other ranks at a time, or through one kernel of a GPU."""
+
+T = TypeVar("T")
+
+
+class Weights:
+    """The trained weights of `part`. A vector has those that this rank owns, and `turns` choose among them; None: all.
+
+    If the model is sharded, all `ranks` have to call the methods that read, in the same order, and a device then holds one
+    whole tensor at a time. Without `owners`, this rank owns everything.
+    """
+
+    def __init__(
+        self, part: ModelPart, layout: Layout, owners: Owners | None = None, ranks: Ranks | None = None
+    ) -> None:
+        self._part, self._layout, self._ranks = part, layout, ranks
+        self._owners = owners = owners or Owners(layout.fragment_sizes)
+        self.held = layout.held_by(owners)
+        """The layout of this rank's vectors."""
+        self._transfers = Transfers(part, ranks) if ranks is not None and owners.is_spread else None
+        self._own: dict[str, Tensor] = {}
+        self._split: tuple[Tensor, dict[str, Tensor]] | None = None
+        self._streams: dict[torch.device, torch.cuda.Stream] = {}
+        self._copied: dict[torch.device, torch.cuda.Event] = {}
+
+    def new_vector(self, size: int, dtype: torch.dtype = torch.float32) -> Tensor:
+        """Unfilled memory on the host, which is pinned if the weights are on a GPU."""
+        if self._gpus():
+            return torch.empty(size, dtype=dtype, device="cpu", pin_memory=True)
+        return vectors.empty(size, dtype)
+
+    def wait(self) -> None:
+        """Return when all copies are done. From any thread."""
+        for event in self._copied.values():
+            event.synchronize()
+
+    def paired(self, value: T) -> T:
+        """On all ranks: rank 0 may use their values as twins from now on."""
+        self._owners.pair(value)
+        self.meet()
+        return value
+
+    def meet(self) -> None:
+        """On all ranks, whenever a vector passes from their training threads to the calls of rank 0, or back."""
+        if self._ranks is not None and self._owners.is_spread:
+            self._ranks.range_of(0)
+
+    def _fragments(self, turns: Collection[int] | None) -> list[int]:
+        return [index for index, turn in enumerate(self._owners.turn_of) if turns is None or turn in turns]
+
+    def _names(self, turns: Collection[int] | None) -> list[str]:
+        return [name for index in self._fragments(turns) for name in self._layout.fragments[index]]
+
+    # --- out ---------------------------------------------------------------------------------------------------------
+
+    @torch.no_grad()
+    def read(self, vector_N: Tensor | None, turns: Collection[int] | None = None) -> dict[str, Tensor]:
+        """Copy the weights into `vector_N`, if there is one. Returns copies of the buffers that travel."""
+        into = {} if vector_N is None else self.held.split(vector_N)
+        state = self._part.read()
+        with self._copying():
+            buffers = {
+                name: (buffer := whole(state.tensors[name])).to(
+                    "cpu", copy=True, non_blocking=buffer.is_cuda, memory_format=torch.contiguous_format
+                )
+                for name in sorted(state.buffers)
+            }
+            for name, values in self._at_owners(state.tensors, () if vector_N is None else turns):
+                into[name].copy_(values, non_blocking=values.is_cuda and into[name].is_pinned())
+        return buffers
+
+    @torch.no_grad()
+    def read_less(self, vector_N: Tensor, turns: Collection[int] | None = None) -> None:
+        """Replace `vector_N` by the weights less it. This waits for their devices."""
+        self.wait()
+        into = self.held.split(vector_N)
+        for name, values in self._at_owners(self._part.read().tensors, turns):
+            torch.sub(values.to("cpu", torch.float32), into[name], out=into[name])
+
+    def whole_less(self, vector_N: Tensor) -> Iterator[Tensor]:
+        """On rank 0 alone, if the model is not sharded: all its weights less the spread `vector_N`, tensor by tensor."""
+        tensors = self._part.read().tensors
+        for name, place in self._layout.places.items():
+            if place.stop > place.start:
+                yield tensors[name].detach().to("cpu", torch.float32).reshape(-1) - self._owners.read(
+                    vector_N, place
+                )
+
+    def _at_owners(
+        self, tensors: Mapping[str, Tensor], turns: Collection[int] | None
+    ) -> Iterator[tuple[str, Tensor]]:
+        """Those of the `tensors` of some `turns` that this rank owns, each as a whole."""
+        for index in self._fragments(turns):
+            for name in (name for name in self._layout.fragments[index] if name in tensors):
+                tensor, owner = tensors[name], self._owners.rank_of[index]
+                if self._part.is_sharded or index in self._owners.places:
+                    tensor = _dequantized(tensor)
+                values = (
+                    whole(tensor) if self._transfers is None else self._transfers.gather(name, tensor, owner)
+                )
+                if values is not None and index in self._owners.places:
+                    yield name, values
+
+    @torch.no_grad()
+    def read_exponents(
+        self,
+        optimizer: torch.optim.Optimizer | Optimizers,
+        exponents_N: Tensor,
+        turns: Collection[int] | None = None,
+    ) -> None:
+        """Fill `exponents_N` with the `root_exponents` of the optimizer's mean squared gradients, or 0 where it keeps none.
+        They are taken on the device, so one byte of each crosses the bus."""
+        moments, into = self._second_moments(optimizer), self.held.split(exponents_N)
+        for name in (into.keys() - moments.keys()).intersection(self._names(turns)):
+            into[name].zero_()
+        with self._copying():
+            for name, moment in self._at_owners({name: each[0] for name, each in moments.items()}, turns):
+                values, correction = moment.reshape(-1), moments[name][1]
+                size = vectors.PIECE if values.is_cpu else _BATCH
+                pieces = torch.split(values, size), torch.split(into[name].view(-1), size)
+                for values_P, into_P in zip(*pieces, strict=True):
+                    into_P.copy_(root_exponents(values_P, correction), non_blocking=values.is_cuda)
+
+    def _second_moments(
+        self, optimizer: torch.optim.Optimizer | Optimizers
+    ) -> dict[str, tuple[Tensor, float | Tensor]]:
+        """In the order of the layout, each with what it has to be divided by."""
+        own_name = own_names(self._part.module)
+        names = {parameter: own_name(name) for name, parameter in self._part.module.named_parameters()}
+        moments, states = {}, optimizer.state
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                state = states.get(parameter, {})
+                found = state.get(_SECOND_MOMENT)
+                if parameter in names and isinstance(found, Tensor) and found.shape == parameter.shape:
+                    # The average begins at 0, and sites may have made different numbers of steps.
+                    decay, step = group.get("betas", (0, 0))[1], state.get("step", group.get("step", 1))
+                    # Fused Adam counts on the device, and asking for the number would wait for that.
+                    is_on_device = isinstance(step, Tensor) and not step.is_cpu
+                    step = step.clamp(min=1) if is_on_device else max(1.0, float(step))
+                    moments[names[parameter]] = found, 1 - float(decay) ** step
+        return {name: moments[name] for name in self._layout.shapes if name in moments}
+
+    # --- in ----------------------------------------------------------------------------------------------------------
+
+    def from_owners(
+        self, vector_N: Tensor, turns: Collection[int] | None = None, *, as_shards: bool = False
+    ) -> Iterator[tuple[str, Tensor]]:
+        """On every rank: the tensors in the vectors of all owners. No other rank holds more than a few at a time. With
+        `as_shards`, a rank may only get its part of each."""
+        if self._ranks is None or self._ranks.place[1] == 1:
+            if self._split is None or self._split[0] is not vector_N:
+                self._split = vector_N, self.held.split(vector_N)  # takes longer than adding to adapters
+            yield from ((name, self._split[1][name]) for name in self._names(turns))
+            return
+        for index, shapes, place in self._batches(turns):
+            owner, size = self._owners.rank_of[index], place.stop - place.start
+            batch = vector_N[self._owners.places[index]][place] if index in self._owners.places else None
+            if self._transfers is not None and as_shards and self._part.is_sharded:
+                yield from self._transfers.scatter(batch, shapes, owner)
+                continue
+            if self._transfers is not None:
+                batch = self._transfers.broadcast(batch, size, owner)
+            else:
+                self._ranks.repeat(batch := self.new_vector(size) if batch is None else batch)
+            yield from split_like(batch, shapes)
+
+    def _batches(
+        self, turns: Collection[int] | None
+    ) -> Iterator[tuple[int, dict[str, tuple[int, ...]], slice]]:
+        """What goes to the other ranks at a time: its fragment, the shapes of its tensors, and its place in the fragment."""
+        places = self._layout.places
+        for index in self._fragments(turns):
+            fragment = self._layout.fragments[index]
+            for _, group in itertools.groupby(fragment, lambda name: places[name].start // _BATCH):
+                names, first = [*group], places[fragment[0]].start
+                place = slice(places[names[0]].start - first, places[names[-1]].stop - first)
+                if place.stop > place.start:
+                    yield index, {name: self._layout.shapes[name] for name in names}, place
+
+    @torch.no_grad()
+    def write(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
+        """Replace those weights and buffers that are among the whole `tensors`."""
+        self._own = {}
+        for target, values in self._paired(tensors):
+            target.copy_(values, non_blocking=target.is_cuda and values.is_pinned())
+
+    @contextlib.contextmanager
+    def kept(self) -> Iterator[None]:
+        """After this context, the rank has the weights and buffers that it had before. This waits for their devices."""
+        own = {name: tensor.detach().to("cpu", copy=True) for name, tensor in self._part.state().items()}
+        try:
+            yield
+        finally:
+            self._split = None
+            for name, tensor in self._part.state().items():
+                tensor.detach().copy_(own[name])
+
+    @torch.no_grad()
+    def subtract(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
+        """Take the `tensors` from the weights. Each is whole, or this rank's part."""
+        for target, values in self._paired(tensors):
+            if target.device != values.device:
+                staged = values.pin_memory() if target.is_cuda and values.is_cpu else values
+                values = staged.to(target.device, non_blocking=target.is_cuda)
+            target.sub_(values)
+
+    @torch.no_grad()
+    def write_running_statistics(self, buffers: Mapping[str, Tensor]) -> None:
+        """On this rank alone: replace those of batch normalisation and its relatives by their values in `buffers`."""
+        for name, own in self._part.state().items():
+            if name in buffers and name.rpartition(".")[2] in _RUNNING and type(own) is Tensor:
+                own.copy_(buffers[name])
+
+    def _paired(self, tensors: Iterable[tuple[str, Tensor]]) -> Iterator[tuple[Tensor, Tensor]]:
+        """This rank's part of each of the model's tensors, and the same part of its namesake among `tensors`."""
+        is_sharded = self._part.is_sharded
+        own = self._part.read().tensors if is_sharded else self._tensors()
+        with self._copying():
+            for name, values in tensors:
+                if name not in own:  # marks are no tensors of the model
+                    continue
+                if not is_sharded:
+                    yield own[name], values
+                else:
+                    is_whole = values.shape == own[name].shape
+                    yield own_part(own[name]), cut_like(values, own[name]) if is_whole else values
+
+    # --- devices -----------------------------------------------------------------------------------------------------
+
+    def _tensors(self) -> dict[str, Tensor]:
+        """The model's own. They are kept, because searching the modules takes longer than adding to adapters."""
+        if not self._own:
+            self._own = self._part.state(keep_vars=True)
+        return self._own
+
+    def _gpus(self) -> set[torch.device]:
+        return {tensor.device for tensor in self._tensors().values() if tensor.is_cuda}
+
+    @contextlib.contextmanager
+    def _copying(self) -> Iterator[None]:
+        """Copies on a stream of their own, after the updates that are queued and before later ones. Those of a sharded
+        model stay on the stream that gathers it."""
+        gpus = self._gpus()
+        if self._part.is_sharded and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            gpus.add(torch.device("cuda", torch.cuda.current_device()))  # offloaded parts are gathered there
+        training = {gpu: torch.cuda.current_stream(gpu) for gpu in gpus}
+        with contextlib.ExitStack() as stack:
+            for gpu in () if self._part.is_sharded else gpus:
+                if gpu not in self._streams:
+                    self._streams[gpu] = torch.cuda.Stream(gpu)  # type: ignore[no-untyped-call]
+                self._streams[gpu].wait_stream(training[gpu])
+                stack.enter_context(torch.cuda.stream(self._streams[gpu]))
+            yield
+        for gpu, stream in training.items():
+            used = self._streams.get(gpu, stream)
+            # Blocking: the thread that waits leaves its core to training.
+            self._copied[gpu] = used.record_event(torch.cuda.Event(blocking=True))  # type: ignore[no-untyped-call]
+            stream.wait_event(self._copied[gpu])
+
+
+@torch.no_grad()
+def forget_moments(optimizer: torch.optim.Optimizer | Optimizers) -> None:
+    """After training has diverged: the moving averages of Adam or SGD would carry on in that direction, and make the site's
+    importance huge."""
+    for state in optimizer.state.values():
+        keys = _MOMENTS if _SECOND_MOMENT in state else ("momentum_buffer",)
+        for key in keys:
+            if isinstance(state.get(key), Tensor):
+                own = own_part(state[key])
+                if type(own) is Tensor:
+                    own.zero_()
+                else:  # quantised moments can only be copied into
+                    own.copy_(torch.zeros(own.shape, device=own.device))
+
+
+def _dequantized(moment: Any) -> Any:
+    """An optimizer's state as plain numbers, sharded as it is. The optimizers of torchao keep theirs in 4 or 8 bits."""
+    own = own_part(moment)
+    if type(own) in (Tensor, torch.nn.Parameter):
+        return moment
+    if not is_sharded(moment):
+        return own.dequantize()
+    layout = {"shape": moment.shape, "stride": moment.stride()}
+    return type(moment).from_local(own.dequantize(), moment.device_mesh, moment.placements, **layout)

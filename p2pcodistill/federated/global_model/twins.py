@@ -1,0 +1,201 @@
+"""Lets rank 0 run a function on all ranks of its site, each time on that rank's own data.
+
+Rank 0 alone decides what happens to the global model, but the vectors are spread over the ranks. So a vector at rank 0 has a
+*twin* at every other rank. Wherever such an object is among the arguments of a call, each rank uses its twin. The twins are
+freed when rank 0 drops its object. The other ranks answer on a thread of their own, so their training goes on, and rank 0
+may call at any time, as it does for a training checkpoint. With one rank, a call is a plain call.
+
+Calls are pickled. They only pass between the ranks of one job, over a gloo group that has no other use.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+import itertools
+import math
+import pickle
+import sys
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Mapping
+from datetime import timedelta
+from typing import Any, ParamSpec, TypeVar
+
+import torch
+import torch.distributed as dist
+
+from p2pcodistill.core.checkpoint.codec.reference import keep_denormals
+from p2pcodistill.errors import MachineError
+
+MAX_IDLE_S = 60.0
+"""A rank that is closing answers until rank 0 has closed, too, or has not called for this long."""
+_NEVER = timedelta(days=365)
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Twins:
+    """The calls among the ranks of the gloo `group`; None for a rank on its own. Any thread of rank 0 may call, but no
+    function that is being run."""
+
+    def __init__(self, group: dist.ProcessGroup | None = None) -> None:
+        self._group = group
+        self.rank, self.num_ranks = (0, 1) if group is None else (group.rank(), group.size())
+        self._paired_keys, self._made_keys = itertools.count(-1, -1), itertools.count(1)
+        self._lock = threading.Lock()
+        self._is_in_step = True
+        self._keys: dict[int, int] = {}  # at rank 0, by the id of the object
+        self._dropped: list[deque[int]] = [deque() for _ in range(self.num_ranks - 1)]
+        self._twins: dict[int, object] = {}  # at the other ranks
+        self._called_s = 0.0
+        self._thread = threading.Thread(target=self._answer, name="p2pcodistill-owner", daemon=True)
+        if self.rank:
+            self._thread.start()
+
+    @classmethod
+    def of_all_ranks(cls) -> Twins:
+        """All ranks have to call this at the same point."""
+        return cls(dist.new_group(backend="gloo", timeout=_NEVER))
+
+    def pair(self, value: T) -> T:
+        """On all ranks, in the same order: their values are twins. No call may use them before all ranks have done this."""
+        self._keep(next(self._paired_keys), value)
+        return value
+
+    def each(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> list[T]:
+        """What `function` returns at each rank, which has to be plain data."""
+        call = functools.partial(function, *args, **kwargs)
+        return [*self._run(dict.fromkeys(range(self.num_ranks), call), None).values()]
+
+    def make(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """What `function` returns at rank 0, which has to be a new object. Its twins are the other ranks' results."""
+        call, key = functools.partial(function, *args, **kwargs), next(self._made_keys)
+        value = self._run(dict.fromkeys(range(self.num_ranks), call), key)[0]
+        self._keep(key, value)
+        return value
+
+    def at(self, calls: Mapping[int, Callable[[], T]]) -> dict[int, T]:
+        """Make one call at each of these ranks, all at the same time. They have to return plain data."""
+        return self._run(calls, None)
+
+    def close(self) -> None:
+        """On all ranks, once rank 0 makes no more calls. Safe to call twice."""
+        if not self.rank:
+            with self._lock, contextlib.suppress(RuntimeError):  # the other ranks may have ended
+                is_in_step, self._is_in_step = self._is_in_step, False
+                for rank in range(1, self.num_ranks) if is_in_step else ():
+                    self._send(None, rank)
+            return
+        since_s = time.monotonic()
+        while self._thread.is_alive() and sys.exception() is None and not hasattr(sys, "last_value"):
+            if time.monotonic() > max(since_s, self._called_s) + MAX_IDLE_S:
+                return
+            self._thread.join(1.0)
+
+    def _keep(self, key: int, value: object) -> None:
+        if self.rank:
+            self._twins[key] = value
+        elif self._group is not None:
+            assert id(value) not in self._keys, "its earlier twins would be taken for the new ones"
+            self._keys[id(value)] = key
+            weakref.finalize(value, _drop, self._keys, id(value), self._dropped, key)
+
+    # --- rank 0 ------------------------------------------------------------------------------------------------------
+
+    def _run(self, calls: Mapping[int, Callable[[], T]], key: int | None) -> dict[int, T]:
+        """Raises what the lowest rank has raised, and MachineError if the ranks cannot reach each other."""
+        if calls.keys() <= {0}:
+            return {rank: call() for rank, call in calls.items()}
+        with self._lock:
+            if not self._is_in_step:
+                raise MachineError(
+                    "the other ranks no longer take part in the exchange: launch the job again"
+                )
+            self._is_in_step = False
+            others = [rank for rank in calls if rank]
+            for rank in others:
+                dropped = self._dropped[rank - 1]
+                self._send((calls[rank], key, [dropped.popleft() for _ in range(len(dropped))]), rank)
+            outcomes = {0: _outcome(calls[0])} if 0 in calls else {}
+            outcomes |= {rank: self._receive(rank) for rank in others}
+            self._is_in_step = True
+        for _, error in outcomes.values():
+            if error is not None:
+                raise error
+        return {rank: value for rank, (value, _) in outcomes.items()}
+
+    # --- the other ranks ---------------------------------------------------------------------------------------------
+
+    def _answer(self) -> None:
+        keep_denormals()
+        with contextlib.suppress(RuntimeError):  # rank 0 has died, which training will notice
+            while self._answer_next():
+                self._called_s = time.monotonic()
+        self._twins.clear()
+
+    def _answer_next(self) -> bool:
+        if (message := self._receive(0)) is None:
+            return False
+        self._called_s = math.inf
+        call, key, dropped = message
+        for each in dropped:
+            self._twins.pop(each, None)
+        value, error = _outcome(call)
+        if key is not None:
+            self._twins[key], value = value, None
+        self._send((value, error), 0)
+        return True
+
+    # --- messages ----------------------------------------------------------------------------------------------------
+
+    def _send(self, message: object, rank: int) -> None:
+        file = io.BytesIO()
+        _Pickler(file, self._keys).dump(message)
+        data = torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
+        dist.send(torch.tensor([len(data)], device="cpu"), group=self._group, group_dst=rank)
+        dist.send(data, group=self._group, group_dst=rank)
+
+    def _receive(self, rank: int) -> Any:
+        size = torch.zeros(1, dtype=torch.int64, device="cpu")
+        dist.recv(size, group=self._group, group_src=rank)
+        file = io.BytesIO(bytes(int(size)))
+        dist.recv(torch.frombuffer(file.getbuffer(), dtype=torch.uint8), group=self._group, group_src=rank)
+        return _Unpickler(file, self._twins).load()
+
+
+class _Pickler(pickle.Pickler):
+    def __init__(self, file: io.BytesIO, keys: Mapping[int, int]) -> None:
+        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+        self._keys = keys
+
+    def persistent_id(self, obj: object) -> int | None:
+        key = self._keys.get(id(obj))
+        assert key or not (isinstance(obj, torch.Tensor) and obj.ndim), "a vector of one rank has no twins"
+        return key
+
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, file: io.BytesIO, twins: Mapping[int, object]) -> None:
+        super().__init__(file)
+        self._twins = twins
+
+    def persistent_load(self, pid: int) -> object:
+        return self._twins[pid]
+
+
+def _outcome(call: Callable[[], T]) -> tuple[Any, Exception | None]:
+    try:
+        return call(), None
+    except Exception as error:
+        return None, error
+
+
+def _drop(keys: dict[int, int], identity: int, dropped: list[deque[int]], key: int) -> None:
+    keys.pop(identity, None)
+    for of_rank in dropped:
+        of_rank.append(key)

@@ -1,0 +1,212 @@
+"""Flat vectors with one number for each trained weight, and where they are kept.
+
+Such a vector may have billions of numbers. So all arithmetic goes through it in pieces that stay in the processor's cache,
+and makes no temporary of its size. N counts all numbers, and P those of a piece.
+"""
+
+from __future__ import annotations
+
+import bisect
+import collections
+import contextlib
+import functools
+import itertools
+import math
+import mmap
+import tempfile
+import weakref
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import IO, Any, Self
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.codec.scan import empty_tensor
+
+PIECE = 1 << 17
+LARGE = 10_000_000
+"""From this many weights on, a copy of them is worth avoiding, and a pass over them is too slow for the training thread."""
+_DROPPED_BITS = (1 << 13) - 1
+"""Those of a float32 that float16 lacks."""
+_PLACE_STRIDE, _TIME_STRIDE = 5063, 3393
+"""The golden ratio and the root of two, in units of those bits: their multiples are evenly spread."""
+
+_idle: collections.deque[NDArray[Any]] = collections.deque(maxlen=1)
+
+
+def pieces(extent: int | slice) -> Iterator[slice]:
+    """The pieces of a vector of this size, or of this place in a vector."""
+    first, end = (0, extent) if isinstance(extent, int) else (extent.start, extent.stop)
+    return (slice(start, min(end, start + PIECE)) for start in range(first, end, PIECE))
+
+
+def is_large(size: int) -> bool:
+    """Whether a model with so many trained weights is."""
+    return size >= LARGE
+
+
+def empty(size: int, dtype: torch.dtype = torch.float32) -> Tensor:
+    """An unfilled vector on the host."""
+    return empty_tensor((size,), dtype)
+
+
+def zeros(size: int, dtype: torch.dtype) -> Tensor:
+    """Zeros that take no memory until they are written."""
+    return torch.from_numpy(np.zeros(max(1, size) * dtype.itemsize, np.uint8)).view(dtype)[:size]
+
+
+def empty_halves(size: int) -> Tensor:
+    """An unfilled vector of float16. A large one has the memory of the last one to which nothing refers any more."""
+    if not is_large(size):
+        return empty(size, torch.float16)
+    try:
+        memory = _idle.pop()
+    except IndexError:
+        memory = np.empty(0, np.float16)
+    if len(memory) != size:
+        memory = empty(size, torch.float16).numpy()
+    lent = memory[:]  # lives as long as any view of the tensor
+    weakref.finalize(lent, _idle.append, memory)
+    return torch.from_numpy(lent)
+
+
+def sum_of_squares(parts: Iterable[Tensor]) -> float:
+    """Of all numbers in these pieces."""
+    return sum(float(part_P.dot(part_P)) for part_P in map(Tensor.float, parts))
+
+
+def rms(values_N: Tensor | Joined | StoredVector) -> float:
+    """The root mean square; 0 of nothing."""
+    squares = sum_of_squares(values_N[piece] for piece in pieces(len(values_N)))
+    return math.sqrt(squares / max(1, len(values_N)))
+
+
+class StochasticRounding:
+    """Rounds to float16 so that the result is right on average over the `turn`s. Rounding to the nearest would drop every
+    step that is less than a two-thousandth of the number to which it is added."""
+
+    def __init__(self, size: int, turn: int) -> None:
+        places_P = torch.arange(min(size, PIECE), dtype=torch.int32, device="cpu")
+        offset = turn * _TIME_STRIDE & _DROPPED_BITS
+        self._dither_P = places_P.mul_(_PLACE_STRIDE).add_(offset).bitwise_and_(_DROPPED_BITS)
+
+    def __call__(self, values_P: Tensor) -> Tensor:
+        """`values_P`, a piece in float32, rounded in place."""
+        values_P.view(torch.int32).add_(self._dither_P[: len(values_P)]).bitwise_and_(~_DROPPED_BITS)
+        return values_P
+
+
+class Joined:
+    """A vector that never changes. It consists of flat `parts`, which may be the tensors of a decoder, and which its
+    versions share."""
+
+    def __init__(self, *parts: Tensor) -> None:
+        self._set(parts)
+
+    def _set(self, parts: tuple[Tensor, ...]) -> None:
+        self._parts, self._starts = parts, [0, *itertools.accumulate(map(len, parts))]
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def __getitem__(self, piece: slice) -> Tensor:
+        """One of the `pieces`, or a tensor's place."""
+        cuts = self._cuts(piece.start, piece.stop) or [self._parts[0][:0]]
+        return cuts[0] if len(cuts) == 1 else torch.cat(cuts)
+
+    def _cuts(self, start: int, stop: int) -> list[Tensor]:
+        starts = self._starts
+        within = range(bisect.bisect_right(starts, start) - 1, bisect.bisect_left(starts, stop))
+        cuts = (self._parts[i][max(0, start - starts[i]) : stop - starts[i]] for i in within)
+        return [cut for cut in cuts if len(cut)]
+
+    def within(self, place: slice) -> Joined:
+        """The numbers at this `place`, in the same memory."""
+        return Joined(*self._cuts(place.start, place.stop))
+
+    def replaced(self, place: slice, values: Tensor) -> Self:
+        """A vector with these `values` at this `place`, which shares the other numbers."""
+        return type(self)(*self._cuts(0, place.start), values, *self._cuts(place.stop, len(self)))
+
+    def is_same_memory(self, other: Joined) -> bool:
+        """Whether both have the same parts."""
+        own, theirs = ([(part.data_ptr(), len(part)) for part in each._parts] for each in (self, other))
+        return own == theirs
+
+    def equals(self, other: Joined) -> bool:
+        """Whether all numbers are the same."""
+        return self.is_same_memory(other) or all(
+            torch.equal(self[piece], other[piece]) for piece in pieces(len(self))
+        )
+
+
+class Amounts(Joined):
+    """What a member adds to each weight, in float16."""
+
+    def copy_parts(self) -> None:
+        """Move to memory of its own, before the parts change."""
+        joined_N = empty_halves(len(self))
+        self._set((torch.cat(self._parts, out=joined_N) if self._parts else joined_N,))
+
+    @property
+    def flat_N(self) -> Tensor:
+        """All of it. Do not change it."""
+        if len(self._parts) != 1:
+            self.copy_parts()
+        return self._parts[0]
+
+    @functools.cached_property
+    def rms(self) -> float:
+        """The root mean square. Whoever decodes a spread vector sets this to that of all ranks."""
+        return rms(self)
+
+
+class StoredVector:
+    """A vector in a file of `folder`. The file has no name, so it goes with this process, however that ends.
+    For one thread at a time."""
+
+    def __init__(self, values_N: Tensor | Iterable[Tensor], folder: Path) -> None:
+        """The values may come in parts, of which there is at least one. Raises OSError."""
+        self._size = 0
+        self._file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115
+        weakref.finalize(self, _close, self._file)
+        for part in [values_N] if isinstance(values_N, Tensor) else values_N:
+            self._file.write(part.contiguous().numpy().data)
+            self._size, self._dtype = self._size + len(part), part.dtype
+        self._file.flush()
+        self._piece_P = torch.empty(PIECE, dtype=self._dtype, device="cpu").numpy()
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __getitem__(self, piece: slice) -> Tensor:
+        """One of the `pieces`, until the next is read. Raises OSError."""
+        values_P = self._piece_P[: piece.stop - piece.start]
+        self._file.seek(piece.start * values_P.itemsize)
+        self._file.readinto(values_P.data)
+        return torch.from_numpy(values_P)
+
+    def mapped(self) -> Tensor:
+        """All of it, read when it is used."""
+        return torch.frombuffer(mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_COPY), dtype=self._dtype)
+
+
+def _close(file: IO[bytes]) -> None:
+    with contextlib.suppress(OSError):  # on a full disk, it tries once more to write
+        file.close()
+
+
+def as_tensor(values_N: Tensor | StoredVector) -> Tensor:
+    """All numbers, which are only read when they are used if they are on the disk."""
+    return values_N if isinstance(values_N, Tensor) else values_N.mapped()
+
+
+def set_aside(values_N: Tensor, folder: Path) -> Tensor:
+    """The same numbers, which will hardly be read. They move to `folder`, if that has room."""
+    try:
+        return StoredVector(values_N, folder).mapped()
+    except OSError:
+        return values_N

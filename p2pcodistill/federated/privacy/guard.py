@@ -1,0 +1,114 @@
+"""The global model at a private site, which publishes nothing once anything but a charged step has changed the model."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.strategies.base import Context, Evaluate
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.member import Roster
+from p2pcodistill.federated.global_model.strategy import GlobalModel, LocalTraining
+from p2pcodistill.federated.privacy.config import PrivacyPlan, without_private_paths
+
+
+class GuardedGlobalModel(GlobalModel):
+    """Knows nothing of the site's data. `num_charged` returns the steps that the ledger has been charged for.
+
+    Memory: one more copy of what travels.
+    """
+
+    _tells_first_updates = False
+
+    def __init__(
+        self, config: GlobalModelConfig, roster: Roster, plan: PrivacyPlan, num_charged: Callable[[], int]
+    ) -> None:
+        local = LocalTraining(num_steps=plan.num_steps)
+        super().__init__(without_private_paths(config, plan.num_units), roster, local)
+        self._num_charged = num_charged
+        self._accepted: dict[str, Tensor] = {}
+
+    def setup(self, context: Context) -> None:
+        super().setup(context)
+        self.accept()
+
+    def _watched(self) -> dict[str, Tensor]:
+        """Until training begins, the global model replaces any weights, so a script may load its checkpoint."""
+        buffers = dict(self._context.model.named_buffers())
+        return self._part.state() | buffers if self._has_begun else buffers
+
+    def accept(self) -> None:
+        """The model, as it is now, follows from noisy sums and from what is public."""
+        self._accepted = {name: _bytes_of(tensor).clone() for name, tensor in self._watched().items()}
+
+    def verify(self) -> None:
+        """Raise ConfigError if the model has changed since `accept`."""
+        for name, tensor in self._watched().items():
+            if name not in self._accepted or not torch.equal(_bytes_of(tensor), self._accepted[name]):
+                raise ConfigError(
+                    f"{name!r} has been changed by something else than a private step, so nothing more is published: with "
+                    "[privacy], only optimizer.step() after backward() may change weights, and nothing may change buffers"
+                )
+
+    @contextlib.contextmanager
+    def _guarded(self) -> Iterator[None]:
+        self.verify()
+        yield
+        self.accept()
+
+    @property
+    def published_steps(self) -> int:
+        """Steps that were charged and then lost in a crash cannot be made again, so they are skipped as well."""
+        self._require_charged(super().published_steps)
+        return self._num_charged()
+
+    def count_tokens(self, num_tokens: int | None) -> None:
+        """The sizes of private batches stay at the site, so shares go by steps."""
+
+    def _num_spent(self) -> int:
+        return self._num_charged()
+
+    def _require_charged(self, num_steps: int) -> None:
+        if num_steps > self._num_charged():
+            raise ConfigError(
+                f"this site has made {num_steps} steps in this run, but its privacy ledger has only {self._num_charged()}: "
+                "a ledger must never be replaced or restored from a backup; begin a run with another name"
+            )
+
+    def poll(self) -> None:
+        with self._guarded():
+            super().poll()
+        self._require_charged(super().published_steps)
+
+    def after_update(self, step: int) -> None:
+        with self._guarded():
+            super().after_update(step)
+
+    def before_last_publish(self, step: int) -> None:
+        with self._guarded():
+            super().before_last_publish(step)
+
+    def finish(self, evaluate: Evaluate, step: int) -> bool | None:
+        with self._guarded():
+            return super().finish(evaluate, step)
+
+    def state_dict(self) -> dict[str, Any] | None:
+        """The next launch publishes the progress that a training checkpoint holds."""
+        self.verify()
+        return super().state_dict()
+
+    def restart(self, step: int, *, teacher: str | None) -> None:
+        self._require_charged(step)
+        super().restart(step, teacher=teacher)
+        self.accept()
+
+
+def _bytes_of(tensor: Tensor) -> Tensor:
+    """Unlike numbers, these are equal to themselves even if they are NaN."""
+    flat = tensor.detach().flatten()
+    return flat.contiguous().view(torch.uint8) if flat.numel() else flat

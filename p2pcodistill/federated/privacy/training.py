@@ -1,0 +1,206 @@
+"""DP-SGD as a training loop sees it: one call in place of drawing a batch and `loss.backward()`.
+
+private = p2pcodistill.PrivateTraining(losses, units=patient_ids)
+codistiller = p2pcodistill.join(model, optimizer=optimizer, private=private)
+while private.has_steps_left:
+    private.backward()
+    optimizer.step()
+    codistiller.step()
+codistiller.finish()
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Hashable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from p2pcodistill.core.strategies.checks.opacus import refuse_opacus
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.member import Roster
+from p2pcodistill.federated.privacy.accounting import epsilon_of
+from p2pcodistill.federated.privacy.chance import Units, gaussian
+from p2pcodistill.federated.privacy.config import PrivacySpec
+from p2pcodistill.federated.privacy.gradients import Losses, RowGradients
+from p2pcodistill.federated.privacy.guard import GuardedGlobalModel
+from p2pcodistill.federated.privacy.ledger import Balance, charge, require_ledger
+
+if TYPE_CHECKING:
+    from p2pcodistill.assembly.codistiller import Codistiller
+
+_MAX_REPORTS = 100
+_MAX_UNITS_RATIO = 2.0
+
+
+class PrivateTraining:
+    """A site's private rows, and the steps that its table `[privacy]` allows on them. Pass it to `join` as `private`.
+
+    Args:
+        losses: `losses(rows)` runs the model on the rows with these indices (int64, on the CPU), and returns the loss of
+            each. A row's loss must depend neither on other rows nor on chance.
+        num_rows: The number of rows, if the site's file protects each by itself.
+        units: In place of that, the unit of each row, such as its patient, if the site's file has `unit_column`.
+        units_are_rows: Set it if `unit = "row"`, long rows of the data are cut into several, and `units` has the row that
+            each piece is from.
+        untrained: Parameters that belong to the global model, but that this site leaves to others and adds no noise to, as
+            is best for the first matrix of LoRA.
+
+    Raises:
+        ConfigError: Both or neither of `num_rows` and `units` are given, there are no rows, or one has no unit.
+    """
+
+    def __init__(
+        self,
+        losses: Losses,
+        *,
+        num_rows: int | None = None,
+        units: Sequence[Hashable] | Tensor | None = None,
+        units_are_rows: bool = False,
+        untrained: Iterable[nn.Parameter] = (),
+    ) -> None:
+        if units is not None and num_rows is None:
+            self._units = Units(units)
+        elif num_rows is not None and units is None:
+            self._units = Units(operator.index(num_rows))
+        else:
+            raise ConfigError("PrivateTraining takes either units=, the patient of each row, or num_rows=")
+        self._losses, self._untrained = losses, {*untrained}
+        self._has_units = units is not None and not units_are_rows
+        self._codistiller: Codistiller | None = None
+        self._balance: Balance
+        self._trained: list[nn.Parameter]
+        self._noisy: dict[Tensor, Tensor] = {}
+        self._loss = torch.zeros((), device="cpu")
+
+    @property
+    def has_steps_left(self) -> bool:
+        """Whether to make another step: the ledger has one left, and the node has not asked to stop. Before the first step,
+        this waits for the other members."""
+        codistiller = self._joined()
+        if codistiller.is_held:
+            codistiller.wait()
+        codistiller.skip_published_steps()
+        return self._balance.num_left > 0 and not codistiller.stop_requested
+
+    def backward(self) -> Tensor:
+        """Charge a step to the ledger, draw a batch, and leave its clipped and noisy gradient in the parameters.
+
+        Returns:
+            The batch's mean loss, a scalar that is not private: show it at this site, and let it decide nothing.
+
+        Raises:
+            ConfigError: The budget is spent, or this has not been passed to `join`.
+        """
+        if (codistiller := self._joined()).is_held:
+            codistiller.wait()
+        self._balance = charge(self._spec.ledger, self._balance.header)
+        plan = self._spec.plan
+        gradient_N = self._noisy_sum() / plan.batch_size  # the size of the batch itself is private
+        parts = torch.split(gradient_N, [parameter.numel() for parameter in self._trained])
+        self._noisy = {
+            parameter: part.view(parameter.shape).to(parameter)
+            for parameter, part in zip(self._trained, parts, strict=True)
+        }
+        for parameter, gradient in self._noisy.items():
+            parameter.grad = gradient.clone()
+        is_first = self._balance.num_charged == 1
+        if is_first or self._balance.num_left % max(1, plan.num_steps // _MAX_REPORTS) == 0:
+            codistiller.report(self._balance.spent)
+        return self._loss
+
+    def _noisy_sum(self) -> Tensor:
+        """The only way from the rows to the model."""
+        plan = self._spec.plan
+        rows_B = self._units.draw(plan.sampling_rate)
+        sum_N, losses_B = self._gradients.clipped_sum(rows_B, plan.clip_norm)
+        if len(rows_B):
+            self._loss = losses_B.mean().cpu()
+        deviation = self._balance.header.noise_multiplier * plan.clip_norm
+        return sum_N + deviation * gaussian(len(sum_N)).to(sum_N.device)
+
+    def _joined(self) -> Codistiller:
+        if self._codistiller is None:
+            raise ConfigError("pass this PrivateTraining to p2pcodistill.join(model, private=...) first")
+        return self._codistiller
+
+    # --- what `join` calls -------------------------------------------------------------------------------------------
+
+    def prepare(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer | None,
+        spec: PrivacySpec,
+        config: GlobalModelConfig,
+        roster: Roster,
+    ) -> GuardedGlobalModel:
+        """For `join`: check the ledger and the model, and return the site's strategy. Raises ConfigError."""
+        plan = spec.plan
+        refuse_opacus(model)
+        if optimizer is None:
+            raise ConfigError(
+                "with private=, pass the optimizer to join as well: only its steps may change the model"
+            )
+        if dist.is_available() and dist.is_initialized():
+            raise ConfigError("with [privacy], a site has one rank: do not call init_process_group")
+        if self._has_units != (plan.unit_column is not None):
+            wanted = "num_rows= instead of units=" if self._has_units else "units= instead of num_rows="
+            raise ConfigError(f"the site's file protects each {plan.unit!r}: give PrivateTraining {wanted}")
+        self._spec, self._balance = spec, require_ledger(spec)
+        if not epsilon_of(plan, self._balance.header.noise_multiplier) <= plan.epsilon * (1 + 1e-6):
+            raise ConfigError(
+                f"the noise in the ledger {spec.ledger} is too low for its epsilon: begin a run with another name"
+            )
+        optimized = {parameter for group in optimizer.param_groups for parameter in group["params"]}
+        optimized -= self._untrained
+        self._trained = [each for each in model.parameters() if each.requires_grad and each in optimized]
+        if not self._trained:
+            raise ConfigError(
+                "the optimizer has none of the model's trained parameters: make it for this model"
+            )
+        self._gradients = RowGradients(model, self._trained, self._losses, spec.max_rows_at_once)
+        self._guard = GuardedGlobalModel(config, roster, plan, lambda: self._balance.num_charged)
+        optimizer.register_step_pre_hook(self._before_step)
+        optimizer.register_step_post_hook(lambda *_: self._guard.accept())
+        return self._guard
+
+    def begin(self, codistiller: Codistiller) -> Codistiller:
+        """For `join`, once the strategy has seen the model as it began: try it on a few rows. Raises ConfigError."""
+        plan = self._spec.plan
+        self._gradients.require_independent(self._units.num_rows, plan.clip_norm)
+        self._guard.verify()
+        self._codistiller = codistiller
+        codistiller.report(self._balance.spent)
+        if not 1 / _MAX_UNITS_RATIO <= len(self._units) / plan.num_units <= _MAX_UNITS_RATIO:
+            why = f"privacy.num_units is {plan.num_units}, but there are {len(self._units)}, which costs accuracy"
+            codistiller.report(WorkerWarned(why))
+        return codistiller
+
+    def _before_step(
+        self, optimizer: torch.optim.Optimizer, arguments: tuple[Any, ...], keywords: dict[str, Any]
+    ) -> None:
+        """Raise ConfigError unless the update is made of exactly the noisy gradient, once."""
+        noisy, self._noisy = self._noisy, {}
+        self._guard.verify()
+        given = {
+            parameter: parameter.grad
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+            if parameter.grad is not None
+        }
+        has_closure = any(map(callable, (*arguments, *keywords.values())))
+        if (
+            has_closure
+            or not noisy
+            or given.keys() != noisy.keys()
+            or not all(torch.equal(given[parameter], noisy[parameter]) for parameter in noisy)
+        ):
+            raise ConfigError(
+                "with [privacy], optimizer.step() takes the gradient that PrivateTraining.backward() has just left, and no "
+                "other: remove any other backward pass, clipping, scaling, zero_grad or closure between the two"
+            )

@@ -1,0 +1,98 @@
+"""What a site's events say of its sums, and of the results that come from sums."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import GroupExited, GroupStarted, NodeStarted, NodeStopped
+from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall, printable
+from p2pcodistill.core.telemetry.training_events import TrainingStarted
+from p2pcodistill.federated.sums.events import (
+    ConvergenceJudged,
+    LengthChosen,
+    RegressionFitted,
+    RowsLacking,
+    StepsJudged,
+    SumAwaited,
+    SumTaken,
+    sum_in_words,
+)
+
+
+@dataclass
+class SumsStatus(CoreState):
+    """The part of a site's state that concerns sums."""
+
+    has_summed: bool = False
+    is_exact: bool = False
+    regression: RegressionFitted | None = None
+    """The result of an exact fit since the workers last began."""
+    convergence: ConvergenceJudged | None = None
+    steps_judged: StepsJudged | None = None
+    rows_lacking: RowsLacking | None = None
+    """Whose rows are not in the result that the workers have last summed."""
+    awaited_sum: SumAwaited | None = None
+    """For whom a sum waits; None if none does."""
+
+    def take(self, event: Event) -> None:
+        """See `CoreState`."""
+        super().take(event)
+        match event:
+            case NodeStarted() | NodeStopped() | GroupExited():
+                self.awaited_sum = None
+            case GroupStarted():
+                self.awaited_sum = self.rows_lacking = None
+            case TrainingStarted():
+                self.is_exact = event.is_exact
+                self.convergence = self.steps_judged = self.regression = None
+            case ConvergenceJudged():
+                self.convergence = event if len(event.steps) == len(event.losses) > 1 else None
+            case StepsJudged():
+                self.steps_judged = event
+            case RegressionFitted():
+                self.regression = event
+            case LengthChosen():
+                self.num_steps = event.num_steps
+            case RowsLacking():
+                self.rows_lacking = event
+            case SumAwaited():
+                self.awaited_sum = event
+            case SumTaken():
+                self.has_summed, self.awaited_sum = True, None
+
+    @property
+    def sum_wait_in_words(self) -> str | None:
+        """`awaited_sum` in words."""
+        if self.awaited_sum is None:
+            return None
+        return printable(sum_in_words(self.awaited_sum, is_exact=self.is_exact) or "", max_characters=600)
+
+    @property
+    def state_in_words(self) -> str:
+        """`state` for people."""
+        return "fitting" if self.is_exact and self.state == "training" else super().state_in_words
+
+    @property
+    def lacking_in_words(self) -> str:
+        """Whose rows the result lacks, as a sentence; empty if it has those of all members."""
+        if self.rows_lacking is None or not (self.rows_lacking.members or self.rows_lacking.retired):
+            return ""
+        told = self.rows_lacking.in_words
+        return printable(f"{told[0].upper()}{told[1:]}.", max_characters=600)
+
+    def exchange_shortfalls(self) -> list[Shortfall] | None:
+        """A script that only sums was not meant to exchange frames."""
+        if self.has_summed and not (self.step or self.num_published):
+            return []
+        return super().exchange_shortfalls()
+
+    def other_shortfalls(self) -> list[Shortfall]:
+        """The members whose rows the result lacks."""
+        lacking, others = self.rows_lacking, super().other_shortfalls()
+        if lacking is None or not lacking.members:
+            return others
+        advice = (
+            "Have them add, or list them under `retired`, or have the lead run `p2pcodistill revoke --keep`"
+        )
+        return [Shortfall(f"{printable(lacking.in_words)}. {advice}", is_fault=True), *others]

@@ -1,5 +1,0 @@
-"""A site's node: it has the network and the store, and no torch. Begin with `process`."""
-
-from p2pcodistill.node.process import Node, Outcome
-
-__all__ = ["Node", "Outcome"]

@@ -1,4 +1,0 @@
-"""The ways in which a site learns from the others. Each is a `base.Strategy`, which the codistiller calls.
-
-Each has a file or a folder: `distillation`, `shared_examples`, `averaging` and `global_model`. They share `checks`.
-"""

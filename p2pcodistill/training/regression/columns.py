@@ -1,0 +1,58 @@
+"""A site's rows, as the statistics take them.
+
+Axes of arrays: N rows, G groups of rows (all of them, and then each class).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from p2pcodistill.training.regression.summing import Array
+
+
+@dataclass(frozen=True, slots=True)
+class Coded:
+    """A column of categories: each row's index in `names`."""
+
+    index_N: Array
+    names: Sequence[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Columns:
+    """Rows by their columns, in the same order at all sites. Gaps in numbers are NaN. Without classes, `class_N` is all
+    0. `groups_N` numbers the rows' people from 0; without it, each row is a person."""
+
+    numbers: Mapping[str, Array]
+    categories: Mapping[str, Coded]
+    class_N: Array
+    num_classes: int = 0
+    groups_N: Array | None = None
+
+    def __len__(self) -> int:
+        return len(self.class_N)
+
+    @property
+    def num_people(self) -> int:
+        """What thresholds are held against."""
+        return len(self) if self.groups_N is None else len(np.unique(self.groups_N))
+
+    def take(self, chosen: Array | slice) -> Columns:
+        """The `chosen` rows."""
+        return replace(
+            self,
+            numbers={name: values_N[chosen] for name, values_N in self.numbers.items()},
+            categories={
+                name: Coded(each.index_N[chosen], each.names) for name, each in self.categories.items()
+            },
+            class_N=self.class_N[chosen],
+            groups_N=None if self.groups_N is None else self.groups_N[chosen],
+        )
+
+    def by_group(self, values_N: Array) -> Array:
+        """The sums_G of `values_N`."""
+        sums = np.bincount(self.class_N, values_N, self.num_classes or 1)
+        return np.concatenate([[sums.sum()], sums[: self.num_classes]])

@@ -1,0 +1,300 @@
+"""The terms of a regression, which follow from the pooled cohort and are the same at every site.
+
+After the intercept come the columns of numbers, then a term for the gaps of those that have enough, then the categories but
+each column's reference. All are centred and numbers are standardised, so the intercept is that of the average row. A gap in
+numbers counts as the mean, unless its column has a `fill`. A new category counts like the rare ones, or else as the average
+of the others.
+
+Axes of arrays are those of `likelihood`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple, Self
+
+import numpy as np
+from pydantic import Field, FiniteFloat, model_validator
+
+from p2pcodistill.core.config.strict import StrictModel
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.regression.cohort import GAP, JOINER, OTHER, Cohort, Columns
+from p2pcodistill.training.regression.summing import Array
+
+OUTCOME = "(Outcome)"
+_MAX_JOINED = 4
+
+
+class Scale(StrictModel):
+    """A column of numbers. With a deviation of 0, it is left out; with a `gap_share` of 0, its gaps have no term, and
+    count as the `fill` if there is one."""
+
+    mean: FiniteFloat = 0.0
+    deviation: FiniteFloat = 0.0
+    gap_share: FiniteFloat = 0.0
+    fill: FiniteFloat | None = None
+
+
+class Term(NamedTuple):
+    """A term is (value - `centre`) / `unit`, where the value of a `category` is 1 or 0. The intercept has no `column`."""
+
+    column: str
+    category: str | None
+    centre: float
+    unit: float
+
+    @property
+    def name(self) -> str:
+        """As in `age`, `ward=north` or `age=(Missing)`."""
+        if self.category is None:
+            return self.column or "(Intercept)"
+        return f"{self.column}={shown(self.category)}"
+
+
+def shown(category: str) -> str:
+    """The name of a category for readers."""
+    return category or "(Missing)"
+
+
+class Design(StrictModel):
+    """How rows become the terms of a regression."""
+
+    family: Literal["gaussian", "binomial", "multinomial", "poisson", "cox"]
+    numbers: dict[str, Scale]
+    categories: dict[str, tuple[tuple[str, FiniteFloat], ...]]
+    """For each column, its categories with their shares of the rows. The first is the reference."""
+    label: Scale = Scale(deviation=1.0)
+    merged: dict[str, dict[str, str]] = Field(default_factory=dict)
+    """For each column with categories that are taken together, the name of each among `categories`."""
+
+    @model_validator(mode="after")
+    def _check_label(self) -> Self:
+        if self.label.deviation <= 0:
+            raise ConfigError("the deviation of the label has to be positive")
+        return self
+
+    @property
+    def terms(self) -> list[Term]:
+        """In the order of the parameters."""
+        terms = [] if self.family == "cox" else [Term("", None, 0.0, 1.0)]
+        terms += [Term(name, None, each.mean, each.deviation) for name, each in self.numbers.items()]
+        terms += [
+            Term(name, GAP, each.gap_share, 1.0) for name, each in self.numbers.items() if each.gap_share
+        ]
+        return terms + [
+            Term(name, level, share, 1.0)
+            for name, levels in self.categories.items()
+            for level, share in levels[1:]
+        ]
+
+    def matrix(self, rows: Columns) -> Array:
+        """The terms_ND of `rows`."""
+        terms = self.terms
+        terms_ND, places = np.zeros((len(rows), len(terms)), order="F"), self.places(rows)
+        for term_N, term in zip(terms_ND.T, terms, strict=True):
+            if not term.column:
+                term_N[:] = 1
+            elif term.column in self.categories:
+                levels = [level for level, _ in self.categories[term.column]]
+                place_N = places[term.column]
+                term_N[:] = ((place_N == levels.index(str(term.category))) - term.centre) * (place_N >= 0)
+            elif term.category is not None:
+                term_N[:] = np.isnan(rows.numbers[term.column]) - term.centre
+            elif term.unit:
+                fill, values_N = self.numbers[term.column].fill, rows.numbers[term.column].astype(float)
+                values_N[np.isnan(values_N)] = term.centre if fill is None else fill
+                term_N[:] = np.nan_to_num((values_N - term.centre) / term.unit)
+        return terms_ND
+
+    def places(self, rows: Columns) -> dict[str, Array]:
+        """For each column, the place of each row's category among `categories`; -1 if it has none, not even `OTHER`."""
+        places = {}
+        for name, levels in self.categories.items():
+            known, coded = {level: place for place, (level, _) in enumerate(levels)}, rows.categories[name]
+            known |= {level: known.get(joint, -1) for level, joint in self.merged.get(name, {}).items()}
+            lookup = [known.get(level, known.get(OTHER, -1)) for level in coded.names]
+            places[name] = np.array(lookup, np.int64)[coded.index_N]
+        return places
+
+    def ridge(self, num_outputs: int) -> Array:
+        """The penalty's quadratic form ridge_PP. It is that of a term for every category and of an output for each of
+        several classes, so predictions do not depend on which is the reference."""
+        terms = self.terms
+        ridge_DD = np.diag([float(bool(term.column)) for term in terms])
+        for name, levels in self.categories.items():
+            places = [place for place, term in enumerate(terms) if term.column == name]
+            ridge_DD[np.ix_(places, places)] -= 1 / max(1, len(levels))
+        return np.kron(np.eye(num_outputs) - (num_outputs > 1) / (num_outputs + 1), ridge_DD)
+
+    def to_own_units(self, *, keeps_scale: bool = False) -> Array:
+        """The matrix_DD that turns parameters into coefficients in the columns' own units, but for the label's mean."""
+        terms = self.terms
+        factor_D = np.array([1 / term.unit if term.unit else 0.0 for term in terms])
+        matrix_DD = np.diag(np.ones(len(terms)) if keeps_scale else factor_D)
+        if self.family != "cox":
+            matrix_DD[0] -= factor_D * [term.centre for term in terms]
+        return matrix_DD if keeps_scale else self.label.deviation * matrix_DD
+
+    def coefficients(self, parameters_KD: Array) -> Array:
+        """The coefficients_KD in the columns' own units."""
+        coefficients_KD: Array = parameters_KD @ self.to_own_units().T
+        coefficients_KD[:, 0] += self.label.mean
+        return coefficients_KD
+
+
+@dataclass(slots=True)
+class Terms:
+    """What gets a term: the columns of `numbers`, each with whether its gaps do, and the groups of `categories`."""
+
+    numbers: dict[str, bool]
+    categories: dict[str, list[tuple[str, ...]]]
+    causes: dict[str, set[str]] = field(default_factory=dict)
+    """For each column that has lost terms, the columns along with which these would have picked out a few people."""
+
+    @classmethod
+    def of(cls, cohort: Cohort, numbers: Sequence[str], *, by_class: bool) -> Terms:
+        """All that the `cohort` tells of these `numbers` and of its categories. With `by_class`, only what it tells of each
+        class, since a gradient has these figures."""
+        terms = cls({}, {})
+        for name in numbers:
+            column = cohort.numbers[name]
+            if not column.is_thin(cohort.min_rows):
+                terms.numbers[name] = column.count_G[0] < cohort.num_rows and not column.has_few_gaps
+                if by_class and np.isnan(column.sum_G).any():
+                    terms.leave_out(name, [OUTCOME])
+        for name, levels in cohort.categories.items():
+            terms.categories[name] = [(level,) for level, count_G in levels.items() if count_G[0]]
+            if by_class and len(cohort.by_class[name]) < len(terms.categories[name]):
+                terms.categories[name] = [*cohort.by_class[name]]
+                terms.blame(name, [OUTCOME])
+        return terms
+
+    def leave_out(self, column: str, causes: Iterable[str]) -> None:
+        """Leave out a column of numbers because of the columns `causes`."""
+        del self.numbers[column]
+        self.blame(column, causes)
+
+    def blame(self, column: str, causes: Iterable[str]) -> None:
+        """Note that `column` has lost a term because of the columns `causes`."""
+        self.causes.setdefault(column, set()).update(causes)
+
+
+def design_of(
+    cohort: Cohort,
+    family: str,
+    numbers: Sequence[str],
+    label: str,
+    references: Mapping[str, str],
+    terms: Terms | None = None,
+) -> tuple[Design, list[str]]:
+    """The design with these columns of `numbers` and all categories of `cohort`, and notes on what has no term of its own.
+
+    `label` counts if it is a number. A column that is not in `references` has its most frequent category as the reference.
+    By default, the `terms` are all that the cohort tells.
+    """
+    terms = terms or Terms.of(cohort, numbers, by_class=False)
+    notes: list[str] = []
+    scales = dict.fromkeys(numbers, Scale())
+    for name in numbers:
+        if name in terms.numbers:
+            column, has_gap_term = cohort.numbers[name], terms.numbers[name]
+            gap_share = (cohort.num_rows - column.count_G[0]) / cohort.num_rows
+            mean_G, deviation_G = column.for_model(cohort.num_rows).mean_and_deviation()
+            scales[name] = Scale(
+                mean=float(mean_G[0]),
+                deviation=float(deviation_G[0]),
+                gap_share=float(gap_share) if has_gap_term else 0.0,
+                fill=column.fill if gap_share and not has_gap_term else None,
+            )
+        notes += _notes_on_numbers(name, cohort, terms, scales[name])
+    categories, merged = {}, {}
+    for name, groups in terms.categories.items():
+        levels, host, ranks = cohort.categories[name], cohort.hosts.get(name), cohort.ranks.get(name, {})
+        counts: dict[str, int] = {}
+        joint: dict[str, str] = {}
+        for group in groups:
+            members = _members_of(group, name, cohort)
+            title = _joined(members, is_ordered=all(level in (GAP, *ranks) for level in group))
+            counts[title] = sum(int(levels[level][0]) for level in group)
+            joint |= dict.fromkeys([*members, OTHER] if host in group else members, title)
+        usual = max(sorted(counts), key=lambda level: (level not in (GAP, OTHER), counts[level]))
+        reference = joint.get(references[name], usual) if name in references else usual
+        ordered = sorted(counts, key=lambda level: (level != reference, level in (GAP, OTHER), level))
+        categories[name] = tuple((level, counts[level] / cohort.num_rows) for level in ordered)
+        if others := {level: title for level, title in joint.items() if level != title}:
+            merged[name] = others
+        notes += _notes_on_categories(name, cohort, terms, [title for title in counts if title not in joint])
+        if len(counts) > 1 and name in references and references[name] not in joint:
+            notes.append(
+                f"{name!r} has too few rows with {references[name]!r}, so the reference is {shown(usual)!r}"
+            )
+    design = Design.model_validate(
+        {"family": family, "numbers": scales, "categories": categories, "merged": merged}
+    )
+    if family == "gaussian":
+        mean, deviation = (float(each_G[0]) for each_G in cohort.numbers[label].mean_and_deviation())
+        design = design.model_copy(update={"label": Scale(mean=mean, deviation=deviation)})
+    return design, notes
+
+
+def _members_of(group: Sequence[str], column: str, cohort: Cohort) -> list[str]:
+    """The names in a `group` of the cohort's categories, in their order or else the most frequent first; then the gaps."""
+    counts, ranks = cohort.categories[column], cohort.ranks.get(column, {})
+
+    def key(level: str) -> tuple[object, ...]:
+        return level == GAP, level == OTHER, level not in ranks, ranks.get(level), -counts[level][0], level
+
+    return [name for level in sorted(group, key=key) for name in cohort.members_of(column, level)]
+
+
+def _joined(members: Sequence[str], *, is_ordered: bool) -> str:
+    """A scale is short enough for all of its names."""
+    if len(members) == 1:
+        return members[0]
+    if len(members) > _MAX_JOINED and not is_ordered:
+        members = [*members[: _MAX_JOINED - 1], f"{len(members) - _MAX_JOINED + 1} MORE"]
+    return JOINER.join(map(shown, members))
+
+
+def _why(name: str, cohort: Cohort, terms: Terms) -> str:
+    causes = [
+        "the outcome" if each == OUTCOME else repr(each)
+        for each in sorted(terms.causes.get(name, set()) - {name})
+    ]
+    if len(causes) > _MAX_JOINED:
+        causes[_MAX_JOINED - 1 :] = ["further columns"]
+    along = f"along with {', '.join(causes)}, " if causes else ""
+    return f"{along}it would pick out fewer than {cohort.min_rows} people (sums.min_rows)"
+
+
+def _notes_on_numbers(name: str, cohort: Cohort, terms: Terms, scale: Scale) -> Iterator[str]:
+    column, min_rows = cohort.numbers[name], cohort.min_rows
+    if column.is_thin(min_rows):
+        yield f"{name!r} is left out: fewer than {min_rows} people have a value, or another than the usual one"
+        return
+    if name not in terms.numbers:
+        yield f"{name!r} is left out: {_why(name, cohort, terms)}"
+        return
+    if not scale.deviation:
+        yield f"{name!r} has the same value in all rows, and no coefficient"
+    fill = "its mean" if scale.fill is None else f"its usual value, {scale.fill:g}"
+    if column.has_few_gaps:
+        yield f"{name!r} has too few gaps for a term of their own (sums.min_rows), so they count as {fill}"
+    elif name in terms.causes:
+        yield f"{name!r} has no term for its gaps, which count as {fill}: {_why(name, cohort, terms)}"
+
+
+def _notes_on_categories(name: str, cohort: Cohort, terms: Terms, joined: Sequence[str]) -> Iterator[str]:
+    rare = f"{name!r}: categories and gaps with fewer than {cohort.min_rows} people (sums.min_rows) are"
+    if name in cohort.hosts:
+        yield f"{rare} counted with {shown(cohort.hosts[name])!r}"
+    elif cohort.categories[name][OTHER][0]:
+        yield f"{rare} taken together as {OTHER}"
+    if len(terms.categories[name]) > 1:
+        if joined:
+            yield f"{name!r} has the joint category {' and '.join(map(repr, joined))}: else, {_why(name, cohort, terms)}"
+    elif name in terms.causes:
+        yield f"{name!r} is left out: {_why(name, cohort, terms)}"
+    else:
+        yield f"{name!r} has fewer than two categories with {cohort.min_rows} people, and no coefficient"

@@ -1,0 +1,176 @@
+"""Chooses a shared regression's terms so that no term, no two terms, and no term with the outcome pick out a few people.
+
+A Hessian has the sum of each product of two terms, weighted by the rows' predictions. If such a product is 0 in all rows but
+one, a few Newton steps tell that row. So each term stands for the *sets* of rows that it can tell from the others, and the
+overlaps of all sets are held against the `thresholds`. Where an overlap is few, the set with the least to lose gives way: a
+category is taken together with another, gaps lose their term, or a column of numbers is left out. Overlaps with gaps
+come last, since they often go with the others.
+
+Axes of arrays: N rows, S sets, L categories of a column.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+
+import numpy as np
+
+from p2pcodistill.errors import DataError
+from p2pcodistill.training.regression.cohort import GAP, Cohort, Columns
+from p2pcodistill.training.regression.design import OUTCOME, Terms
+from p2pcodistill.training.regression.merging import taken_together
+from p2pcodistill.training.regression.summing import Array, Summing
+from p2pcodistill.training.regression.thresholds import count_overlaps, count_people
+
+
+class _Kind(Enum):
+    CATEGORY, GAPS, VALUES, OUTCOME = (auto() for _ in range(4))
+
+
+@dataclass(frozen=True, slots=True)
+class _Set:
+    """Rows of a `column`: those of its `place`th group of categories, its gaps, or those in which its number counts. If it
+    `has_values`, totals have more of its rows than how many they are."""
+
+    column: str
+    kind: _Kind
+    is_in_N: Array
+    place: int = 0
+    has_values: bool = False
+    is_gap: bool = False
+
+
+def clear_small_cells(
+    own: Columns, cohort: Cohort, terms: Terms, family: str, label: str, stratum_N: Array | None
+) -> Summing[None]:
+    """Change `terms` until no cell is few. This site adds the rows `own`; `label` counts if it is a column of numbers.
+
+    If each site has a baseline of its own, `stratum_N` says which rows have a bearing on the slopes. Raises DataError if
+    too few such rows have an outcome.
+    """
+    if cohort.min_rows == 1:
+        return
+    yield from _leave_out_copies(own, cohort, terms)
+    for number in itertools.count():
+        sets = [*_outcomes_of(own, cohort, family, label), *_sets_of(own, cohort, terms)]
+        if not sets:
+            return
+        is_outcome_S = np.array([each.kind is _Kind.OUTCOME for each in sets])
+        has_values_S = np.array([each.has_values for each in sets])
+        first, second = np.triu_indices(len(sets))
+        subtracts = ~is_outcome_S[first] | has_values_S[first] | has_values_S[second] | (first == second)
+        is_in_NS = np.array([each.is_in_N for each in sets]).T
+        blocks = [count_overlaps(is_in_NS, own.groups_N)]
+        if stratum_N is not None:  # a term that is the same in all of a site's rows drops out there
+            varies_S = is_outcome_S | ~is_in_NS[stratum_N].all(axis=0)
+            blocks.append(count_overlaps(is_in_NS & stratum_N[:, None] & varies_S, own.groups_N))
+        verdict = yield from cohort.thresholds.judge(
+            f"pairs-{number}",
+            np.concatenate([counts_SS[first, second] for counts_SS in blocks]),
+            subtracts_C=np.tile(subtracts, len(blocks)),
+        )
+        is_few_SS = np.zeros((len(sets), len(sets)), bool)
+        is_few_SS[first, second] = is_few_SS[second, first] = verdict.is_few_C.reshape(len(blocks), -1).any(0)
+        if is_few_SS.diagonal()[is_outcome_S].any():
+            raise DataError(
+                f"fewer than {cohort.min_rows} people (sums.min_rows) have an outcome at the sites where it varies: add "
+                "rows, or remove task.site_intercepts"
+            )
+        is_few_SS[np.ix_(is_outcome_S, is_outcome_S)] = False
+        if not is_few_SS.any():
+            return
+        is_known_S = np.array([not each.is_gap for each in sets])
+        if (among_known_SS := is_few_SS & np.outer(is_known_S, is_known_S)).any():
+            is_few_SS = among_known_SS
+        size_S = verdict.size_C[: len(first)][first == second] + cohort.min_rows
+        _give_way(terms, cohort, sets, is_few_SS, size_S)
+
+
+def _leave_out_copies(own: Columns, cohort: Cohort, terms: Terms) -> Summing[None]:
+    """The difference of two columns that are equal in all rows but a few would pick these out."""
+    names = [name for name in terms.numbers if not cohort.numbers[name].has_two_values]
+    pairs, counts = [*itertools.combinations(names, 2)], []
+    for first, second in pairs:
+        one_N, other_N = own.numbers[first], own.numbers[second]
+        differs_N = (one_N != other_N) & ~(np.isnan(one_N) & np.isnan(other_N))
+        counts.append(_num_people(differs_N, own))
+    verdict = yield from cohort.thresholds.judge("copies", np.array(counts))
+    for first, second in itertools.compress(pairs, verdict.is_few_C):
+        if first in terms.numbers and second in terms.numbers:
+            terms.leave_out(second, [first])
+
+
+def _num_people(is_in_N: Array, own: Columns) -> int:
+    return int(is_in_N.sum() if own.groups_N is None else count_people(is_in_N - 1, 1, own.groups_N)[0])
+
+
+def _outcomes_of(own: Columns, cohort: Cohort, family: str, label: str) -> Iterator[_Set]:
+    """No total of Cox's model is over the censored rows alone."""
+    for index in range(family == "cox", own.num_classes):
+        yield _Set(OUTCOME, _Kind.OUTCOME, own.class_N == index)
+    if not own.num_classes:
+        for value in cohort.numbers[label].usual:
+            yield _Set(OUTCOME, _Kind.OUTCOME, own.numbers[label] != value, has_values=True)
+
+
+def _sets_of(own: Columns, cohort: Cohort, terms: Terms) -> Iterator[_Set]:
+    for name, has_gap_term in terms.numbers.items():
+        column, values_N = cohort.numbers[name], own.numbers[name]
+        has_N, has_values = ~np.isnan(values_N), not column.has_two_values
+        is_filled = not has_gap_term and column.fill is not None
+        if has_gap_term:
+            yield _Set(name, _Kind.GAPS, ~has_N, is_gap=True)
+        if column.count_G[0] < cohort.num_rows and not is_filled:
+            yield _Set(name, _Kind.VALUES, has_N, has_values=has_values)
+        for value in column.usual:
+            counts_gaps = not has_gap_term and value != column.fill
+            yield _Set(name, _Kind.VALUES, np.where(has_N, values_N != value, counts_gaps), 0, has_values)
+    for name, groups in terms.categories.items():
+        if len(groups) > 1:
+            coded, places = own.categories[name], {level: at for at, of in enumerate(groups) for level in of}
+            group_N = np.array([places.get(cohort.level_of(name, each), -1) for each in coded.names], int)
+            group_N = group_N[coded.index_N]
+            for place, group in enumerate(groups):
+                yield _Set(name, _Kind.CATEGORY, group_N == place, place, is_gap=group == (GAP,))
+
+
+def _give_way(terms: Terms, cohort: Cohort, sets: Sequence[_Set], is_few_SS: Array, size_S: Array) -> None:
+    """Remove sets until no overlap is few; first those with the most such overlaps for the rows that they tell apart."""
+    of_column = defaultdict(list)
+    for index, each in enumerate(sets):
+        of_column[each.column, each.kind].append(index)
+    cost_S = size_S.astype(float)
+    for (column, kind), indices in of_column.items():
+        if kind is _Kind.OUTCOME:
+            cost_S[indices] = np.inf
+        elif kind is _Kind.VALUES:
+            cost_S[indices] = size_S.max() if sets[indices[0]].has_values else size_S[indices].min()
+        elif kind is _Kind.CATEGORY and len(terms.categories[column]) == 2:
+            cost_S[indices] = size_S[indices].min()
+    num_few_S, chosen = is_few_SS.sum(axis=1), defaultdict(list)
+    while num_few_S.any():
+        index = int((num_few_S / cost_S).argmax())
+        each, gone = sets[index], [index]
+        partners = [sets[other].column for other in np.flatnonzero(is_few_SS[index]).tolist()]
+        if each.kind is _Kind.VALUES:
+            terms.leave_out(each.column, partners)
+            gone = [*of_column[each.column, _Kind.VALUES], *of_column[each.column, _Kind.GAPS]]
+        elif each.kind is _Kind.GAPS:
+            terms.numbers[each.column] = False
+            terms.blame(each.column, partners)
+        else:
+            chosen[each.column].append(each.place)
+            terms.blame(each.column, partners)
+            if len(terms.categories[each.column]) == 2:
+                gone = of_column[each.column, _Kind.CATEGORY]
+        num_few_S -= is_few_SS[:, gone].sum(axis=1)
+        num_few_S[gone], is_few_SS[gone], is_few_SS[:, gone] = 0, False, False
+    for name, places in chosen.items():
+        size_L = size_S[of_column[name, _Kind.CATEGORY]]
+        terms.categories[name] = taken_together(
+            terms.categories[name], places, size_L, cohort.meaning_of(name)
+        )

@@ -1,0 +1,184 @@
+"""From a cohort to its models: the thresholds for disclosure, the pooled fit, and partial pooling."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from p2pcodistill.errors import DataError
+from p2pcodistill.training.regression.cohort import Cohort, Columns
+from p2pcodistill.training.regression.design import Design, Terms, design_of
+from p2pcodistill.training.regression.likelihood import Sample
+from p2pcodistill.training.regression.newton import Fit, Problem, fit_regression
+from p2pcodistill.training.regression.pooling import Pooling, pool
+from p2pcodistill.training.regression.small_cells import clear_small_cells
+from p2pcodistill.training.regression.standard_errors import Errors, clustered_errors, independent_errors
+from p2pcodistill.training.regression.summing import Array, Summing
+
+ROWS_PER_PARAMETER = 3
+"""With fewer, a model comes close to repeating its rows. DataSHIELD has the same default."""
+MAX_PARAMETERS = 1000
+LONE_PRECISION = 0.01
+"""Keeps an intercept finite if a class has no rows."""
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """The model to fit. `numbers` are the columns of numbers to predict from, as all columns of categories are. `label` and
+    `time` name further ones, unless the label is one of `classes`."""
+
+    family: str
+    numbers: Sequence[str]
+    label: str
+    classes: Sequence[str]
+    time: str | None
+    references: Mapping[str, str]
+    penalty: float | None = None
+    has_site_intercepts: bool = False
+    is_shared: bool = True
+    """Whether other sites see the model. If not, it may have more parameters than rows, and a class without any."""
+
+    @property
+    def num_outputs(self) -> int:
+        """The linear predictors of a row."""
+        return max(1, len(self.classes) - 1)
+
+    def sample(self, design: Design, rows: Columns) -> Sample:
+        """The terms and labels of `rows`."""
+        labels_N = (rows.class_N if self.classes else rows.numbers[self.label]).astype(np.float64)
+        labels_N = (labels_N - design.label.mean) / design.label.deviation
+        times_N = None if self.time is None else rows.numbers[self.time]
+        return Sample(self.family, design.matrix(rows), labels_N, times_N, self.num_outputs)
+
+
+@dataclass(frozen=True, slots=True)
+class Study:
+    """The pooled `fit` and its `errors`, which are the same at all sites, and this site's `pooling`. `notes` name what has
+    no term, and what the errors disregard."""
+
+    question: Question
+    design: Design
+    problem: Problem
+    fit: Fit
+    errors: Errors
+    pooling: Pooling
+    notes: list[str]
+
+
+def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
+    """Answer `question` for the `cohort`, to which this site has added the rows `own`.
+
+    Raises DataError if the cohort has too few rows for the model, and like `fit_regression`.
+    """
+    _require_outcomes(cohort, question)
+    design, notes = yield from _choose_design(own, cohort, question)
+    is_used_P = np.tile([term.unit > 0 for term in design.terms], question.num_outputs).astype(bool)
+    start_KD = np.zeros((question.num_outputs, len(design.terms)))
+    mean = 0.0 if question.family != "poisson" else cohort.numbers[question.label].mean_and_deviation()[0][0]
+    exposure = 1.0 if question.time is None else cohort.numbers[question.time].mean_and_deviation()[0][0]
+    start_KD[:, 0] = null_intercepts(question.family, cohort.count_G[1:].clip(0.5), mean, exposure)
+    problem = Problem(
+        start_KD.ravel(),
+        design.ridge(question.num_outputs),
+        is_used_P,
+        cohort.num_rows,
+        cohort.num_sites,
+        question.penalty,
+        question.has_site_intercepts,
+        intercept_precision=0.0 if cohort.count_G.all() else LONE_PRECISION,
+    )
+    sample = question.sample(design, own)
+    fit = yield from fit_regression(sample, problem)
+    to_own_units_PP = np.kron(np.eye(question.num_outputs), design.to_own_units())
+    has_clusters = cohort.num_people < cohort.num_rows
+    if has_clusters and not fit.penalty:
+        errors = yield from clustered_errors(sample, own.groups_N, problem, fit, to_own_units_PP)
+    else:
+        errors = independent_errors(fit, to_own_units_PP)
+    if has_clusters and fit.penalty:
+        notes.append(
+            "the intervals take the rows of one task.group_column to be independent, so they may be too narrow: with "
+            "task.penalty = 0, standard errors allow for these clusters"
+        )
+    pooling, parameters_P = yield from pool(sample, problem, fit)
+    return Study(question, design, problem, replace(fit, parameters_P=parameters_P), errors, pooling, notes)
+
+
+def null_intercepts(family: str, class_counts: Array, mean: float, exposure: float) -> Array | float:
+    """Those of a model without any other term. The mean `exposure` of counts is NaN if nearly all rows have 1."""
+    if family in ("binomial", "multinomial"):
+        intercepts_K: Array = np.log(class_counts[1:] / class_counts[0])
+        return intercepts_K
+    return math.log(max(mean, 1e-3) / (exposure if exposure > 0 else 1.0)) if family == "poisson" else 0.0
+
+
+def _choose_design(own: Columns, cohort: Cohort, question: Question) -> Summing[tuple[Design, list[str]]]:
+    """See `design_of`. A model that is shared only has terms that pick out enough people."""
+    family, label = question.family, question.label
+    by_class = question.is_shared and family in ("binomial", "multinomial")
+    terms = Terms.of(cohort, question.numbers, by_class=by_class)
+    design, notes = design_of(cohort, family, question.numbers, label, question.references, terms)
+    if question.is_shared and _num_parameters(design, cohort, question) <= MAX_PARAMETERS:
+        yield from clear_small_cells(own, cohort, terms, family, label, _stratum_of(own, question))
+        design, notes = design_of(cohort, family, question.numbers, label, question.references, terms)
+    _require_size(design, cohort, question, notes)
+    return design, notes
+
+
+def _stratum_of(own: Columns, question: Question) -> Array | None:
+    """If each site has a baseline of its own, the rows that have a bearing on the slopes: those that are at risk when an
+    event happens, or those of a site whose outcomes vary."""
+    if question.family == "cox":
+        assert question.time is not None
+        times_N = own.numbers[question.time]
+        return np.asarray(times_N >= times_N[own.class_N == 1].min(initial=np.inf))
+    if not question.has_site_intercepts:
+        return None
+    if question.classes:
+        return np.full(len(own), len(np.unique(own.class_N)) > 1)
+    return np.full(len(own), question.family == "gaussian" or own.numbers[question.label].any())
+
+
+def _num_parameters(design: Design, cohort: Cohort, question: Question) -> int:
+    num_intercepts = cohort.num_sites - 1 if question.has_site_intercepts else 0
+    return (sum(term.unit > 0 for term in design.terms) + num_intercepts) * question.num_outputs
+
+
+def _require_outcomes(cohort: Cohort, question: Question) -> None:
+    rare = [question.classes[index] for index in cohort.rare_classes if index or question.family != "cox"]
+    if rare and question.is_shared:
+        raise DataError(
+            f"all sites together, or all but one, have fewer than {cohort.min_rows} rows or people (sums.min_rows) of the "
+            f"class {rare[0]!r}: add rows, or merge it with another class at all sites"
+        )
+    if not question.classes and not cohort.numbers[question.label].mean_and_deviation()[1][0] > 0:
+        raise DataError(
+            f"the label is the same in all rows of all sites, or in all but fewer than {cohort.min_rows}: check "
+            "task.label_column"
+        )
+
+
+def _require_size(design: Design, cohort: Cohort, question: Question, notes: Sequence[str]) -> None:
+    if not any(term.column and term.unit for term in design.terms):
+        raise DataError(
+            f"no column differs in at least {cohort.min_rows} rows (sums.min_rows): add columns or rows"
+            + (f". {notes[-1]}" if notes else "")
+        )
+    num_parameters, num_people = _num_parameters(design, cohort, question), cohort.num_people
+    has_few_rows = question.is_shared and num_parameters * ROWS_PER_PARAMETER > num_people
+    if has_few_rows or num_parameters > MAX_PARAMETERS:
+        units = "rows" if num_people == cohort.num_rows else "people"
+        limit = f"{num_people:,} {units} allow {num_people // ROWS_PER_PARAMETER} without giving rows away"
+        if not has_few_rows:
+            limit = f"an exact fit takes {MAX_PARAMETERS}"
+        largest = max(design.categories, key=lambda name: len(design.categories[name]), default=None)
+        example = (
+            f", such as {largest!r} with {len(design.categories[largest])} categories" if largest else ""
+        )
+        raise DataError(
+            f"the model has {num_parameters:,} parameters, but {limit}: leave out columns at all sites{example}, or remove "
+            "[sums] to train by steps"
+        )

@@ -1,0 +1,72 @@
+"""Counts by key, summed across sites that do not know each other's keys.
+
+Each site adds its keys to three cells of a table. A cell of the total that holds only one key gives it back, and taking it
+out of its other cells frees more: an invertible Bloom lookup table (Goodrich and Mitzenmacher 2011).
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from typing import NamedTuple, TypeAlias
+
+import numpy as np
+
+from p2pcodistill.training.regression.summing import Array, Summing, add_up
+
+Key: TypeAlias = tuple[int, int, int, int]
+"""Four numbers from 0 to `MAX_IN_KEY`."""
+MAX_IN_KEY = (1 << 24) - 1
+_WIDTHS = (512, 4096, 32768)
+"""A table gives back a little over twice its width in keys. If that is not all, the next one is tried."""
+MAX_KEYS = 2 * _WIDTHS[-1]
+
+
+class Count(NamedTuple):
+    """How many sites have a key, and the sum of what they have counted for it."""
+
+    num_sites: int
+    total: int
+
+
+def hashed(text: str) -> tuple[int, int]:
+    """Two numbers for a key, which stand for `text`."""
+    digest = hashlib.blake2b(text.encode(errors="replace"), digest_size=6).digest()
+    return int.from_bytes(digest[:3]), int.from_bytes(digest[3:])
+
+
+def tally(name: str, counts: Mapping[Key, int]) -> Summing[dict[Key, Count] | None]:
+    """The keys of all sites in their order, given this site's `counts`. None if there are far more than `MAX_KEYS`."""
+    for width in _WIDTHS:
+        cells = np.zeros((3 * width, 7), np.int64)
+        for key, count in counts.items():
+            places, check = _places_of(key, width)
+            cells[places] += [1, *key, check, count]
+        (total,) = yield from add_up(f"{name}-{width}", cells)
+        if (found := _peel(total.astype(np.int64), width)) is not None:
+            return dict(sorted(found.items()))
+    return None
+
+
+def _places_of(key: tuple[int, ...], width: int) -> tuple[list[int], int]:
+    digest = hashlib.blake2b(repr([*map(int, key)]).encode(), digest_size=12).digest()
+    *numbers, check = (int.from_bytes(digest[start : start + 3]) for start in range(0, 12, 3))
+    return [row * width + number % width for row, number in enumerate(numbers)], check
+
+
+def _peel(cells: Array, width: int) -> dict[Key, Count] | None:
+    found: dict[Key, Count] = {}
+    waiting = np.flatnonzero(cells[:, 0]).tolist()
+    while waiting and len(found) <= len(cells):
+        place = waiting.pop()
+        num_sites, *sums, count = cell = cells[place].tolist()
+        if num_sites <= 0 or any(each % num_sites for each in sums):
+            continue
+        first, second, third, fourth, check = (each // num_sites for each in sums)
+        key = first, second, third, fourth
+        places, expected = _places_of(key, width)
+        if check == expected and place in places:
+            found[key] = Count(num_sites, count)
+            cells[places] -= cell
+            waiting += places
+    return None if cells.any() else found

@@ -1,0 +1,113 @@
+"""What the reference loop needs of a task whose tokens have labels, apart from its data, its model and its metrics.
+
+Axes of tensors: B sequences of a batch, W positions with a label, K classes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.assembly.length import budget_of, steps_in_words
+from p2pcodistill.core.teachers.criterion import IGNORED_CLASS, cross_entropy
+from p2pcodistill.training.config.fine_tuning import SequenceTaskConfig
+from p2pcodistill.training.data.examples import ExampleOrder, spread_evenly
+from p2pcodistill.training.metrics.paired import RowLosses
+from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Predictions
+from p2pcodistill.training.tasks.fine_tuning.sequences import Inputs, Sequences, judge
+from p2pcodistill.training.tasks.model_folder import describe_model
+from p2pcodistill.training.tasks.pretrained import describe_base, save_network
+
+_MAX_PREDICTION_BYTES = 16 << 20
+_MAX_PREDICTED_SEQUENCES = 256
+_PREDICTED_AT_ONCE = 4
+
+
+class SequenceTask:
+    """Implements `tasks.base.Task`, except for `make_model` and `evaluate`. Models have the library's one as `network`."""
+
+    published = "trained"
+
+    def __init__(
+        self,
+        spec: GroupSpec,
+        tokenizer: Any,
+        train: Sequences,
+        held_out: Sequences,
+        description: Sequence[str],
+        *,
+        rank: int,
+        num_ranks: int,
+        device: torch.device,
+    ) -> None:
+        """`description` has lines about the data. Raises DataError if they are too few for a batch."""
+        assert isinstance(spec.task, SequenceTaskConfig)
+        self._task_config, self._tokenizer, self._device = spec.task, tokenizer, device
+        self._train, self._held_out = train, held_out
+        training = spec.training
+        self._order = ExampleOrder(
+            len(train), batch_size=training.batch_size, seed=training.seed, rank=rank, num_ranks=num_ranks
+        )
+        self.num_examples, self.num_held_out = len(train), len(held_out)
+        self.lengths_N = torch.from_numpy(train.lengths_N)
+        num_passes = training.num_steps * training.step_batch_size * num_ranks / len(train)
+        passes = f"{steps_in_words(training)} read each {num_passes:.1f} times"
+        base = describe_base(spec.task.pretrained, spec.task.revision)
+        self.description_lines = (*description, *([] if budget_of(spec.global_model) else [passes]), base)
+
+    def next_batch(self) -> tuple[Inputs, Tensor]:
+        """Return (inputs, targets_BW) on the task's device."""
+        return self.read_batch(self._order.next_indices())
+
+    def read_batch(self, indices_B: Tensor) -> tuple[Inputs, Tensor]:
+        """Like `next_batch`, for these of the `num_examples` training sequences."""
+        return self._train.read(indices_B.tolist(), self._device)
+
+    def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
+        """Return (logits_BWK, the unchanged state) of `model`; a `teachers.bank.Forward`."""
+        return model(*inputs), state
+
+    def loss(self, logits_BWK: Tensor, targets_BW: Tensor) -> Tensor:
+        """Mean nats per label, a float32 scalar."""
+        return cross_entropy(logits_BWK, targets_BW)
+
+    @torch.no_grad()
+    def predict(self, model: nn.Module) -> Predictions:
+        """Class probabilities at the first labelled positions of some held-out sequences: at most `MAX_PREDICTIONS`, and
+        fewer if there are many classes."""
+        probabilities: list[Tensor] = []
+        labels: list[Tensor] = []
+        chosen_N = spread_evenly(_MAX_PREDICTED_SEQUENCES, len(self._held_out))
+        for indices_B in torch.split(chosen_N, _PREDICTED_AT_ONCE):
+            inputs, targets_BW = self._held_out.read(indices_B.tolist(), self._device)
+            logits_BWK, has_label_BW = model(*inputs), targets_BW != IGNORED_CLASS
+            max_rows = max(1, min(MAX_PREDICTIONS, _MAX_PREDICTION_BYTES // (4 * logits_BWK.shape[-1])))
+            room = max_rows - sum(map(len, labels))
+            probabilities.append(logits_BWK[has_label_BW][:room].float().softmax(-1).cpu())
+            labels.append(targets_BW[has_label_BW][:room].cpu())
+            if len(labels[-1]) == room:
+                break
+        return Predictions(torch.cat(probabilities), torch.cat(labels))
+
+    def row_losses(self, model: nn.Module) -> RowLosses:
+        """The log loss of each held-out sequence, summed over its labels."""
+        totals_N3 = judge(model, self._held_out, self._device).totals_N3
+        return RowLosses(totals_N3[:, 0], counts_N=totals_N3[:, 2])
+
+    def state_dict(self) -> dict[str, Any]:
+        """This rank's position in its data."""
+        return self._order.state_dict()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Continue from a position that `state_dict` returned."""
+        self._order.load_state_dict(state)
+
+    def save_folder(self, model: nn.Module, folder: Path) -> None:
+        """See `tasks.offers.Offers`."""
+        save_network(model.network, self._tokenizer, folder, ("tokenizer", "classes"), self._task_config.name)
+        describe_model(folder, self._task_config)

@@ -1,0 +1,54 @@
+"""Which of a site's sentences or chats it trains on, and which it is evaluated on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Protocol, TypeVar
+
+import numpy as np
+
+from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.fine_tuning import SequenceTaskConfig
+from p2pcodistill.training.data.examples import split_examples, spread_evenly
+from p2pcodistill.training.data.validation import split_validation, warn_of_overlap
+
+
+class Keyed(Protocol):
+    """An example that knows with which others it has to stay."""
+
+    @property
+    def key(self) -> int:
+        """`data.validation.key_of` its group, or else of what the model is given."""
+
+
+_Example = TypeVar("_Example", bound=Keyed)
+
+
+def split_site(
+    config: SequenceTaskConfig, read: Callable[[Sequence[Path]], Iterable[_Example]]
+) -> tuple[list[_Example], list[_Example]]:
+    """The examples to train on, and those to evaluate on: those of `held_out`, or else one in eight. Raises DataError."""
+    train = list(read(config.data))
+    held_out = list(read(config.held_out)) if config.held_out else []
+    try:
+        if not held_out:
+            parts = split_validation([each.key for each in train], max_rows=config.max_held_out_examples)
+            train, held_out = ([train[index] for index in part] for part in parts)
+        own = split_examples(
+            len(train),
+            shards=config.shards,
+            num_shards=config.num_shards,
+            max_shard_examples=config.max_examples,
+            max_held_out_examples=None,
+            keeps_held_out=False,
+            hashes=np.array([each.key for each in train], np.uint64),
+        )
+    except DataError as error:
+        raise DataError(f"{', '.join(map(str, config.data)) or 'the example data'}: {error}") from None
+    train = [train[index] for index in own.train]
+    chosen = spread_evenly(config.max_held_out_examples or len(held_out), len(held_out))
+    held_out = [held_out[index] for index in chosen.tolist()]
+    trained, held = ([each.key for each in part] for part in (train, held_out))
+    warn_of_overlap(trained, held, ", ".join(map(str, config.held_out)), by=config.group_column)
+    return train, held_out

@@ -1,0 +1,304 @@
+"""Loads the text of one site, as its task's configuration describes: from files of text, from a column of tables, or from
+Hugging Face data sets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.training.config import LanguageModelConfig, is_hub_source
+from p2pcodistill.training.config.table_format import TableFormat
+from p2pcodistill.training.data.folders import files_in
+from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
+from p2pcodistill.training.data.plain_text import holds_rows, is_note, text_size, why_not_text
+from p2pcodistill.training.data.tables import Table, open_table, table_files
+from p2pcodistill.training.data.validation import key_of, warn_of_overlap
+from p2pcodistill.training.tasks.language_model.hub_text import document_of, hub_documents, split_stream
+from p2pcodistill.training.tasks.language_model.text import (
+    Documents,
+    ShardBy,
+    TextSplit,
+    find_text,
+    split_documents,
+    split_text,
+    standard_library_files,
+    text_files,
+)
+from p2pcodistill.training.tasks.language_model.token_files import find_site_shards
+from p2pcodistill.training.tasks.language_model.vocabulary import read_vocabulary_file
+
+_HELD_OUT_SHARE_OF_TABLES = 8
+_CHATS = (("messages",), ("conversations",), ("prompt", "completion"), ("instruction", "output"))
+"""The columns of files that the task `chat` reads."""
+
+
+@dataclass(frozen=True, slots=True)
+class SiteText:
+    """The documents that one site trains on, and those that it is evaluated on."""
+
+    train_documents: Documents
+    held_out_documents: Documents
+
+    @property
+    def train(self) -> bytes:
+        """The documents to train on, joined."""
+        return b"".join(self.train_documents)
+
+    @property
+    def held_out(self) -> bytes:
+        """The documents to evaluate on, joined."""
+        return b"".join(self.held_out_documents)
+
+
+def split_corpus(
+    paths: Sequence[Path],
+    *,
+    text_column: str,
+    num_shards: int,
+    max_shard_bytes: int | None,
+    max_held_out_bytes: int,
+    shard_by: ShardBy = "hash",
+    format: TableFormat | None = None,
+    group_column: str | None = None,
+) -> TextSplit:
+    """Split text into held-out text and shards. `paths` are files or `hf:` data sets; empty: the standard library.
+
+    The text of tables is that in `text_column`, and rows with one value in `group_column` stay together. Raises DataError
+    for text that is missing or too short, for a mixture of files and data sets, and for data sets and tables that are to be
+    split by path.
+    """
+    is_hub = comes_from_hub(paths)
+    if is_hub or are_tables(paths, format):
+        if shard_by == "path":
+            raise DataError(f"{paths[0]}: data sets have no paths to split by: remove data.shard_by")
+        return split_stream(
+            hub_documents(paths, text_column)
+            if is_hub
+            else table_documents(paths, text_column, format, group_column),
+            ", ".join(map(str, paths)),
+            num_shards=num_shards,
+            max_shard_bytes=max_shard_bytes,
+            max_held_out_bytes=max_held_out_bytes,
+            held_out_share=None if is_hub else _HELD_OUT_SHARE_OF_TABLES,
+        )
+    files, left_out = find_text(paths) if paths else (standard_library_files(), {})
+    warn_of_left_out(", ".join(map(str, paths)), left_out)
+    return split_text(
+        files,
+        num_shards=num_shards,
+        max_shard_bytes=max_shard_bytes,
+        max_held_out_bytes=max_held_out_bytes,
+        shard_by=shard_by,
+    )
+
+
+def comes_from_hub(paths: Sequence[Path]) -> bool:
+    """Whether `paths` are `hf:` data sets. Raises DataError if only some of them are."""
+    are_hub = [is_hub_source(path) for path in paths]
+    if any(are_hub) and not all(are_hub):
+        raise DataError(
+            f"{paths[are_hub.index(False)]}: files and hf: data sets cannot be mixed: list one kind"
+        )
+    return any(are_hub)
+
+
+def are_tables(paths: Sequence[Path], format: TableFormat | None = None) -> bool:
+    """Whether the text in `paths` is that of tables.
+
+    A README and other notes in a folder do not count. If there is more plain text, tables are left out like other files. If
+    there is less, it is hardly what should be learnt: raises DataError.
+    """
+    files = [file for path in paths for file in (files_in(path) if path.is_dir() else [path])]
+    named = set(paths)
+    tables = [file for file in files if holds_rows(file, format, is_named=file in named)]
+    if not tables:
+        return False
+    others = [file for file in {*files} - {*tables} if why_not_text(file) is None]
+    if all(file not in named and is_note(file) for file in others):
+        return True
+    if sum(map(text_size, tables)) > sum(map(text_size, others)):
+        raise DataError(f"{tables[0]} is a table and {min(others)} is not: name files of one kind")
+    return False
+
+
+def load_held_out(task: LanguageModelConfig) -> Documents:
+    """Load the text in `task.held_out`. Raises DataError."""
+    return _load_whole(task.held_out, task, max_bytes=task.max_held_out_bytes)
+
+
+def load_unlabelled(task: LanguageModelConfig) -> Documents:
+    """Load the text in `task.unlabelled`. Raises DataError."""
+    return _load_whole(task.unlabelled, task, max_bytes=task.max_data_bytes)
+
+
+def _load_whole(paths: Sequence[Path], task: LanguageModelConfig, *, max_bytes: int | None) -> Documents:
+    split = split_corpus(
+        paths,
+        text_column=task.text_column,
+        num_shards=1,
+        max_shard_bytes=max_bytes,
+        max_held_out_bytes=0,
+        format=task.format,
+    )
+    return _separated(split.shard_documents[0], task)
+
+
+def _separated(documents: Documents, task: LanguageModelConfig) -> Documents:
+    """Split files that hold several documents, unless the model predicts bytes, which have no token for a document's end."""
+    return split_documents(documents) if task.has_documents else documents
+
+
+def load_site_text(task: LanguageModelConfig) -> SiteText:
+    """Load the text of one site into memory.
+
+    Without `task.data`, it is from the sources of the standard library, which all sites with the same Python version split
+    in the same way. Without `task.held_out`, a part of the data is held out. Raises DataError for text that is missing or
+    too short to split.
+    """
+    shards = task.shards or range(task.num_shards)
+    split = split_corpus(
+        task.data,
+        text_column=task.text_column,
+        num_shards=task.num_shards,
+        max_shard_bytes=None if task.max_data_bytes is None else -(-task.max_data_bytes // len(shards)),
+        max_held_out_bytes=0 if task.held_out else task.max_held_out_bytes,
+        format=task.format,
+        group_column=task.group_column,
+    )
+    train = tuple(document for shard in shards for document in split.shard_documents[shard])
+    held_out = load_held_out(task) if task.held_out else _separated(split.held_out_documents, task)
+    train = _separated(train, task)
+    if task.held_out:
+        warn_of_overlap(map(key_of, train), [*map(key_of, held_out)], ", ".join(map(str, task.held_out)))
+    return SiteText(train, held_out)
+
+
+def describe_text(task: LanguageModelConfig, *, batch_size: int, num_ranks: int) -> str:
+    """Read all text of `task`, as its workers will, and say how much there is. Raises DataError like them."""
+    text = load_site_text(task)
+    if not task.has_documents:  # otherwise, the number of tokens is not known yet
+        require_enough_text(len(text.train), task.data, task, batch_size=batch_size, num_ranks=num_ranks)
+    parts = [f"{len(text.train)} bytes of text to train on", f"{len(text.held_out)} bytes to evaluate on"]
+    if task.unlabelled:
+        parts.append(f"{sum(map(len, load_unlabelled(task)))} bytes without labels")
+    return ", ".join(parts)
+
+
+def require_text_files(task: LanguageModelConfig, *, batch_size: int, num_ranks: int) -> None:
+    """Check the text files of `task` before anything starts, judging by their sizes and first bytes.
+
+    Raises DataError for files that are missing, empty, not text, or too small together, and ConfigError if unlabelled text
+    is missing. `hf:` data sets are not checked.
+    """
+    if task.unlabelled_batch_size is not None and not task.unlabelled:
+        raise ConfigError("task.unlabelled_batch_size is for unlabelled text: list some, or remove it")
+
+    ids = find_site_shards(task)
+    if task.group_column is not None and (
+        ids is not None or comes_from_hub(task.data) or not are_tables(task.data, task.format)
+    ):
+        raise ConfigError(
+            "task.group_column is for files of tables, which task.data does not list: remove it"
+        )
+
+    def files_of(paths: Sequence[Path]) -> list[Path]:
+        if not are_tables(paths, task.format):
+            return text_files(paths)
+        tables = text_tables(paths)
+        for table in tables:
+            open_texts(
+                table, task.text_column, task.format, task.group_column if paths == task.data else None
+            )
+        return tables
+
+    for paths in (() if ids is not None and ids.held_out else task.held_out, task.unlabelled):
+        if paths and not comes_from_hub(paths):
+            files_of(paths)
+    if task.vocabulary is not None:
+        read_vocabulary_file(task.vocabulary)
+    if ids is None and task.data and not comes_from_hub(task.data):
+        files = files_of(task.data)
+        if not task.has_documents:  # otherwise, the number of tokens is not known yet
+            num_bytes = sum(map(text_size, files))
+            require_enough_text(num_bytes, task.data, task, batch_size=batch_size, num_ranks=num_ranks)
+
+
+def require_enough_text(
+    num_tokens: int, source: Sequence[Path], task: LanguageModelConfig, *, batch_size: int, num_ranks: int
+) -> None:
+    """Raise DataError unless the tokens, which are from `source`, fill a window of every document of every rank."""
+    num_needed = num_ranks * batch_size * (task.window_tokens + 1)
+    if num_tokens < num_needed:
+        where = ", ".join(map(str, source)) or "the standard library"
+        unit = "tokens" if task.has_documents else "bytes"
+        raise DataError(
+            f"{where}: {num_tokens} {unit} of text to train on, but {batch_size * num_ranks} documents of "
+            f"{task.window_tokens + 1} {unit} need {num_needed}: add more text, or lower training.batch_size"
+        )
+
+
+def require_held_out(num_tokens: int, task: LanguageModelConfig) -> None:
+    """Raise DataError unless there is enough held-out text for at least one prediction."""
+    if num_tokens < 2:
+        where = ", ".join(map(str, task.held_out)) or "the data"
+        raise DataError(f"{where}: too little text to evaluate on: add more held-out text")
+
+
+def text_tables(paths: Sequence[Path]) -> list[Path]:
+    """The tables in `paths`, without the settings that lie beside shards, such as `dataset_info.json`. Raises DataError."""
+    named = set(paths)
+    return [table for table in table_files(paths) if table in named or not is_note(table)]
+
+
+def open_texts(path: Path, text_column: str, format: TableFormat | None, group_column: str | None) -> Table:
+    """Open a table that must have these columns. Raises DataError, which names the task `chat` if the table is for that."""
+    try:
+        table = open_table(path, format, {"task.text_column": text_column})
+    except DataError as error:
+        if not _holds_chats(path, format):
+            raise
+        raise DataError(f'{error}; for chats, and prompts with answers, set task.name = "chat"') from None
+    if (text_column.lower(),) in _CHATS and isinstance(
+        next(table.rows([text_column]), (0, [""]))[1][0], list
+    ):
+        raise DataError(f'{path}: the column {text_column!r} holds chats, not text: set task.name = "chat"')
+    if group_column is not None:
+        table.find(group_column, "task.group_column")
+    return table
+
+
+def _holds_chats(path: Path, format: TableFormat | None) -> bool:
+    with suppress(DataError):
+        table = open_table(path, format)
+        return any(all(map(table.has, columns)) for columns in _CHATS)
+    return False
+
+
+def table_documents(
+    paths: Sequence[Path], text_column: str, format: TableFormat | None, group_column: str | None
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield each row's document after what decides its part: its group, or else its text as the file has it.
+
+    Rows that lack a value are left out and counted. Raises DataError.
+    """
+    left_out, num_kept = LeftOutRows(format or TableFormat()), 0
+    columns = [text_column] if group_column is None else [text_column, group_column]
+    for path in text_tables(paths):
+        table = open_texts(path, text_column, format, group_column)
+        for row, values in table.rows(columns):
+            text = table.as_written(values[0], row, text_column)
+            document = None if table.is_missing(text) else document_of(text)
+            key = (
+                document
+                if group_column is None
+                else table.as_text(values[1], row, group_column).strip().encode()
+            )
+            if document and key:
+                num_kept += 1
+                yield key, document.replace(b"\r\n", b"\n")
+            else:  # without a text, nothing of an example is lost
+                left_out.add(table, row, columns[-1] if document else text_column, is_example=bool(document))
+    left_out.finish(num_kept)

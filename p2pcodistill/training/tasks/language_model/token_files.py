@@ -1,0 +1,134 @@
+"""Finds the shards of token ids among a site's files. A node does this, too, so numpy is left to `token_shards.py`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.training.config import LanguageModelConfig, is_hub_source
+from p2pcodistill.training.data.folders import files_in, portable_name, unreadable
+from p2pcodistill.training.data.left_out import warn_of_left_out
+from p2pcodistill.training.data.plain_text import NotText, is_note, text_size, why_not_text
+
+PARQUET_SUFFIXES = (".parquet", ".pq")
+_ID_COLUMNS = ("input_ids", "token_ids", "tokens")
+_OTHER_ARRAYS = re.compile(rb"PK\x03\x04|\x80\x02\x8a\x0a|\x93NUMPY.{4,6}\{'descr': '.[^iu]", re.DOTALL)
+"""How `torch.save` begins a file, which may end in `.bin`, too, and how numpy begins an array without integers."""
+_VALIDATION, _TEST = frozenset({"val", "valid", "validation"}), frozenset({"test"})
+_MIN_RATIO = 10
+"""Text beside shards is passed over if they are this many times as large."""
+
+
+@dataclass(frozen=True, slots=True)
+class SiteShards:
+    """The files of token ids that a site trains and evaluates on, in an order that is the same on every machine."""
+
+    train: tuple[Path, ...]
+    held_out: tuple[Path, ...]
+    """Empty if `task.held_out` is text, or if a part of `train` is to be held out."""
+
+
+def find_site_shards(task: LanguageModelConfig) -> SiteShards | None:
+    """The shards of `task`; None if its data is text. Raises UserError for a mixture, and for keys that do not fit.
+
+    In a folder, nanoGPT and llm.c keep shards for validation beside the others. Those are not trained on, and are evaluated
+    on unless `task.held_out` is given.
+    """
+    found, held_out = (_shards_in(paths, task.text_column) for paths in (task.data, task.held_out))
+    if not found:
+        if held_out:
+            raise DataError(f"{min(held_out)} holds token ids, and task.data does not: hold out text")
+        if task.token_dtype is not None:
+            raise ConfigError(
+                "task.token_dtype is for files of token ids, which task.data does not list: remove it"
+            )
+        return None
+    if task.max_data_bytes is not None:
+        raise ConfigError("task.max_data_bytes is for text, and task.data holds token ids: remove it")
+    train = [file for file, words in found.items() if words.isdisjoint(_VALIDATION | _TEST)] or [*found]
+    apart = found.keys() - train
+    validation = [] if task.held_out else [file for file in apart if found[file] & _VALIDATION]
+    unused = dict.fromkeys(sorted(apart - {*validation}), "for validation or tests; name it to train on it")
+    warn_of_left_out(", ".join(map(str, task.data)), unused)
+    return SiteShards(_in_order(train), _in_order([*held_out, *validation]))
+
+
+def _in_order(files: Sequence[Path]) -> tuple[Path, ...]:
+    return tuple(sorted(files, key=lambda file: (portable_name(file.name), file.parts[::-1])))
+
+
+def _shards_in(paths: Sequence[Path], column: str) -> dict[Path, frozenset[str]]:
+    """The shards in `paths`, each with the words of its name in its folder; none if `paths` are text."""
+    found: dict[Path, tuple[Path, frozenset[str]]] = {}
+    others: list[Path] = []
+    for path in paths:
+        if is_hub_source(path) or not path.exists():
+            return {}
+        for file in files_in(path) if path.is_dir() else [path]:
+            if _is_shard(file, column, is_named=file == path):
+                words = frozenset(re.findall("[a-z]+", str(file.relative_to(path)).lower()))
+                found.setdefault(file.resolve(), (file, words))
+            else:
+                others.append(file)
+    shards, named = dict(found.values()), set(paths)
+    if not shards:
+        return {}
+    unread = [file for file in others if file in named or not (is_note(file) or _belongs_to_shards(file))]
+    texts = [file for file in unread if file in named or why_not_text(file) in (None, NotText.TABLE)]
+    shard_bytes, text_bytes = sum(map(text_size, shards)), sum(map(text_size, texts))
+    if text_bytes >= max(1, shard_bytes) and named.isdisjoint(shards):
+        return {}  # the shards are left out like other files
+    if text_bytes * _MIN_RATIO > shard_bytes or not named.isdisjoint(texts):
+        raise DataError(f"{min(shards)} holds token ids and {min(texts)} does not: name files of one kind")
+    warn_of_left_out(", ".join(map(str, paths)), dict.fromkeys(unread, "no token ids"))
+    return shards
+
+
+def _belongs_to_shards(file: Path) -> bool:
+    """Whether a file is Megatron's index, or what nanoGPT keeps beside its shards."""
+    return file.suffix == ".idx" or file.name in ("meta.pkl", "prepare.py")
+
+
+def _is_shard(file: Path, column: str, *, is_named: bool) -> bool:
+    suffix = file.suffix.lower()
+    if suffix in PARQUET_SUFFIXES:
+        return _parquet_has_ids(file, column)
+    if suffix not in (".bin", ".npy"):
+        return False
+    try:
+        with file.open("rb") as content:
+            return (is_named and suffix == ".npy") or _OTHER_ARRAYS.match(content.read(32)) is None
+    except OSError as error:
+        raise unreadable(error, file) from None
+
+
+def _parquet_has_ids(file: Path, column: str) -> bool:
+    """The reader of tables explains what is wrong with a file that cannot be opened here."""
+    try:
+        import pyarrow as pa
+        import pyarrow.parquet as pq
+    except ImportError:
+        return False
+    try:
+        return id_column(pq.read_schema(file), column) is not None
+    except (pa.ArrowException, OSError, UnicodeDecodeError):
+        return False
+
+
+def id_column(schema: Any, text_column: str) -> str | None:
+    """The column with token ids in the Arrow `schema` of a Parquet file: `text_column` if the file has it, or else the
+    first that has a usual name. None if that column holds something else."""
+    import pyarrow as pa
+
+    fields = {field.name.lower(): field for field in schema}
+    field = next((fields[name] for name in (text_column.lower(), *_ID_COLUMNS) if name in fields), None)
+    if field is None:
+        return None
+    lists = (pa.ListType, pa.LargeListType, pa.FixedSizeListType)
+    value_type = field.type.value_type if isinstance(field.type, lists) else field.type
+    is_count = value_type == field.type and field.name.lower() in ("tokens", "text")  # a number for each row
+    return str(field.name) if pa.types.is_integer(value_type) and not is_count else None

@@ -1,0 +1,111 @@
+"""Holds the rows that a saved model is used on against what it was trained on.
+
+Axes of arrays: B rows, D columns of numbers, M the same with any label that is a number, C columns of categories.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pcodistill.errors import escaped
+from p2pcodistill.training.config.table import TableConfig
+from p2pcodistill.training.config.table_format import simplified
+from p2pcodistill.training.tasks.table.categories import trained_answer, trained_code
+from p2pcodistill.training.tasks.table.drift import Drift
+from p2pcodistill.training.tasks.table.features import Features
+
+_MIN_COMPARED_ROWS = 30
+"""Smaller files are held against training together."""
+_MAX_WARNINGS = 30
+_logger = logging.getLogger("p2pcodistill")
+
+
+@dataclass(frozen=True, slots=True)
+class Trained:
+    """What a saved model knows of its training: the `moments_3M` of its numbers (see `statistics`), and whether it has
+    learnt anything of a category, given the column, the category and its code."""
+
+    moments_3M: NDArray[np.float64]
+    has_category: Callable[[str, str, int], bool]
+
+
+class Comparison:
+    """Collects warnings while an `Encoder` reads."""
+
+    def __init__(self, features: Features, config: TableConfig, trained: Trained) -> None:
+        self._trained, self._names = trained, list(features.numbers)
+        has_label = not config.classes and trained.moments_3M.shape[1] > len(self._names)
+        self._label = simplified(config.label_column) if has_label else None
+        self._drift: Drift | None = None
+        self._sources: list[object] = []
+        self._warnings: dict[str, None] = {}
+        self._unknown: dict[str, set[int]] = {name: set() for name in features.categories}
+        self._num_unknown: Counter[str] = Counter()
+
+    def as_trained(self, column: str, spellings: Sequence[str], code_of: Callable[[str], int]) -> str:
+        """The category that the model knows for a cell with these `spellings`; the first of them if it knows none."""
+
+        def is_trained(category: str) -> bool:
+            return self._trained.has_category(column, category, code_of(category))
+
+        if found := next(filter(is_trained, spellings), None) or trained_answer(spellings[0], is_trained):
+            return found
+        if found := trained_code(spellings[0], is_trained):
+            self._warnings[
+                f"codes in {column!r} have other leading zeros than in training, and count as those: if they are other "
+                "codes, leave these cells empty"
+            ] = None
+        return found or spellings[0]
+
+    def meet(self, column: str, category: str, code: int) -> None:
+        """Tell of a category before its first row is added."""
+        if not self._trained.has_category(column, category, code):
+            self._unknown[column].add(code)
+
+    def add(
+        self,
+        source: object,
+        numbers_BD: NDArray[np.floating],
+        codes_BC: NDArray[np.int32],
+        labels_B: NDArray[np.floating] | None,
+    ) -> None:
+        """Count encoded rows of the table `source`."""
+        if source not in self._sources[-1:]:
+            if self._drift is not None and self._drift.num_rows >= _MIN_COMPARED_ROWS:
+                self._end_sources()
+            self._sources.append(source)
+        names = self._names
+        if labels_B is not None and self._label is not None:
+            names, numbers_BD = [*names, self._label], np.column_stack([numbers_BD, labels_B])
+        self._drift = self._drift or Drift(names, self._trained.moments_3M[:, : len(names)])
+        self._drift.add(numbers_BD)
+        for (name, unknown), codes_B in zip(self._unknown.items(), codes_BC.T, strict=True):
+            self._num_unknown[name] += sum(map(unknown.__contains__, codes_B.tolist())) if unknown else 0
+
+    def warn(self) -> None:
+        """Log the warnings, and begin anew."""
+        self._end_sources()
+        warnings = [*self._warnings] + [
+            f"{count} row(s) have a category or gap in {name!r} that the model was not trained on: check its spelling, "
+            "or map it in task.format.values"
+            for name, count in (+self._num_unknown).items()
+        ]
+        for warning in warnings[:_MAX_WARNINGS]:
+            _logger.warning("%s", warning)
+        if len(warnings) > _MAX_WARNINGS:
+            _logger.warning("and %d more such warnings", len(warnings) - _MAX_WARNINGS)
+        self._warnings.clear()
+        self._num_unknown.clear()
+
+    def _end_sources(self) -> None:
+        if self._drift is not None:
+            first, *more = self._sources
+            source = escaped(f"{first} and {len(more)} more" if more else str(first))
+            self._warnings |= dict.fromkeys(f"{source}: {warning}" for warning in self._drift.warnings())
+        self._drift, self._sources = None, []

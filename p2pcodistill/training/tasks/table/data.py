@@ -1,0 +1,169 @@
+"""One site's rows in memory: which it trains on, and which it is evaluated on. A cell takes four bytes, or for an exact
+fit a number eight, and is never copied.
+
+Axes of arrays: N rows, D columns of numbers, C columns of categories.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.table import TableConfig
+from p2pcodistill.training.data.examples import split_examples, spread_evenly
+from p2pcodistill.training.data.validation import VALIDATION_SHARE, split_validation, warn_of_overlap
+from p2pcodistill.training.tasks.table.encoding import Encoder, Floats, LabelledRows
+from p2pcodistill.training.tasks.table.features import Features
+from p2pcodistill.training.tasks.table.screening import LeftOut
+from p2pcodistill.training.tasks.table.sources import labelled_tables
+
+_MIXED_SHARE = 10
+_SAMPLE_ROWS = 100_000
+_MIN_DISTINCT_SHARE = 0.25
+"""If fewer rows are distinct, the table has few and coarse columns, and equal rows are no copies of each other."""
+_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
+
+
+@dataclass(frozen=True, slots=True)
+class Rows:
+    """Encoded rows; see `encoding`. Labels are the indices of classes, or numbers."""
+
+    numbers_ND: Floats
+    codes_NC: NDArray[np.int32]
+    labels_N: Floats
+    times_N: Floats | None = None
+    """The time or the exposure of each row, with a `follow_up_column`."""
+
+    def __len__(self) -> int:
+        return len(self.labels_N)
+
+    def take(self, indices: NDArray[np.integer]) -> Rows:
+        """A copy of the rows with these indices."""
+        times_N = None if self.times_N is None else self.times_N[indices]
+        return Rows(self.numbers_ND[indices], self.codes_NC[indices], self.labels_N[indices], times_N)
+
+
+@dataclass(frozen=True, slots=True)
+class SiteRows:
+    """`train` has the indices of those `rows` that the site trains on, and `groups` their keys in any `group_column`."""
+
+    rows: Rows
+    train: NDArray[np.uint32]
+    held_out: Rows
+    groups: NDArray[np.uint64] | None = None
+    categories: dict[str, dict[int, str]] = field(default_factory=dict)
+    """See `Encoder.categories`."""
+    all_groups: NDArray[np.uint64] | None = None
+    """The keys of all `rows`."""
+    held_out_groups: NDArray[np.uint64] | None = None
+    left_out: LeftOut = field(default_factory=LeftOut)
+    """What of the site's data is not in `rows`."""
+
+
+def load_site_rows(config: TableConfig, features: Features, *, is_exact: bool = False) -> SiteRows:
+    """Read and split the rows. Without `held_out`, one in eight is held out, from each class, and with all its copies or the
+    rest of its group. With `is_exact`, numbers are in float64. Raises DataError, which names the file and the fix."""
+    encoder = Encoder(features, config, is_exact=is_exact)
+    (rows, keys_N), left_out = _read(config.data, config, features, encoder), encoder.left_out
+    source = ", ".join(map(str, config.data)) or "the example"
+    is_declared = bool(config.classes or config.exposure_column) or config.measured_columns == ()
+    if not is_declared and _has_two_values(rows.labels_N):
+        raise DataError(
+            f"{source}: {config.label_column!r} has only one or two values, so it is a class: list them in task.classes"
+        )
+    sample = keys_N[spread_evenly(_SAMPLE_ROWS, len(rows)).numpy()]
+    tells_apart = bool(config.group_column) or len(np.unique(sample)) >= _MIN_DISTINCT_SHARE * len(sample)
+    if not tells_apart:
+        keys_N = _mixed(np.add(keys_N, np.arange(len(rows), dtype=np.uint64)))
+    is_trained_N = np.ones(len(rows), bool)
+    if config.held_out:
+        given, given_keys_N = _read(config.held_out, config, features, encoder)
+        chosen = spread_evenly(config.max_held_out_examples, len(given)).numpy()
+        held_out, held_out_keys_N = given.take(chosen), given_keys_N[chosen]
+        if tells_apart:
+            common = given_keys_N[np.isin(given_keys_N, keys_N, kind="sort")].tolist()
+            warn_of_overlap(
+                common, given_keys_N.tolist(), ", ".join(map(str, config.held_out)), by=config.group_column
+            )
+    else:
+        chosen = _choose_held_out(rows, keys_N, config)
+        held_out, held_out_keys_N, is_trained_N[chosen] = rows.take(chosen), keys_N[chosen], False
+    train = np.arange(len(rows), dtype=np.uint32)[is_trained_N]
+    if config.num_shards > 1 or config.max_examples:
+        train = train[_choose_shards(rows.labels_N[train], keys_N[train], config)]
+    if not config.group_column:
+        return SiteRows(rows, train, held_out, categories=encoder.categories, left_out=left_out)
+    return SiteRows(
+        rows, train, held_out, keys_N[train], encoder.categories, keys_N, held_out_keys_N, left_out
+    )
+
+
+def _read(
+    paths: Sequence[Path], config: TableConfig, features: Features, encoder: Encoder
+) -> tuple[Rows, NDArray[np.uint64]]:
+    """The rows, and the key of each one's group or content."""
+    # These grow in place, where joining arrays at the end would need twice the memory.
+    numbers, codes, labels, times, keys = (bytearray() for _ in range(5))
+    for part in encoder.labelled(labelled_tables(paths, config), config.group_column):
+        numbers += part.numbers_BD.tobytes()
+        codes += part.codes_BC.tobytes()
+        labels += part.labels_B.tobytes()
+        times += part.times_B.tobytes()
+        keys += (part.groups_B if config.group_column else _content_keys(part)).tobytes()
+    labels_N = np.frombuffer(labels, encoder.dtype)
+    if not len(labels_N):
+        raise DataError(f"{', '.join(map(str, paths))}: there are no rows: add some, or name other files")
+    numbers_ND = np.frombuffer(numbers, encoder.dtype).reshape(len(labels_N), len(features.numbers))
+    codes_NC = np.frombuffer(codes, np.int32).reshape(len(labels_N), len(features.categories))
+    times_N = np.frombuffer(times, encoder.dtype) if config.follow_up_column else None
+    return Rows(numbers_ND, codes_NC, labels_N, times_N), np.frombuffer(keys, np.uint64)
+
+
+def _content_keys(part: LabelledRows) -> NDArray[np.uint64]:
+    """They are of the numbers in float32, so that the same rows are held out whatever the precision."""
+    numbers_BD = np.column_stack([part.numbers_BD, part.times_B]) if len(part.times_B) else part.numbers_BD
+    words_BW = np.hstack([(numbers_BD.astype(np.float32) + 0).view(np.uint32), part.codes_BC.view(np.uint32)])
+    words_BW = words_BW.astype(np.uint64)
+    places_W = np.arange(1, words_BW.shape[1] + 1, dtype=np.uint64) << np.uint64(32)
+    return _mixed(_mixed(words_BW + places_W).sum(axis=1))
+
+
+def _mixed(numbers: NDArray[np.uint64]) -> NDArray[np.uint64]:
+    """Spreads numbers evenly, the same on every machine."""
+    for _ in range(2):
+        numbers = numbers * _MULTIPLIER
+        numbers ^= numbers >> np.uint64(29)
+    return numbers
+
+
+def _has_two_values(labels_N: Floats) -> bool:
+    return bool(((labels_N == labels_N.min()) | (labels_N == labels_N.max())).all())
+
+
+def _choose_held_out(rows: Rows, keys_N: NDArray[np.uint64], config: TableConfig) -> NDArray[np.int64]:
+    # To split takes many bytes a row. So of a large table, only groups with small keys take part, which are a random sample.
+    share = config.max_held_out_examples / VALIDATION_SHARE / len(rows)
+    candidates = np.flatnonzero(keys_N < np.uint64(share * 2**64)) if share < 0.5 else np.empty(0, np.int64)
+    if len(np.unique(keys_N[candidates])) < 1 / VALIDATION_SHARE:
+        candidates = np.arange(len(rows))
+    labels = rows.labels_N[candidates].astype(np.int64) if config.classes else None
+    return candidates[split_validation(keys_N[candidates], labels, max_rows=config.max_held_out_examples)[1]]
+
+
+def _choose_shards(labels_N: Floats, keys_N: NDArray[np.uint64], config: TableConfig) -> NDArray[np.int64]:
+    return split_examples(
+        len(labels_N),
+        shards=config.shards,
+        num_shards=config.num_shards,
+        max_shard_examples=config.max_examples,
+        max_held_out_examples=None,
+        keeps_held_out=False,
+        labels=None if config.shard_by == "hash" else np.unique(labels_N, return_inverse=True)[1],
+        mixed_share=_MIXED_SHARE if config.shard_by == "mostly-label" else 0,
+        hashes=keys_N,
+    ).train

@@ -1,0 +1,212 @@
+"""What every member has to know before it trusts a result: how many rows had gaps, and which columns mean something else at
+some site.
+
+Only a site can hold its own rows against the rest of the cohort. So one sum counts the sites that find a column doubtful,
+and says neither which sites these are nor what their figures are.
+
+Axes of arrays: N rows, M columns, S sets of codes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from p2pcodistill.training.regression.cohort import GAP, OTHER, Cohort, Columns, describe_site
+from p2pcodistill.training.regression.summing import Array, Summing, add_up
+from p2pcodistill.training.regression.table_one import without
+from p2pcodistill.training.regression.thresholds import Thresholds, Verdict, count_people
+from p2pcodistill.training.tasks.table.drift import Moments
+from p2pcodistill.training.tasks.table.exact_rows import ExactRows
+from p2pcodistill.training.tasks.table.statistics import difference_of
+
+_REST = "the other sites"
+_CODES = (
+    (-1, 1),
+    *(tuple(range(first, first + count)) for count in range(2, 7) for first in (0, 1)),
+)
+"""The usual ways to number two to six categories."""
+_MIN_BINARY_ROWS, _MIN_OTHER_SHARE = 30, 0.2
+"""If so many rows of a site have only 0 and 1, while that share of another site's rows has other values, it is no chance."""
+_MAX_COMPARED_CATEGORIES = 12
+_FIX = "The result mixes them: `p2pcodistill node FILE --check` shows each site its own values"
+
+
+@dataclass(frozen=True, slots=True)
+class Review:
+    """Of the pooled cohort, and the same at all sites. `gaps` is a phrase on the rows that had any."""
+
+    gaps: str
+    cautions: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class _Gaps:
+    """What a site adds to the counts_2 of the rows that are left out and of those that are filled in, and the `verdict` on
+    both. A count that is few is not summed."""
+
+    counts_2: Array
+    verdict: Verdict
+    is_rough: bool
+
+    def in_words(self, totals_2: Array, min_rows: int) -> str:
+        is_few_2, is_empty_2, phrases = self.verdict.is_few_C, self.verdict.is_empty_C, []
+        few = f"fewer than {min_rows} people"
+        if is_few_2[0]:
+            phrases.append(f"incomplete rows of {few} left out")
+        elif not is_empty_2[0]:
+            phrases.append(f"{_counted(totals_2[0], 'incomplete row')} left out")
+        if is_few_2[1]:
+            phrases.append(f"missing values filled in for {few}")
+        elif not is_empty_2[1]:
+            about = "about " if self.is_rough else ""
+            phrases.append(
+                f"missing values filled in for {about}{_counted(max(min_rows, totals_2[1]), 'row')}"
+            )
+        return ", and ".join(phrases) or "no missing values"
+
+
+def review(own: Columns, rows: ExactRows, cohort: Cohort) -> Summing[Review]:
+    """The review of the `cohort`, to which the site with these `rows` has added `own`, which are all of them or none."""
+    gaps = yield from _judge_gaps(own, rows, cohort.thresholds)
+    names = [*own.numbers, *own.categories] if cohort.num_sites > 1 else []
+    here = describe_site(own, cohort)
+    doubts = doubts_of(here, without(cohort, here), rows) if len(own) else {}
+    counts_2, *totals = yield from add_up(
+        "review",
+        gaps.counts_2,
+        [_codes_of(own, name, cohort.min_rows) for name in names],
+        [name in doubts for name in names],
+        [_has_half_of_the_categories(here, cohort, name) for name in names],
+    )
+    cautions = []
+    for name, codes_S, num_doubts, num_halves in zip(
+        names, *(each.astype(int) for each in totals), strict=True
+    ):
+        column = f"the column {rows.name_of(name)!r}"
+        if mixed := _mixed_codes(codes_S):
+            cautions.append(f"{column} has {mixed}. {_FIX}, and task.format.values maps them")
+        elif num_doubts or num_halves == cohort.num_sites:
+            what = "units or codes" if name in own.numbers else "categories or spellings"
+            cautions.append(f"{column} seems to have other {what} at some sites than at the others. {_FIX}")
+    return Review(gaps.in_words(counts_2, cohort.min_rows), tuple(cautions))
+
+
+def gaps_of(own: Columns) -> Array:
+    """Which cells_NM are gaps."""
+    columns = [np.isnan(values_N) for values_N in own.numbers.values()]
+    columns += [
+        np.array([name == GAP for name in each.names], bool)[each.index_N] for each in own.categories.values()
+    ]
+    return np.column_stack(columns)
+
+
+def _judge_gaps(own: Columns, rows: ExactRows, thresholds: Thresholds) -> Summing[_Gaps]:
+    """Beside the gaps of each column, the count of the rows with any gap would tell how many rows have a gap in a column
+    that has only a few, and how many have several gaps. So where a site's rows are among these few, it does not count the
+    former, and counts the latter once for each gap."""
+    is_gap_NM = gaps_of(own)
+    num_left_out, people_left_out = (rows.num_left_out, rows.num_people_left_out) if len(own) else (0, 0)
+    people_M = np.array([_num_people(is_gap_N, own) for is_gap_N in is_gap_NM.T])
+    people = np.array([people_left_out, _num_people(is_gap_NM.sum(axis=1) > 0, own), *people_M])
+    verdict = yield from thresholds.judge("gaps", people, subtracts_C=np.arange(len(people)) >= 2)
+    is_few_M, has_few_overlaps = verdict.is_few_C[2:], False
+    num_gaps_N = is_gap_NM[:, ~is_few_M | (people_M >= thresholds.min_rows)].sum(axis=1)
+    num_filled, people_with_several = np.count_nonzero(num_gaps_N), _num_people(num_gaps_N > 1, own)
+    if np.count_nonzero(~verdict.is_empty_C[2:]) > 1:
+        overlaps = yield from thresholds.judge("several-gaps", np.array([people_with_several]))
+        has_few_overlaps = bool(overlaps.is_few_C[0])
+    if has_few_overlaps and people_with_several < thresholds.min_rows:
+        num_filled = num_gaps_N.sum()
+    counts_2 = np.array([num_left_out, num_filled]) * ~verdict.is_few_C[:2]
+    return _Gaps(counts_2, verdict[:2], has_few_overlaps or bool(is_few_M.any()))
+
+
+def _num_people(is_in_N: Array, own: Columns) -> int:
+    return int(count_people(is_in_N - 1, 1, own.groups_N)[0])
+
+
+def doubts_of(own: Cohort, rest: Cohort, rows: ExactRows) -> dict[str, str]:
+    """By column, why it seems to mean something else in this site's `own` rows than in the `rest`. The warnings have the
+    site's own figures, and stay there."""
+    doubts = {}
+    for name, here in own.numbers.items():
+        column, there = f"the column {rows.name_of(name)!r}", rest.numbers[name]
+        if here.is_thin(rest.min_rows) or there.is_thin(rest.min_rows):
+            continue
+        one, other = (
+            Moments(1.0, *(float(figure_G[0]) for figure_G in each.mean_and_deviation()))
+            for each in (here, there)
+        )
+        if warning := difference_of(column, one, other, _REST):
+            doubts[name] = warning
+    for name in own.categories:
+        ours, theirs = (_categories_of(each, name, rest.min_rows) for each in (own, rest))
+        if ours and theirs and len(ours & theirs) <= min(len(ours), len(theirs)) / 2:
+            doubts[name] = (
+                f"the column {name!r} has other categories here than at {_REST}: check that all spell them alike, map them "
+                "in task.format.values, or leave it out with task.ignored_columns"
+            )
+    return doubts
+
+
+def _categories_of(cohort: Cohort, name: str, min_rows: int) -> set[str]:
+    return {level for level, count_G in cohort.categories[name].items() if count_G[0] >= min_rows} - {
+        GAP,
+        OTHER,
+    }
+
+
+def _has_half_of_the_categories(own: Cohort, cohort: Cohort, name: str) -> bool:
+    """If all sites have, they fall into groups that each have a spelling, and no site is unlike all others."""
+    if name not in own.categories:
+        return False
+    num_all = len(_categories_of(cohort, name, cohort.min_rows))
+    has_two = len(_categories_of(own, name, cohort.min_rows)) >= 2
+    return has_two and 2 * len(_categories_of(own, name, 1)) <= num_all <= _MAX_COMPARED_CATEGORIES
+
+
+def _codes_of(own: Columns, name: str, min_rows: int) -> list[bool]:
+    """For each of `_CODES`, whether these are the values of a column. Then whether it clearly has only 0 and 1, and whether
+    it clearly has other values. Nothing is told that fewer than `min_rows` people stand behind."""
+    if name in own.numbers:
+        values_N = own.numbers[name]
+    else:
+        coded = own.categories[name]
+        numbers = {str(code): float(code) for codes in _CODES for code in codes} | {GAP: np.nan}
+        values_N = np.array([numbers.get(level, np.inf) for level in coded.names])[coded.index_N]
+    known_N = values_N[~np.isnan(values_N)]
+    values, is_other_N = tuple(np.unique(known_N)[: len(_CODES[-1]) + 1].tolist()), ~np.isin(values_N, (0, 1))
+    is_other_N &= ~np.isnan(values_N)
+
+    def has_enough(is_in_N: Array) -> bool:
+        return _num_people(is_in_N, own) >= min_rows
+
+    is_told = values in _CODES and has_enough(values_N == values[0]) and has_enough(values_N == values[-1])
+    return [
+        *(is_told and values == codes for codes in _CODES),
+        is_told and values == (0, 1) and len(known_N) >= _MIN_BINARY_ROWS,
+        has_enough(is_other_N) and bool(is_other_N.sum() >= _MIN_OTHER_SHARE * len(known_N)),
+    ]
+
+
+def _mixed_codes(num_sites_S: Array) -> str:
+    """From the totals of `_codes_of`, as in `the codes 0 and 1 at 2 sites, but 1 and 2 at 1 site`; empty if they agree."""
+    *counts, num_binary, num_other = num_sites_S.tolist()
+    for size in sorted({*map(len, _CODES)}):
+        used = [
+            f"{codes[0]} {'and' if size == 2 else 'to'} {codes[-1]} at {_counted(count, 'site')}"
+            for codes, count in zip(_CODES, counts, strict=True)
+            if count and len(codes) == size
+        ]
+        if len(used) > 1:
+            return f"the codes {', but '.join(used)}"
+    if num_binary and num_other:
+        binary, other = _counted(num_binary, "site"), _counted(num_other, "site")
+        return f"only the codes 0 and 1 at {binary}, but many other values at {other}"
+    return ""
+
+
+def _counted(count: float, noun: str) -> str:
+    return f"1 {noun}" if count == 1 else f"{count:,.0f} {noun}s"

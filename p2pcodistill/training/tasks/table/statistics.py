@@ -1,0 +1,152 @@
+"""What a site measures of its columns, so that all sites can scale them alike, and notice where they differ.
+
+A column's *moments* are the means of three things over all rows: whether there is a value, the value, and its square, with 0
+for gaps. The mean of several sites' moments, weighted by their rows, is therefore that of their pooled data.
+
+Axes of tensors: M columns of numbers (with the label last, if it is one), C columns of categories.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pcodistill.training.config.table import TableConfig
+from p2pcodistill.training.config.table_format import simplified
+from p2pcodistill.training.tasks.table.data import SiteRows
+from p2pcodistill.training.tasks.table.drift import Moments, is_rescaled, other_codes
+from p2pcodistill.training.tasks.table.features import Features
+
+MIN_ROWS = 5
+"""Nothing is told of a column or a category that fewer rows have."""
+_NUM_FREQUENT = 8
+_BATCH_CELLS = 1 << 18
+_SAMPLE_ROWS = 100_000
+_MAX_DISTANCE = 3.0
+"""Means that are more standard deviations apart than this suggest different units."""
+_MAX_SPREAD_RATIO = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class Statistics:
+    """`frequent_CF` has 15 bits of the hashes of each column's most frequent categories, and 0 where there are fewer."""
+
+    moments_3M: Tensor
+    frequent_CF: Tensor
+
+    @classmethod
+    def unknown(cls, features: Features, config: TableConfig) -> Statistics:
+        """Those of no rows."""
+        num_scaled = len(features.numbers) + (not config.classes)
+        return cls(
+            torch.zeros(3, num_scaled, dtype=torch.float64, device="cpu"),
+            torch.zeros(len(features.categories), _NUM_FREQUENT, dtype=torch.int32, device="cpu"),
+        )
+
+
+def measure(site: SiteRows, features: Features, config: TableConfig, gap_codes: Sequence[int]) -> Statistics:
+    """The statistics of the training rows. Of columns that `config` describes, nothing is measured."""
+    statistics, rows, train = Statistics.unknown(features, config), site.rows, site.train
+    sums_3M = statistics.moments_3M.numpy()
+    batch_rows = max(1, _BATCH_CELLS // max(1, sums_3M.shape[1]))
+    for start in range(0, len(train), batch_rows):
+        chosen = train[start : start + batch_rows]
+        values_BM = rows.numbers_ND.take(chosen, axis=0)
+        if not config.classes:
+            values_BM = np.column_stack([values_BM, rows.labels_N[chosen]])
+        values_MB = np.ascontiguousarray(
+            values_BM.T, np.float64
+        )  # along which sums are several times as fast
+        is_gap_MB = np.isnan(values_MB)
+        values_MB[is_gap_MB] = 0
+        sums_3M += [
+            len(chosen) - is_gap_MB.sum(axis=1),
+            values_MB.sum(axis=1),
+            np.square(values_MB).sum(axis=1),
+        ]
+    sums_3M *= (sums_3M[0] >= MIN_ROWS) / len(train)
+    scales = {simplified(name): scale for name, scale in config.scales.items()}
+    for place, name in enumerate([*features.numbers, simplified(config.label_column)][: sums_3M.shape[1]]):
+        if name in scales:
+            mean, deviation = scales[name]
+            sums_3M[:, place] = 1, mean, mean**2 + deviation**2
+    sample = train[:: 1 + len(train) // _SAMPLE_ROWS]
+    for place, values in enumerate(features.categories.values()):
+        if not values:
+            counts = Counter(rows.codes_NC[sample, place].tolist())
+            del counts[gap_codes[place]]
+            frequent = sorted(
+                1 + code % 32749 for code, count in counts.most_common(_NUM_FREQUENT) if count >= MIN_ROWS
+            )
+            statistics.frequent_CF.numpy()[place, : len(frequent)] = frequent
+    return statistics
+
+
+def mean_and_deviation(moments_3M: Tensor) -> tuple[Tensor, Tensor]:
+    """Of each column. The standard deviation is 0 if it has no values, or if they differ by no more than rounding does."""
+    mean_M, square_M = moments_3M[1:] / moments_3M[0].clamp(min=1e-300)
+    variance_M = square_M - mean_M.square()
+    return mean_M, torch.where(variance_M > 1e-13 * square_M, variance_M, 0).sqrt()
+
+
+def differences(own: Statistics, theirs: Statistics, features: Features, member: str) -> Iterator[str]:
+    """A warning for each column that seems to mean something else at the site `member`."""
+    here, there = ([Moments.of(*column) for column in each.moments_3M.T.tolist()] for each in (own, theirs))
+    names = [*(f"the column {name!r}" for name in features.numbers), "the label"]
+    for name, one, other in zip(names, here, there, strict=False):
+        if one.share and other.share and (warning := difference_of(name, one, other, member)):
+            yield warning
+    for name, ours, others in zip(
+        features.categories, own.frequent_CF.tolist(), theirs.frequent_CF.tolist(), strict=True
+    ):
+        if _seem_other_categories({*ours} - {0}, {*others} - {0}):
+            yield (
+                f"the column {name!r} has other categories here than at {member}: check that both sites spell them alike, "
+                "map them in task.format.values, or leave it out with task.ignored_columns"
+            )
+
+
+def difference_of(name: str, one: Moments, other: Moments, member: str) -> str | None:
+    """A warning if the column that is called `name` seems to mean something else at `member`, where it is like `other`."""
+    if codes := other_codes(one, other):
+        return (
+            f"{name} has the codes {codes[0]} here, but {codes[1]} at {member}: one of the two sites has to map them "
+            "in task.format.values"
+        )
+    if _seem_other_units(one, other):
+        return (
+            f"{name} is {one} here, but {other} at {member}: check that both sites use the same unit, and no number "
+            "for a missing value"
+        )
+    return None
+
+
+def changes_since(then: Statistics, now: Statistics, features: Features) -> Iterator[str]:
+    """A warning for each column of numbers that meant something else when a training checkpoint was written."""
+    before, after = ([Moments.of(*column) for column in each.moments_3M.T.tolist()] for each in (then, now))
+    for name, one, other in zip([*map(repr, features.numbers), "the label"], before, after, strict=False):
+        if one.share and other.share and (other_codes(one, other) or _seem_other_units(one, other)):
+            yield (
+                f"{name} is {other} now, but was {one} when training began, and the model keeps what it has learnt from "
+                "that: if it was wrong, start a new run at all sites"
+            )
+
+
+def _seem_other_units(one: Moments, other: Moments) -> bool:
+    if one.has_only(0) and other.has_only(0):  # an event may be rare at one site
+        return False
+    narrow, wide = sorted([one.deviation, other.deviation])
+    is_far = abs(one.mean - other.mean) > _MAX_DISTANCE * wide
+    return is_far or wide > _MAX_SPREAD_RATIO * narrow > 0 or is_rescaled(one, other)
+
+
+def _seem_other_categories(ours: set[int], others: set[int]) -> bool:
+    """Of long lists, only the most frequent are known, and these may differ by chance."""
+    fewer, more = sorted([len(ours), len(others)])
+    num_common = len(ours & others)
+    return fewer > 0 and (num_common == 0 or (more < _NUM_FREQUENT and num_common <= fewer / 2))

@@ -1,0 +1,156 @@
+"""One site's labelled texts as tokens: which it trains on, and which it is evaluated on."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from itertools import chain
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
+from p2pcodistill.errors import DataError
+from p2pcodistill.training.config import TextClassificationConfig
+from p2pcodistill.training.data.examples import ExampleSplit, split_examples
+from p2pcodistill.training.data.labelled_texts import LabelledTexts, RowKeys, read_labelled_texts, read_texts
+from p2pcodistill.training.data.validation import sample_of_classes, split_validation
+from p2pcodistill.training.tasks.text_classification.reading import length_for
+from p2pcodistill.training.tasks.tokenized import TokenizedTexts
+
+_MIXED_SHARE = 10
+
+
+class ClassificationData:
+    """`train` and `held_out` are texts, `train_labels_N` and `held_out_labels_N` their `targets_of`.
+
+    `shared` are those that all sites know.
+    """
+
+    def __init__(
+        self, config: TextClassificationConfig, tokenizer: Any, *, max_tokens: int | None, limit: int
+    ) -> None:
+        """Read and split the texts, and cut them after `max_tokens`, or as their lengths suggest, but at most after the
+        model's `limit`. Raises DataError."""
+        train, held_out, self.shared = split_texts(config)
+        self.max_tokens = max_tokens = min(max_tokens or length_for(train.texts, tokenizer), limit)
+        self.train_groups, self.held_out_groups = train.groups, held_out.groups
+        self.train = TokenizedTexts(train.texts, tokenizer, max_tokens=max_tokens)
+        self.held_out = TokenizedTexts(held_out.texts, tokenizer, max_tokens=max_tokens)
+        self.train_labels_N, self.held_out_labels_N = (
+            targets_of(part.labels, config) for part in (train, held_out)
+        )
+        num_by_class = Counter(chain(*train.labels) if config.multi_label else train.labels)
+        counts = ", ".join(f"{name}: {num_by_class[index]}" for index, name in enumerate(config.classes))
+        if config.multi_label:
+            counts += f"; without any label: {train.labels.count([])}"
+        num_cut, num_texts = self.train.num_cut + self.held_out.num_cut, len(self.train) + len(self.held_out)
+        self.description = (
+            f"{len(self.train)} texts to train on ({counts}), {len(self.held_out)} held out",
+            f"{num_cut} of {num_texts} texts are cut after {max_tokens} tokens",
+        )
+
+
+def targets_of(labels: Sequence[Any], config: TextClassificationConfig) -> torch.Tensor:
+    """The index of each text's class; with `multi_label`, a row with 1 for each of its labels, and 0 for the others."""
+    if not config.multi_label:
+        return torch.tensor(labels, device="cpu")
+    targets_NK = np.zeros((len(labels), len(config.classes)), np.float32)
+    for targets_K, own in zip(targets_NK, labels, strict=True):
+        targets_K[own] = 1
+    return torch.from_numpy(targets_NK)
+
+
+def split_texts(config: TextClassificationConfig) -> tuple[LabelledTexts, LabelledTexts, LabelledTexts]:
+    """The texts of `config` to train on, those to evaluate on (without `held_out`, one in eight), and shared ones.
+
+    Texts are ordered by their hash, so copies of a text are never both trained and evaluated on, and sites that share files
+    agree on the parts. With a `group_column`, whole groups are held out, of each class its share. Raises DataError, which
+    names the file, the row and the fix.
+    """
+    keys = RowKeys()
+    known = replace(read_labelled_texts(config.data, config, keys=keys), groups=keys.groups)
+    try:
+        split = _split(known, keys, config)
+    except DataError as error:
+        raise DataError(f"{', '.join(map(str, config.data))}: {error}") from None
+    shared = _shared_texts(config, known.take(split.shared))
+    if not config.held_out:
+        return known.take(split.train), known.take(split.held_out), shared
+    held_out_keys = RowKeys()
+    held_out = read_labelled_texts(config.held_out, config, keys=held_out_keys)
+    keys.warn_of_overlap(held_out_keys, config)
+    if len(held_out_keys.groups) == len(held_out.texts):
+        held_out = replace(held_out, groups=held_out_keys.groups)
+    chosen = held_out.take(_held_out_rows(held_out.first_labels, config.max_held_out_examples))
+    return known.take(split.train), chosen, shared
+
+
+def _split(known: LabelledTexts, keys: RowKeys, config: TextClassificationConfig) -> ExampleSplit:
+    hashes, labels = (
+        np.asarray(keys.texts) if keys.texts else _hashes_of(known.texts),
+        np.array(known.first_labels),
+    )
+    rest, held_out = np.arange(len(labels)), None
+    if keys.groups and not config.held_out:
+        rest, held_out = split_validation(keys.groups, labels, max_rows=config.max_held_out_examples)
+    split = split_examples(
+        len(rest),
+        shards=config.shards,
+        num_shards=config.num_shards,
+        max_shard_examples=config.max_examples,
+        max_held_out_examples=config.max_held_out_examples,
+        keeps_held_out=not config.held_out and held_out is None,
+        labels=None if config.shard_by == "hash" else labels[rest],
+        mixed_share=_MIXED_SHARE if config.shard_by == "mostly-label" else 0,
+        hashes=hashes[rest],
+        max_shared_examples=config.max_set_aside,
+    )
+    return split if held_out is None else ExampleSplit(rest[split.train], held_out, rest[split.shared])
+
+
+def _held_out_rows(labels: Sequence[int], max_rows: int | None) -> Sequence[int]:
+    """The first rows, unless the file is sorted: a class has far fewer rows there than chance would give it."""
+    first = range(len(labels))[:max_rows]
+    counts = Counter(labels[: len(first)])
+    for label, total in Counter(labels).items():
+        expected = total * len(first) / len(labels)
+        if counts[label] < expected - 3 * expected**0.5 or (expected >= 1 and not counts[label]):
+            return sample_of_classes(labels, max_rows)
+    return first
+
+
+def _shared_texts(config: TextClassificationConfig, set_aside: LabelledTexts) -> LabelledTexts:
+    """The texts that all sites know; most have `IGNORED_CLASS` for a label."""
+    if config.shared is None:
+        return set_aside
+    num_labelled = config.shared.num_labelled
+    if not config.shared.data:  # these may be sorted by class
+        kept = set(_hashes_of(set_aside.texts).argsort()[:num_labelled].tolist())
+        labels = [label if row in kept else IGNORED_CLASS for row, label in enumerate(set_aside.labels)]
+        return LabelledTexts(set_aside.texts, labels)
+    texts = read_texts(config.shared.data, config)[: config.shared.max_examples]
+    num_labelled = min(num_labelled, len(texts))
+    labelled = (
+        read_labelled_texts(config.shared.data, config, num_labelled)
+        if num_labelled
+        else LabelledTexts([], [])
+    )
+    labels = labelled.labels
+    if (
+        labelled.texts != texts[:num_labelled]
+    ):  # a row without a label was left out, so later ones have moved up
+        raise DataError(
+            f"{', '.join(map(str, config.shared.data))}: one of the first {num_labelled} texts has no label: fill it in, or "
+            "lower task.shared.num_labelled"
+        )
+    return LabelledTexts(texts, labels + [IGNORED_CLASS] * (len(texts) - len(labels)))
+
+
+def _hashes_of(texts: Iterable[str]) -> NDArray[np.uint64]:
+    digests = (hashlib.blake2b(text.encode(errors="replace"), digest_size=8).digest() for text in texts)
+    return np.frombuffer(b"".join(digests), dtype="<u8").astype(np.uint64)

@@ -1,0 +1,282 @@
+"""The text-classification task: a pretrained model learns to tell classes of texts apart.
+
+Axes of tensors: B texts of a batch, N of the held-out ones, T tokens, K classes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.assembly.length import steps_in_words
+from p2pcodistill.core.strategies.shared_examples import Shared
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.config import TextClassificationConfig
+from p2pcodistill.training.data.examples import ExampleOrder, spread_evenly
+from p2pcodistill.training.metrics.calibration import calibration_error
+from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
+from p2pcodistill.training.tasks.device import to_device
+from p2pcodistill.training.tasks.model_card import model_card, own_loader_card, pooling_note
+from p2pcodistill.training.tasks.model_folder import describe_model
+from p2pcodistill.training.tasks.pretrained import (
+    add_adapters,
+    describe_base,
+    load_network,
+    load_tokenizer,
+    mark,
+    max_tokens_of,
+    save_network,
+    tokenizer_digest,
+)
+from p2pcodistill.training.tasks.text_classification.data import ClassificationData
+from p2pcodistill.training.tasks.text_classification.export import (
+    fits_transformers,
+    write_classifier,
+    write_refusal,
+)
+from p2pcodistill.training.tasks.text_classification.network import (
+    ENCODER_FOLDER,
+    HEAD_FILE,
+    POOLING_IN_WORDS,
+    PooledClassifier,
+    TextClassifier,
+)
+from p2pcodistill.training.tasks.text_classification.reading import (
+    Reading,
+    keep_reading,
+    kept_reading,
+    pooling_of,
+)
+from p2pcodistill.training.tasks.tokenized import TokenizedTexts
+
+_EVALUATION_BATCH_SIZE = 64
+_MARKS = ("tokenizer", "classes")
+
+
+class TextClassificationTask:
+    """What the reference loop trains: implements `tasks.base.Task`."""
+
+    published = "trained"
+
+    def __init__(self, spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> None:
+        """Read the site's texts and the model's tokenizer. Raises DataError and ConfigError, which say what to change."""
+        assert isinstance(spec.task, TextClassificationConfig)
+        self._config, self._device = spec.task, device
+        self._tokenizer = load_tokenizer(spec.task.pretrained, spec.task.revision)
+        kept = kept_reading(spec)
+        self._data = ClassificationData(
+            spec.task,
+            self._tokenizer,
+            max_tokens=spec.task.max_tokens or (kept.max_tokens if kept else None),
+            limit=max_tokens_of(spec.task.pretrained, spec.task.revision, self._tokenizer),
+        )
+        max_tokens = self._data.max_tokens
+        self.pooling = kept.pooling if kept and spec.task.pooling == "auto" else pooling_of(spec.task)
+        self._reading = kept or Reading(pooling=self.pooling, max_tokens=max_tokens)
+        if rank == 0:
+            keep_reading(spec, self._reading)
+        self.num_examples, self.groups = len(self._data.train), self._data.train_groups
+        self.num_held_out, self.held_out_groups = len(self._data.held_out), self._data.held_out_groups
+        self.lengths_N, self.labels_N = self._data.train.lengths_N, self._data.train_labels_N
+        self.held_out_labels_N = self._data.held_out_labels_N
+        self.outputs = "multi-label" if spec.task.multi_label else "classes"
+        if not spec.task.multi_label:
+            self.class_counts = self._data.train_labels_N.bincount(minlength=len(spec.task.classes)).tolist()
+        elif spec.training.label_smoothing:
+            raise ConfigError(
+                "training.label_smoothing is for one class a text, not for multi_label: remove it"
+            )
+        self._log_shares_K = torch.zeros(len(spec.task.classes), device=device)
+        if spec.task.balances_classes:
+            num_by_class = torch.tensor(self.class_counts) + 1.0
+            self._log_shares_K += (num_by_class / num_by_class.sum()).log().to(device)
+        self.shared: Shared | None = None
+        if spec.task.shared is not None and spec.task.exchanges_predictions:
+            texts = self._data.shared.texts
+            self.shared = Shared(
+                TokenizedTexts(texts, self._tokenizer, max_tokens=max_tokens).read,
+                labels=torch.tensor(self._data.shared.labels),
+                batch_size=spec.task.shared.batch_size,
+                classes=spec.task.classes,
+                made_from=texts,
+            )
+        self._order = ExampleOrder(
+            len(self._data.train),
+            batch_size=spec.training.batch_size,
+            seed=spec.training.seed,
+            rank=rank,
+            num_ranks=num_ranks,
+        )
+        num_read = spec.training.num_steps * spec.training.step_batch_size * num_ranks
+        passes = (
+            f"{steps_in_words(spec.training)} read each text {num_read / len(self._data.train):.1f} times"
+        )
+        base = describe_base(spec.task.pretrained, spec.task.revision)
+        pooled = [] if self.pooling == "model" else [f"the last layer reads {POOLING_IN_WORDS[self.pooling]}"]
+        self.description_lines = (*self._data.description, *pooled, *([passes] if num_read else []), base)
+
+    def make_model(self, config: TextClassificationConfig | None = None) -> nn.Module:
+        """The pretrained model on the task's device. Its new head is initialised from torch's random state; see
+        `tasks.base.Task`."""
+        pooling = self.pooling if config is None else self._reading.pooling_of(config)
+        config = config or self._config
+        network, new = load_network(
+            config.pretrained,
+            config.revision,
+            "AutoModelForSequenceClassification" if pooling == "model" else "AutoModel",
+            id2label=dict(enumerate(config.classes)),
+            label2id={name: index for index, name in enumerate(config.classes)},
+            **({"problem_type": "multi_label_classification"} if config.multi_label else {}),
+        )
+        # Causal models look for the last token before it.
+        network.config.pad_token_id = self._tokenizer.pad_token_id
+        model: TextClassifier | PooledClassifier
+        if pooling == "model":
+            if config.adapter_rank:
+                network = add_adapters(network, config.adapter_rank, new, "SEQ_CLS")
+            model, marked = TextClassifier(network), network
+        else:
+            if network.config.is_encoder_decoder:
+                raise ConfigError(
+                    f"{config.pretrained} has a decoder, and pools in its own way: remove task.pooling"
+                )
+            if config.adapter_rank:
+                network = add_adapters(network, config.adapter_rank, (), "FEATURE_EXTRACTION")
+            model = PooledClassifier(network, pooling, len(config.classes))
+            marked = model.head
+            mark(marked, "pooling", hashlib.sha256(pooling.encode()).hexdigest())
+        meaning = {"labels": config.classes} if config.multi_label else config.classes
+        classes = hashlib.sha256(json.dumps(meaning).encode()).hexdigest()
+        for kind, digest in zip(_MARKS, (tokenizer_digest(self._tokenizer), classes), strict=True):
+            mark(marked, kind, digest)
+        return model.to(self._device).train()
+
+    def next_batch(self) -> tuple[tuple[Tensor, Tensor], Tensor]:
+        """Return ((tokens_BT, mask_BT), labels_B) on the task's device."""
+        return self.read_batch(self._order.next_indices())
+
+    def read_batch(self, indices_B: Tensor) -> tuple[tuple[Tensor, Tensor], Tensor]:
+        """Like `next_batch`, for these of the `num_examples` training texts."""
+        return _read(self._data.train, indices_B, self._device), to_device(
+            self._data.train_labels_N[indices_B], self._device
+        )
+
+    def read_held_out(self, indices_B: Tensor) -> tuple[tuple[Tensor, Tensor], Tensor]:
+        """Like `read_batch`, for held-out texts."""
+        labels_B = to_device(self.held_out_labels_N[indices_B], self._device)
+        return _read(self._data.held_out, indices_B, self._device), labels_B
+
+    def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
+        """Return (logits_BK, the unchanged state) of `model`; a `teachers.bank.Forward`."""
+        return model(*inputs), state
+
+    def loss(self, logits_BK: Tensor, labels_B: Tensor) -> Tensor:
+        """Mean nats per text, a float32 scalar. With `balances_classes`, the classes' shares at this site explain a part of
+        the labels, which the model need not learn (Menon et al. 2021, arXiv 2007.07314). With `multi_label`, per label."""
+        if self._config.multi_label:
+            return functional.binary_cross_entropy_with_logits(logits_BK.float(), labels_B)
+        return functional.cross_entropy(logits_BK.float() + self._log_shares_K, labels_B)
+
+    def evaluate(self, model: nn.Module) -> Evaluation:
+        """The mean loss in nats per held-out text, the accuracy, its mean over the classes, and the calibration error.
+        With `multi_label`, the share of texts whose labels are all right, and the F1 of all labels together."""
+        logits_NK = self._classify(model, torch.arange(len(self._data.held_out)))
+        labels_N = self._data.held_out_labels_N
+        if self._config.multi_label:
+            is_predicted_NK, is_true_NK = logits_NK >= 0, labels_N > 0
+            num_hits, num_marked = (
+                int((is_predicted_NK & is_true_NK).sum()),
+                int(is_predicted_NK.sum() + is_true_NK.sum()),
+            )
+            accuracy = float((is_predicted_NK == is_true_NK).all(dim=1).double().mean())
+            metrics = {"accuracy": accuracy} | ({"micro_f1": 2 * num_hits / num_marked} if num_marked else {})
+            return Evaluation(float(self.loss(logits_NK, labels_N)), metrics)
+        probabilities_NK = logits_NK.softmax(1)
+        is_right_N = (logits_NK.argmax(1) == labels_N).double()
+        num_by_class, num_right_by_class = labels_N.bincount(), labels_N.bincount(is_right_N)
+        metrics = {
+            "accuracy": float(is_right_N.mean()),
+            "balanced_accuracy": float((num_right_by_class / num_by_class)[num_by_class > 0].mean()),
+            "calibration_error": calibration_error(probabilities_NK.numpy(), labels_N.numpy()),
+        }
+        return Evaluation(float(functional.cross_entropy(logits_NK, labels_N)), metrics)
+
+    def predict(self, model: nn.Module) -> Predictions:
+        """Class probabilities for at most `MAX_PREDICTIONS` held-out texts, evenly spread over all of them. With
+        `multi_label`, each label of a text counts as an example with two classes."""
+        num_per_text = len(self._config.classes) if self._config.multi_label else 1
+        chosen_N = spread_evenly(max(1, MAX_PREDICTIONS // num_per_text), len(self._data.held_out))
+        tokens_BT, _ = self._data.held_out.read(chosen_N[:_EVALUATION_BATCH_SIZE])
+        digest = hashlib.sha256(tokens_BT.numpy().tobytes()).hexdigest()
+        logits_NK, labels_N = self._classify(model, chosen_N), self._data.held_out_labels_N[chosen_N]
+        if self._config.multi_label:
+            logits_NK, labels_N = functional.pad(logits_NK.reshape(-1, 1), (1, 0)), labels_N.flatten().long()
+        return Predictions(logits_NK.softmax(1), labels_N, f"tokens:{digest}")
+
+    def state_dict(self) -> dict[str, Any]:
+        """This rank's position in its data."""
+        return self._order.state_dict()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Continue from a position that `state_dict` returned."""
+        self._order.load_state_dict(state)
+
+    def save_folder(self, model: nn.Module, folder: Path) -> None:
+        """See `tasks.offers.Offers`."""
+        if isinstance(model, PooledClassifier):
+            self._save_pooled(model, folder)
+        else:
+            save_network(model.network, self._tokenizer, folder, _MARKS)
+        settled = {
+            "pooling": self.pooling,
+            "max_tokens": self._config.max_tokens or max(8, self._data.max_tokens),
+        }
+        describe_model(folder, self._config.model_copy(update=settled))
+
+    def _save_pooled(self, model: PooledClassifier, folder: Path) -> None:
+        """The encoder and the head as they were trained, and beside them what the loaders of transformers look for."""
+        save_network(model.network, self._tokenizer, folder / ENCODER_FOLDER, _MARKS)
+        (folder / ENCODER_FOLDER / "README.md").unlink()
+        model.save_head(folder)
+        commit, has_adapters = model.network.base_commit, model.has_adapters
+        base = self._config.pretrained if commit else None
+        if fits_transformers(model):
+            write_classifier(model, folder)
+            self._tokenizer.save_pretrained(folder)
+            card = model_card("text-classification", base, commit, folder, has_adapters=has_adapters)
+        else:
+            write_refusal(model, folder)
+            card = own_loader_card(
+                base, commit, folder, column=self._config.text_column, has_adapters=has_adapters
+            )
+        card += pooling_note(
+            POOLING_IN_WORDS[self.pooling], ENCODER_FOLDER, HEAD_FILE, has_adapters=has_adapters
+        )
+        (folder / "README.md").write_text(card, encoding="utf-8")
+
+    def _classify(self, model: nn.Module, indices_N: Tensor) -> Tensor:
+        return classify(model, self._data.held_out, indices_N, self._device)
+
+
+@torch.no_grad()
+def classify(model: nn.Module, texts: TokenizedTexts, indices_N: Tensor, device: torch.device) -> Tensor:
+    """The logits_NK of these texts, as float32 on the CPU."""
+    by_length_N = texts.lengths_N[indices_N].argsort()  # so batches need little padding
+    batches = torch.split(indices_N[by_length_N], _EVALUATION_BATCH_SIZE)
+    logits = [model(*_read(texts, indices_B, device)).float().cpu() for indices_B in batches]
+    return torch.cat(logits)[by_length_N.argsort()]
+
+
+def _read(texts: TokenizedTexts, indices_B: Tensor, device: torch.device) -> tuple[Tensor, Tensor]:
+    tokens_BT, mask_BT = texts.read(indices_B)
+    return to_device(tokens_BT, device), to_device(mask_BT, device)
+
+
+make_task = TextClassificationTask

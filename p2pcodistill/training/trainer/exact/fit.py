@@ -1,0 +1,216 @@
+"""What a site does in place of training by steps, if its task is a table without hidden layers and its file has `[sums]`: it
+describes the pooled cohort and fits its regression exactly. Only sums leave the site."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.core.telemetry.training_events import (
+    TaskDescribed,
+    TrainingEnded,
+    TrainingStarted,
+    WorkerWarned,
+)
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.events import GlobalModelJoined
+from p2pcodistill.federated.sums.config import is_exact
+from p2pcodistill.federated.sums.events import RowsLacking
+from p2pcodistill.federated.sums.summing import Steps
+from p2pcodistill.training.data.writing import write_table
+from p2pcodistill.training.regression.cohort import Cohort, Columns, describe_cohort, describe_site
+from p2pcodistill.training.regression.labels import Labels
+from p2pcodistill.training.regression.paper_table import TABLE_ONE_FILE, TABLE_ONE_PAGE, write_table_one_page
+from p2pcodistill.training.regression.study import Study, study
+from p2pcodistill.training.regression.summing import Summing
+from p2pcodistill.training.regression.table_one import table_one, without
+from p2pcodistill.training.tasks.table.labels import declared_of, labels_of
+from p2pcodistill.training.tasks.table.review import Review, doubts_of, review
+from p2pcodistill.training.tasks.table.task import TableTask
+from p2pcodistill.training.trainer.exact.ending import ExactEnding
+from p2pcodistill.training.trainer.exact.summing import PrivateMembersError, Series, Summed
+
+if TYPE_CHECKING:
+    from p2pcodistill.training.trainer.loop import Training
+
+_POLL_S = 0.05
+"""A fit has few sums, so it need not look for their totals often."""
+
+
+class ExactFit:
+    """One rank's part, on the rows and the exchange of a `training` that has not begun. `members` are all sites that train,
+    with this one. Every rank computes the same, and rank 0 writes. Raises DataError for rows that the model cannot have."""
+
+    def __init__(
+        self, training: Training, members: Sequence[str], clock: Callable[[], float] = time.perf_counter
+    ) -> None:
+        task = training.learner.task
+        assert isinstance(task, TableTask)
+        self._training, self._spec, self._members, self._clock = (
+            training,
+            training.learner.spec,
+            members,
+            clock,
+        )
+        self._rows = task.exact_rows()
+        self._declared = declared_of(self._rows)
+        self._started_s = clock()
+        self._num_sums = 0
+        """Those of a fit, which count as its steps."""
+        self._has_finished = False
+        self._labels = Labels()
+
+    def fit(self) -> Steps[bool]:
+        """Fit the regression, and save the models. Returns False if the members train by steps instead, because all have
+        `[privacy]`. Raises UserError, at all members alike if the cause is in the pooled rows."""
+        spec, rows, report = self._spec, self._rows, self._training.report
+        series = self._series("regression", heeds_privacy=True)
+        if spec.privacy is not None:
+            if (exact := (yield from series.decline(self._describe))) and not self._has_made_steps:
+                raise _mixed_privacy(spec.site, ", ".join(exact))
+            return False
+        question = rows.question(is_shared=len(self._members) > 1)
+
+        def work(own: Columns, secret: bytes) -> Summing[tuple[Cohort, Review, Study]]:
+            cohort, reviewed = yield from self._describe(own, secret)
+            self._tell_of(cohort, has_added=len(own) > 0)
+            return cohort, reviewed, (yield from study(own, cohort, question))
+
+        self._report_start("fits the regression exactly, from sums")
+        try:
+            summed = yield from series.run(work)
+        except PrivateMembersError as private:
+            if not self._has_made_steps:
+                raise _mixed_privacy(str(private), spec.site) from None
+            report(
+                WorkerWarned(f"there is no exact fit: all train by steps because of [privacy] at {private}")
+            )
+            return False
+        if spec.global_model is not None:
+            report(
+                GlobalModelJoined(
+                    [name for name in self._members if name != spec.site], len(rows.rows), False
+                )
+            )
+        self._num_sums, left_out = summed.num_sums, self._lacking(summed)
+        if self._training.is_rank_zero:
+            for _ in ExactEnding(self._training, rows, summed, left_out, self._labels).save():
+                self._training.codistiller.hears_stop()  # a sign of life
+        self._warn_of_rows(summed)
+        self._has_finished = True
+        return True
+
+    def describe(self) -> Steps[bool]:
+        """Only write Table 1. Returns True. Raises UserError like `fit`."""
+        self._report_start("describes the pooled cohort, and trains nothing")
+        summed = yield from self._series("cohort", heeds_privacy=False).run(self._describe, is_repeated=True)
+        cohort, reviewed = summed.result
+        self._tell_of(cohort, has_added=summed.has_added)
+        self._training.report(TaskDescribed([f"the cohort has {cohort.num_rows:,} rows; {reviewed.gaps}"]))
+        for caution in reviewed.cautions:
+            self._training.report(WorkerWarned(caution))
+        self._warn_of_rows(summed)
+        self._has_finished = True
+        return True
+
+    def end(self) -> None:
+        """Report the end, also if the site was stopped before."""
+        self._training.report(
+            TrainingEnded(self._num_sums, self._has_finished, 0.0, self._clock() - self._started_s)
+        )
+
+    def _series(self, purpose: str, *, heeds_privacy: bool) -> Series:
+        sums = self._training.codistiller.sums
+        return Series(sums, self._spec, self._members, self._rows, purpose, heeds_privacy=heeds_privacy)
+
+    def _describe(self, own: Columns, secret: bytes) -> Summing[tuple[Cohort, Review]]:
+        min_rows = self._spec.sums.min_rows if self._spec.sums else 1
+        if len(self._members) == 1:  # nothing is disclosed, so the smallest site has a model, too
+            min_rows = max(1, min(min_rows, own.num_people // 4))
+        cohort = yield from describe_cohort(own, self._rows.settings, min_rows, secret, self._declared)
+        return cohort, (yield from review(own, self._rows, cohort))
+
+    def _report_start(self, what: str) -> None:
+        rows = self._rows
+        held_out = "" if rows.held_out is None else f", and holds out {len(rows.held_out)}"
+        self._training.report(TaskDescribed([f"{what}; it has {len(rows.rows)} rows{held_out}"]))
+        self._training.report(
+            TrainingStarted(0, 0, len(rows.features.names), 1, "cpu", "float64", is_exact=True)
+        )
+
+    @property
+    def _has_made_steps(self) -> bool:
+        """Under 0.2.0, one member's `[privacy]` made all train by steps. A site that has begun to may go on."""
+        return any(self._spec.training_folder.glob("step-*"))
+
+    def _lacking(self, summed: Summed[Any]) -> dict[str, str]:
+        """The members whose rows are missing though they have not left, and why."""
+        known = (*summed.members, *self._spec.former.revoked, *self._spec.former.retired)
+        return {name: summed.why_lacking[name] for name in self._members if name not in known}
+
+    def _warn_of_rows(self, summed: Summed[Any]) -> None:
+        """Tell whose rows are missing. This comes last, since a screen only has room for the last warnings."""
+        if summed.is_from_lost_disk:
+            self._training.report(
+                WorkerWarned(
+                    "the result has the rows that this site added before it lost its run folder: if they have changed "
+                    "since, see `p2pcodistill continue --help`"
+                )
+            )
+        retired = [name for name in self._spec.former.retired if name not in summed.members]
+        if (lacking := RowsLacking(self._lacking(summed), retired)).members or retired:
+            self._training.report(lacking)
+            advice = (
+                ". To sum anew, describe again, or see `p2pcodistill continue --help` for a fit: the difference of the two "
+                "results then shows the totals of those rows"
+            )
+            self._training.report(WorkerWarned(lacking.in_words + (advice if lacking.members else "")))
+
+    def _tell_of(self, cohort: Cohort, *, has_added: bool) -> None:
+        """Write Table 1, and warn of columns that seem to mean something else at the other sites."""
+        if not self._training.is_rank_zero:
+            return
+        rows, config = self._rows, self._rows.config
+        own = describe_site(rows.rows, cohort)
+        rest = without(cohort, own) if has_added else cohort
+        self._labels = labels_of(rows, cohort)
+        table = table_one(cohort, own, rest, config.label_column, config.classes, self._labels)
+        folder, cells = self._spec.model_path.parent, zip(*table[1:], strict=True)
+        write_table(folder / TABLE_ONE_FILE, [dict(zip(table[0], cells, strict=True))])
+        write_table_one_page(table, folder / TABLE_ONE_PAGE)
+        for warning in doubts_of(own, rest, rows).values():
+            self._training.report(WorkerWarned(warning))
+
+
+def run_exactly(training: Training, spec: GroupSpec, *, only_describes: bool) -> bool:
+    """On every rank of a real site: fit or describe to the end or the stop, and close the exchange. Returns False, and
+    leaves it open, if the site has to train by steps. Raises UserError."""
+    members = [spec.site, *dict.fromkeys(name for table in spec.teachers for name in table)]
+    codistils = spec.global_model is None and (len(members) > 1 or spec.num_students > 0)
+    if not only_describes and (codistils or not is_exact(spec.task, spec.sums)):
+        return False
+    exact, codistiller = ExactFit(training, members), training.codistiller
+    steps = exact.describe() if only_describes else exact.fit()
+    try:
+        while not codistiller.stop_requested:
+            next(steps)
+            time.sleep(_POLL_S)
+    except StopIteration as end:
+        if not end.value:
+            return False
+    except BaseException:
+        codistiller.close()
+        raise
+    exact.end()
+    codistiller.close()
+    return True
+
+
+def _mixed_privacy(private: str, exact: str) -> ConfigError:
+    return ConfigError(
+        f"with [privacy], {private} cannot add to an exact fit, and with [sums], {exact} may send no weights. To train by "
+        "steps, with unmasked weights, remove [sums] at all sites, or have the lead remove it from the run's file, which "
+        f"all then accept anew. To fit without {private}, list it under `retired`, or have the lead revoke it"
+    )

@@ -1,0 +1,63 @@
+"""One rank's task and model, and how they compute: what training, validation and the ending have in common."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+import torch
+from torch import nn
+
+from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.core.checkpoint.snapshot import schema_of
+from p2pcodistill.core.teachers.copying import in_eval_mode
+from p2pcodistill.training.tasks.base import Evaluation, Predictions, load_task
+from p2pcodistill.training.tasks.device import choose_precision
+from p2pcodistill.training.tasks.offers import Offers
+from p2pcodistill.training.trainer.logit_bias import LogitBias
+from p2pcodistill.training.trainer.model_file import require_writable
+
+
+class Learner:
+    """The task of `spec` for the `reader`th of `num_readers`, and its model as it is before training.
+
+    Raises UserError if the data cannot be read, or the model cannot be made or saved.
+    """
+
+    def __init__(
+        self, spec: GroupSpec, device: torch.device, *, reader: int = 0, num_readers: int = 1
+    ) -> None:
+        config = spec.training
+        self.spec, self.device, self.dtype = spec, device, choose_precision(config, device)
+        self.task = load_task(spec, rank=reader, num_ranks=num_readers, device=device)
+        self.offers = Offers.of(self.task)
+        own_seed = config.seed if config.initialisation_seed is None else config.initialisation_seed
+        torch.manual_seed(own_seed % 2**63)
+        self.model = self.task.make_model()
+        if not any(module.training for module in self.model.modules()):  # as pretrained models start
+            self.model.train()
+        require_writable(schema_of(self.model))
+        self.bias = LogitBias(self.model, lambda: self.predict(self.model))
+
+    def autocast(self) -> torch.autocast:
+        """A context that computes in the precision of this training."""
+        return torch.autocast(self.device.type, torch.bfloat16, enabled=self.dtype == torch.bfloat16)
+
+    def evaluate(self, model: nn.Module) -> Evaluation:
+        """Evaluate `model` on held-out data."""
+        with self.evaluating(model):
+            evaluation = self.task.evaluate(model)
+        # A user's task may return NumPy numbers.
+        metrics = {name: float(value) for name, value in evaluation.metrics.items()}
+        return Evaluation(float(evaluation.loss), metrics)
+
+    def predict(self, model: nn.Module) -> Predictions:
+        """The predictions of `model` on held-out examples."""
+        with self.evaluating(model):
+            return self.task.predict(model)
+
+    @contextlib.contextmanager
+    def evaluating(self, model: nn.Module) -> Iterator[None]:
+        """Put `model` into eval mode, and compute in the precision of this training."""
+        with in_eval_mode(model), self.autocast():
+            yield

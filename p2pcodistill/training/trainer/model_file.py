@@ -1,0 +1,74 @@
+"""Writes the final model into the run folder, and checks early that this will be possible."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import torch
+from safetensors.torch import save, save_file
+from torch import nn
+
+from p2pcodistill.core.checkpoint.snapshot import Schema, take_snapshot
+from p2pcodistill.errors import GroupError
+from p2pcodistill.training.tasks.base import SaveFolder
+
+
+def require_writable(schema: Schema) -> None:
+    """Raise GroupError if a tensor of the model has a dtype that safetensors does not write, although frames do."""
+    for dtype in sorted({dtype for dtype, _ in schema.tensors.values()}):
+        try:
+            save({"": torch.empty(0, dtype=getattr(torch, dtype))})
+        except KeyError:
+            name = next(name for name, (other, _) in schema.tensors.items() if other == dtype)
+            raise GroupError(
+                f"the final model could not be saved: safetensors does not write {dtype}, the dtype of {name!r}; use "
+                "another, or register the buffer with persistent=False"
+            ) from None
+
+
+def save_model(model: nn.Module, path: Path, save_folder: SaveFolder | None) -> None:
+    """Write `model` to `path`, a safetensors file. With `save_folder`, it becomes a folder of the same name, without the
+    suffix; a model that `keeps_weights_file` becomes both."""
+    if save_folder is None or getattr(model, "keeps_weights_file", False):
+        save_model_file(model, path)
+    if save_folder is None:
+        return
+    folder = path.with_suffix("")
+    partial = folder.with_name(f"{folder.name}.part")
+    shutil.rmtree(partial, ignore_errors=True)
+    partial.mkdir()
+    save_folder(model, partial)
+    for written in partial.rglob("*"):
+        if written.is_file():
+            _sync(written)
+    shutil.rmtree(folder, ignore_errors=True)
+    partial.replace(folder)
+
+
+def saved_as(path: Path) -> Path:
+    """The file or folder that `save_model` has written to `path`."""
+    return path.with_suffix("") if path.with_suffix("").is_dir() else path
+
+
+def folder_of(path: Path) -> Path:
+    """The folder that holds what `save_model` has written to `path`."""
+    return path.with_suffix("") if path.with_suffix("").is_dir() else path.parent
+
+
+def save_model_file(model: nn.Module, path: Path) -> None:
+    """Write the model as safetensors, all or nothing. Read it with `safetensors.torch.load_model`, into a model on the CPU.
+
+    A snapshot is written, because safetensors refuses tensors that share one storage, as the weights of an LSTM do on a GPU.
+    """
+    partial = path.with_name(f"{path.name}.part")
+    snapshot = take_snapshot(model, 0)
+    save_file(snapshot.tensors, partial, metadata=snapshot.aliases)
+    _sync(partial)
+    partial.replace(path)
+
+
+def _sync(path: Path) -> None:
+    with path.open("rb") as file:
+        os.fsync(file.fileno())

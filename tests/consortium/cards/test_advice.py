@@ -1,0 +1,114 @@
+"""What a site is told, and tells, once it has compared its models."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+from consortium.cards.states import state_of, training_events
+
+from p2pcodistill.consortium.cards.advice import Advice, difference_in_words
+from p2pcodistill.consortium.cards.card import full_card
+from p2pcodistill.consortium.cards.overview import Overview
+from p2pcodistill.consortium.cards.page import render_page
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import NodeStopped, NodeStopping
+from p2pcodistill.core.telemetry.training_events import TrainingEnded
+from p2pcodistill.federated.global_model.events import ModelsCompared, OwnModelAdvanced
+from p2pcodistill.training.trainer.events import BaselineAdvanced
+
+COMPARED = ModelsCompared(
+    "log loss",
+    {"own": 0.41, "global": 0.4321, "lone": 0.5},
+    recommended="own",
+    joint="own",
+    num_rows=731,
+    differences={"own-lone": [-0.09, -0.12, -0.05], "global-lone": [-0.0679, -0.14, 0.01]},
+    metrics={"own": {"auc": 0.818, "accuracy": 0.87, "rate": 0.1}, "lone": {"auc": 0.775}},
+    calibration={"own": [[0.05, 0.04, 0.01, 0.09], [0.2, 0.22, 0.15, 0.3]]},
+    place="own-model",
+)
+ENDED = [*training_events()[:4], TrainingEnded(200, True, 0.0, 1.0)]
+
+
+def overview_of(events: list[Event]) -> Overview:
+    return Overview.of("trial", ["oslo"], state_of("oslo", events), {}, 0.0)
+
+
+def test_the_page_leads_with_the_verdict_and_the_recommendation() -> None:
+    page = render_page(overview_of([*ENDED, COMPARED]))
+    told = [
+        "Did oslo gain",
+        "Log loss 0.410 against 0.500 alone, a difference of -0.090 (-0.120 to -0.050)",
+        "Use the own model",
+        "0.818",
+        "Calibration plot",
+    ]
+    assert sorted(told, key=page.index) == told and page.index(told[-1]) < page.index("How good the model is")
+
+
+def test_a_card_tells_the_gain_in_loss_and_neither_the_calibration_nor_the_number_of_all_rows() -> None:
+    card = full_card(state_of("oslo", [*ENDED, COMPARED]), 0.0)
+    assert (card.gain.metric, card.gain.interval, card.scores.own) == ("loss", (-0.12, -0.05), 0.87)
+    folded = full_card(
+        state_of("oslo", [*ENDED, replace(COMPARED, num_rows=5849, num_folds=10)]), 0.0
+    ).encode()
+    assert not [secret for secret in (b"5849", b"0.22", b"0.818") if secret in folded]
+    assert b'"own":0.87' in folded
+
+
+def test_a_tiny_difference_has_no_exponent_beside_its_interval() -> None:
+    assert difference_in_words([-0.0004, -0.0061, 0.003]) == "-0.0004 (-0.0061 to +0.0030)"
+    assert difference_in_words([-2e-6, -3e-6, 1e-6]) == "-2.00e-06 (-3.00e-06 to +1.00e-06)"
+
+
+@pytest.mark.parametrize(
+    ("difference", "verdict"),
+    [([0.2, 0.1, 0.3], "lost"), ([-0.2, -0.4, 0.1], "no clear difference"), ([-0.2], "cannot tell")],
+)
+def test_verdicts(difference: list[float], verdict: str) -> None:
+    compared = replace(COMPARED, differences={"own-lone": difference})
+    assert overview_of([*ENDED, compared]).members[0].verdict == verdict
+
+
+def test_a_baseline_is_only_advised_when_the_run_is_over_without_one() -> None:
+    for events in (
+        training_events()[:4],
+        [*ENDED, OwnModelAdvanced(3, 60)],
+        [*ENDED, BaselineAdvanced(3, 200)],
+    ):
+        assert "trains_baseline" not in overview_of(events).gains
+    assert "still training alone: oslo" in overview_of(events).gains
+    assert "trains_baseline" in overview_of(ENDED).gains
+
+
+def test_a_site_that_was_stopped_in_its_baseline_is_told_to_go_on() -> None:
+    stopped = overview_of(
+        [*ENDED, BaselineAdvanced(3, 200), NodeStopping("SIGINT"), NodeStopped("oslo", "stopped")]
+    )
+    assert "oslo was stopped before its baseline was done: run its node again" in stopped.problems
+    assert not stopped.gains
+
+
+def test_a_private_site_is_not_advised_a_baseline_which_it_cannot_have() -> None:
+    state = state_of("oslo", ENDED)
+    state.privacy = Mock()
+    assert Overview.of("trial", ["oslo"], state, {}, 0.0).gains == ""
+
+
+def test_the_advice_tells_close_losses_apart_and_warns_a_private_site() -> None:
+    close = replace(COMPARED, losses={"own": 0.43214, "global": 0.43208}, num_rows=12)
+    told = Advice(close, is_private=True).in_words
+    assert "on only 12 validation rows is 0.43214, against 0.43208 for the global model" in told
+    assert "within chance, and the own model is usually the better choice" in told
+    assert "must not leave the site" in told
+
+
+def test_the_advice_names_the_model_whose_lower_loss_it_passes_over() -> None:
+    def told(**losses: float) -> str:
+        return Advice(replace(COMPARED, losses={"own": 0.19, "global": 0.16} | losses)).in_words
+
+    assert "The lower loss of the global model is within chance" in told(lone=0.21)
+    assert "The lower loss of the global model and the lone model is within chance" in told(lone=0.18)
+    assert "within chance" not in told(own=0.15, lone=0.21)

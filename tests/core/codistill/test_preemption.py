@@ -1,0 +1,123 @@
+"""SIGTERM at a rank: all ranks stop after the same step, and nothing is published as final."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import torch
+from ranks import fork_ranks, run_ranks
+from torch import nn
+from torch.utils.data import DataLoader
+
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.codistill import preemption
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.contribution import NOTE, Note
+from p2pcodistill.simulation.board import MemoryBoard
+
+
+@pytest.fixture(autouse=True)
+def sigterm_as_before() -> Iterator[None]:
+    before = signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    yield
+    signal.signal(signal.SIGTERM, before)
+
+
+class Site:
+    """Each step takes `step_s` by its clock."""
+
+    def __init__(self, *, is_global: bool, step_s: float = 0.1) -> None:
+        self.board, self.model, self._step_s, self._now_s = MemoryBoard(), nn.Linear(3, 4), step_s, 0.0
+        self.codistiller: Codistiller = make_codistiller(
+            self.model,
+            CodistillationConfig(exchange_interval_steps=100, agreement_interval_steps=5),
+            exchange=self.board.exchange("berlin", ["berlin", "tokyo"]),
+            teachers=[{"tokyo": 1.0}],
+            site="berlin",
+            global_model=GlobalModelConfig(wait_s=0.0) if is_global else None,
+            weight=10,
+            clock=lambda: self._now_s,
+        )
+        preemption.listen()
+        self.codistiller.wait()
+
+    def step(self) -> None:
+        self._now_s += self._step_s
+        self.model.bias.data += 0.001
+        self.codistiller.step()
+
+    def train(self, signalled_step: int | None) -> int:
+        while not self.codistiller.stop_requested and self.codistiller.num_steps < 30:
+            if self.codistiller.num_steps + 1 == signalled_step:
+                signal.raise_signal(signal.SIGTERM)
+            self.step()
+        self.codistiller.finish()
+        self.codistiller.close()
+        return self.codistiller.num_steps
+
+
+def test_a_signalled_member_contributes_its_steps_but_not_as_its_last() -> None:
+    site = Site(is_global=True)
+    assert site.train(signalled_step=7) == 7
+    note = Note.decode(site.board.newest["berlin"].tensors[NOTE])
+    assert (note.step, note.is_final) == (7, False)
+    signal.raise_signal(signal.SIGTERM)  # torchrun repeats it, while the script may still be saving
+
+
+def test_sigterm_has_its_usual_effect_again_after_training() -> None:
+    assert Site(is_global=False).train(signalled_step=None) == 30
+    assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+
+
+def test_a_handler_of_the_script_stays_in_force() -> None:
+    heard = []
+    signal.signal(signal.SIGTERM, lambda number, _: heard.append(number))
+    assert Site(is_global=False).train(signalled_step=3) == 30
+    assert heard == [signal.SIGTERM]
+
+
+def test_a_script_that_disregards_the_stop_is_ended_by_the_signal(monkeypatch: pytest.MonkeyPatch) -> None:
+    site, raised = Site(is_global=False, step_s=4.0), []
+    signal.raise_signal(signal.SIGTERM)
+    monkeypatch.setattr(signal, "raise_signal", lambda number: raised.append(signal.getsignal(number)))
+    for _ in range(3):
+        site.step()
+    assert raised == []
+    site.step()
+    assert raised == [signal.SIG_DFL]
+
+
+def workers_outlast_the_signal() -> None:
+    """Each worker is signalled by a process that is not its rank."""
+    batches = iter(
+        DataLoader(range(20), num_workers=1, worker_init_fn=preemption.outlast_sigterm, prefetch_factor=1)
+    )
+    next(batches)
+    (worker,) = batches._workers
+    assert os.system(f"kill {worker.pid}") == 0
+    assert len([*batches]) == 19 and worker.exitcode == 0
+
+
+def rank_main(rank: int, folder: Path) -> None:
+    workers_outlast_the_signal()
+    torch.distributed.init_process_group("gloo", f"file://{folder / 'store'}", rank=rank, world_size=2)
+    for is_global in (False, True):
+        for step_s, last_step in ((0.1, 11), (10.0, 7)):
+            site = Site(is_global=is_global, step_s=step_s)
+            assert site.train(signalled_step=7 if rank == 1 else None) == last_step
+    torch.distributed.barrier()
+    os._exit(0)
+
+
+def test_ranks_stop_together_if_any_is_signalled_and_slow_ones_at_once(tmp_path: Path) -> None:
+    run_ranks(__file__, tmp_path)
+
+
+if __name__ == "__main__":
+    fork_ranks(rank_main)

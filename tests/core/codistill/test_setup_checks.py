@@ -1,0 +1,108 @@
+"""Set-ups that would yield a wrong model in silence are refused, and their harmless relatives are not."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from ranks import fork_ranks, run_ranks
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.config import CodistillationConfig, ExchangeSpec, FramesConfig
+from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.group import host_memory
+from p2pcodistill.core.group.capacity import require_capacity
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.simulation.board import MemoryBoard
+
+
+def join(model: nn.Module, *, is_global: bool = True, **options: Any) -> Codistiller:
+    return make_codistiller(
+        model,
+        CodistillationConfig(),
+        exchange=MemoryBoard().exchange("berlin", ["berlin", "tokyo"]),
+        teachers=[{"tokyo": 1.0}],
+        site="berlin",
+        global_model=GlobalModelConfig(wait_s=0.0) if is_global else None,
+        weight=10,
+        **options,
+    )
+
+
+def train(model: nn.Module, codistiller: Codistiller, rates: tuple[float, ...] = (0.01,) * 3) -> None:
+    codistiller.wait()
+    for rate in rates:
+        model(torch.randn(8, 3)).square().mean().backward()
+        with torch.no_grad():
+            for weight in model.parameters():
+                weight -= rate * weight.grad
+                weight.grad = None
+        codistiller.step()
+
+
+def test_an_optimizer_of_copies_is_refused_where_other_sites_change_the_weights() -> None:
+    model = nn.Linear(3, 4)
+    optimizer = torch.optim.SGD([weight.detach().clone() for weight in model.parameters()])
+    with pytest.raises(ConfigError, match="master copies"):
+        join(model, optimizer=optimizer)
+    join(model, optimizer=optimizer, is_global=False)
+
+
+def test_an_optimizer_may_leave_weights_to_another_and_have_some_of_the_loss() -> None:
+    model = nn.Linear(3, 4)
+    train(model, join(model, optimizer=torch.optim.SGD([model.weight, nn.Parameter(torch.ones(1))])))
+
+
+@pytest.mark.parametrize("is_master", [True, False])
+def test_a_master_copy_in_the_state_of_an_optimizer_is_found_after_the_first_update(is_master: bool) -> None:
+    model = nn.Linear(3, 4).bfloat16()
+    optimizer = torch.optim.SGD(model.parameters())
+    codistiller = join(model, optimizer=optimizer)
+    optimizer.state[model.weight]["kept"] = model.weight.detach().float() * (1 + 1e-5 if is_master else 1)
+    if is_master:
+        with pytest.raises(ConfigError, match="master copies"):
+            codistiller.step()
+    else:  # the start, as some optimizers keep it
+        codistiller.step()
+
+
+def rank_main(rank: int, folder: Path) -> None:
+    torch.distributed.init_process_group("gloo", f"file://{folder / 'store'}", rank=rank, world_size=2)
+    torch.manual_seed(rank)
+    with pytest.raises(ConfigError, match="different parameters"):
+        join(nn.Linear(3, 4 + rank))
+    for is_global in (True, False):
+        model = nn.Linear(3, 4)  # as a layer of Megatron; the warm-up hides the difference for a while
+        with pytest.raises(ConfigError, match="different values of 'weight'"):
+            train(model, join(model, is_global=is_global), (0.0, 0.0, 0.0, 1e-3))
+        model = nn.Linear(3, 4)
+        codistiller = join(model, is_global=is_global)
+        train(DistributedDataParallel(model), codistiller)
+
+    spec = ExchangeSpec(
+        site="berlin",
+        teachers=({"tokyo": 1.0},),
+        num_students=1,
+        codistillation=CodistillationConfig(),
+        frames=FramesConfig(),
+    )
+    pytest.MonkeyPatch().setattr(host_memory, "_cgroup_limits", lambda: [100] if rank == 1 else [])
+    with pytest.raises(ConfigError, match=r"at rank 1, .* host memory"):
+        require_capacity(ModelPart.of(model), spec, torch.distributed.group.WORLD)
+    torch.distributed.barrier()
+    os._exit(0)
+
+
+def test_all_ranks_refuse_different_tensors_and_a_lack_of_memory_at_any(tmp_path: Path) -> None:
+    run_ranks(__file__, tmp_path)
+
+
+if __name__ == "__main__":
+    fork_ranks(rank_main)

@@ -1,0 +1,77 @@
+"""What hellos must agree on."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from p2pcodistill.core.gossip.handshake import Handshake, common_version, members_digest
+from p2pcodistill.core.gossip.messages import HELLO_VERSION, Hello, Terms
+from p2pcodistill.errors import HelloMismatchError
+
+MEMBERS = ("berlin", "tokyo", "lima")
+HELLO = Hello(
+    HELLO_VERSION, "run", members_digest(MEMBERS), b"t" * 32, incarnation=5, known_incarnation_of_you=2
+)
+
+
+@pytest.fixture
+def handshake() -> Handshake:
+    return Handshake(
+        run="run",
+        members=MEMBERS,
+        topology_digest=b"t" * 32,
+        model_digest=b"m" * 16,
+    )
+
+
+def test_sites_that_agree_accept_each_others_hello(handshake: Handshake) -> None:
+    assert handshake.hello(5, 2) == HELLO
+    handshake.check("tokyo", HELLO)
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        (
+            {"protocol_version": 1},
+            "tokyo speaks version 1 of the protocol, this site versions 6 to 9: install a newer release",
+        ),
+        ({"terms": Terms(10, 10)}, "tokyo speaks version 10 of the protocol, this site versions 6 to 9"),
+        ({"run": "other\x1b"}, r"run 'other\\x1b', this site to run 'run': give both the same run name"),
+        (
+            {"members_digest": bytes(32), "topology_digest": bytes(32)},
+            "tokyo lists different members: [^;]*$",
+        ),
+        ({"topology_digest": bytes(32)}, "tokyo has a different topology: use the same"),
+        ({"run": "other", "topology_digest": bytes(32)}, "run 'other'.*; tokyo has a different topology"),
+    ],
+)
+def test_a_mismatch_is_named(handshake: Handshake, change: dict[str, Any], words: str) -> None:
+    with pytest.raises(HelloMismatchError, match=words):
+        handshake.check("tokyo", replace(HELLO, **change))
+
+
+@pytest.mark.parametrize(
+    ("theirs", "version"),
+    [(None, 6), (Terms(6, 7), 7), (Terms(7, 9), 7), (Terms(8, 9), None), (Terms(1, 5), None)],
+)
+def test_both_sides_speak_the_newest_version_that_they_share(
+    theirs: Terms | None, version: int | None
+) -> None:
+    assert common_version(Terms(6, 7), theirs) == version
+
+
+def test_the_members_digest_sees_names_and_order(sites: Any) -> None:
+    members = list(sites.members)
+    digest = members_digest(members)
+
+    assert members_digest(dict.fromkeys(members)) == digest
+    others = [
+        members[::-1],
+        [name for name in members if name != "lima"],
+        ["rome" if name == "lima" else name for name in members],
+    ]
+    assert len({digest, *map(members_digest, others)}) == 4

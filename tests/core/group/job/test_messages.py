@@ -1,0 +1,51 @@
+"""A node and its job may be of different releases, and only the link's version tells them so."""
+
+import dataclasses
+from typing import get_args
+
+from p2pcodistill.core.group.job.messages import JOB_LINK_VERSION, JobMessage
+from p2pcodistill.core.group.link_messages import NodeMessage, RankMessage, ServiceAnswer, ServiceRequest
+from p2pcodistill.federated.sums.asking import SumAnswered, SumAsked
+
+OF_VERSION_4 = [
+    "Attach version token host pid num_ranks",
+    "TurnedAway why",
+    "Attached spec",
+    "Alive",
+    "OutboxPart file_name offset_bytes data",
+    "PartWanted request teacher file_name offset_bytes max_bytes",
+    "PartSent request errno num_frame_bytes data",
+    "Leaving why_unfinished",
+    "Farewell",
+    "Joined token",
+    "FrameReady path step base_step codec schema_hash num_fp16_bytes",
+    "ReferenceReady path origin incarnation step codec schema_hash num_fp16_bytes",
+    "ChainBroken origin incarnation step",
+    "EventHappened record",
+    "Stepping",
+    "Left",
+    "SumAsked name number form among is_lasting is_private data num_more_bytes patience num_rows",
+    "Welcome offers known revoked",
+    "FrameOffered offer",
+    "VersionKnown origin incarnation step age_s",
+    "TrustChanged teacher is_trusted",
+    "FrameTaken step base_step accepted",
+    "KeyframeWanted",
+    "LinksMeasured rate_bytes_per_s",
+    "StopRequested",
+    "TeachersFinished teachers",
+    "SumAnswered name number members private has_own_part has_changed present absent error data num_more_bytes",
+    "OwnFramesRecovered",
+    "CopyWanted origin incarnation step copied_step",
+]
+
+
+def test_other_messages_need_another_version():
+    """In the order of their codes on the wire. If this fails, raise `JOB_LINK_VERSION`, and list the messages anew."""
+    carried = {ServiceRequest: SumAsked, ServiceAnswer: SumAnswered}
+    kinds = (*get_args(JobMessage), *get_args(RankMessage), *get_args(NodeMessage))
+    messages = [
+        " ".join([kind.__name__, *(field.name for field in dataclasses.fields(kind))])
+        for kind in (carried.get(kind, kind) for kind in kinds)
+    ]
+    assert (JOB_LINK_VERSION, messages) == (4, OF_VERSION_4)

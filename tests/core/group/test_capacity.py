@@ -1,0 +1,108 @@
+"""What `join` refuses because it would only fail later in the run."""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from p2pcodistill.assembly import joining
+from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig, GroupSpec
+from p2pcodistill.assembly.joining import join
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.group import host_memory
+from p2pcodistill.core.group.capacity import largest_frame_bytes, require_frames_fit
+from p2pcodistill.core.teachers import device_memory
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Note
+from p2pcodistill.federated.global_model.vectors import Amounts
+
+Launch = Callable[..., Path]
+
+
+@pytest.fixture
+def paired(spec: GroupSpec, launch: Launch) -> Launch:
+    pair = {"teachers": ({"tokyo": 1.0},), "num_students": 1}
+    return lambda **changes: launch(spec.model_copy(update=pair | changes))
+
+
+@pytest.mark.parametrize(
+    "changes", [{}, {"frames": FramesConfig(keyframe="fp32")}, {"global_model": GlobalModelConfig()}]
+)
+def test_the_bound_on_frames_holds_and_is_close(spec: GroupSpec, changes: dict[str, Any]) -> None:
+    torch.manual_seed(0)
+    spec, state = spec.model_copy(update=changes), ModelPart.of(nn.Linear(512, 512)).read()
+    snapshot = state
+    if spec.global_model is not None:
+        layout = Layout(state)
+        amounts = torch.randn(layout.num_weights) * torch.rand(layout.num_weights)
+        importance = (2 * torch.randn(layout.num_weights)).round().to(torch.int8)
+        contribution = Contribution(Note(), Amounts(amounts.half()), importance, {})
+        snapshot = layout.to_snapshot(contribution, step=1, start=torch.zeros(1), is_exact=True)
+    frame = FrameEncoder(spec.frames).encode(snapshot, io.BytesIO())
+    assert 0.8 < frame.num_bytes / largest_frame_bytes(state, spec) <= 1
+
+
+def test_frames_that_can_outgrow_the_cap_are_refused_with_a_cap_that_works(paired: Launch) -> None:
+    paired(max_frame_bytes=10_000)
+    with pytest.raises(ConfigError, match="max_frame_bytes") as refusal:
+        join(nn.Linear(100, 100))
+    (advised,) = re.findall(r"max_frame_bytes = (\d+)", str(refusal.value))
+    paired(max_frame_bytes=int(advised))
+    join(nn.Linear(100, 100)).close()
+    paired(max_frame_bytes=10_000, teachers=({},), num_students=0)
+    join(nn.Linear(100, 100)).close()
+
+
+def test_no_frame_of_a_large_global_model_outgrows_the_usual_cap(spec: GroupSpec) -> None:
+    spec = spec.model_copy(update={"global_model": GlobalModelConfig(), "num_students": 1})
+    weights = {str(index): torch.empty(4096, 14336, device="meta") for index in range(2000)}
+    state = Snapshot(0, dict([*weights.items()][:140]), {})
+    assert largest_frame_bytes(state, spec) < 256e6
+    require_frames_fit(state, spec)
+    with pytest.raises(ConfigError, match="2000 fragments"):
+        require_frames_fit(Snapshot(0, weights, {}), spec)
+
+
+def test_a_global_model_that_the_host_cannot_hold_is_refused(
+    paired: Launch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host_memory, "_cgroup_limits", lambda: [200_000])
+    paired()
+    join(nn.Linear(100, 100)).close()
+    paired(global_model=GlobalModelConfig())
+    with pytest.raises(ConfigError, match="host memory"):
+        join(nn.Linear(100, 100), weight=1)
+
+
+def test_teachers_that_the_device_cannot_hold_are_refused(
+    paired: Launch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(device_memory, "spare_bytes", lambda _: 30_000)
+    paired()
+    with pytest.raises(ConfigError, match="teacher_precision"):
+        join(nn.Linear(100, 100))
+    paired(codistillation=CodistillationConfig(teacher_precision="bfloat16"))
+    join(nn.Linear(100, 100)).close()
+
+
+@pytest.mark.parametrize(
+    ("width", "is_asked_for", "share"), [(3, False, 0.3), (30, False, 0.0), (30, True, 0.3)]
+)
+def test_a_large_model_only_makes_an_own_model_if_asked(
+    paired: Launch, monkeypatch: pytest.MonkeyPatch, width: int, is_asked_for: bool, share: float
+) -> None:
+    monkeypatch.setattr(joining, "MAX_OWN_MODEL_WEIGHTS", 100)
+    paired(global_model=GlobalModelConfig(), asks_for_own_model=is_asked_for)
+    codistiller = join(nn.Linear(width, 4), weight=1)
+    codistiller.close()
+    assert codistiller.own_model_share == share

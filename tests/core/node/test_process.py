@@ -1,0 +1,67 @@
+"""A real node around its site, with workers that finish at once."""
+
+import asyncio
+import signal
+
+import pytest
+from core.node.worlds import IDENTITIES, KEYS
+from patience import GENEROUS_S
+
+from p2pcodistill.assembly.config import NodeConfig, PeerConfig
+from p2pcodistill.assembly.services import FEATURES
+from p2pcodistill.core.node import Node, Outcome, process
+
+
+class Workers:
+    is_heard = False
+
+    def __init__(self, _config, _plan, folder, _events, _stop, hooks):
+        self.outbox, self.hooks = folder.outbox, hooks
+
+    async def send(self, message):
+        pass
+
+    async def run(self):
+        (self.outbox / "step-00000100.frame.part").write_bytes(b"torn")
+        await self.hooks.begin_launch()
+        return True
+
+
+@pytest.fixture
+def make_node(tmp_path, monkeypatch):
+    """Makes berlin, whose student never connects."""
+    monkeypatch.setattr(process, "workers_of", Workers)
+    monkeypatch.setattr(process, "keep_freed_buffers", lambda: None)  # it would change this process for good
+    IDENTITIES["berlin"].save(tmp_path / "berlin.key")
+    tokyo = PeerConfig(name="tokyo", public_identity=str(KEYS["tokyo"]))
+
+    def make(linger_s):
+        config = NodeConfig(name="berlin", listen="tcp://127.0.0.1:0", peers=(tokyo,), linger_s=linger_s)
+        return Node(config, base_folder=tmp_path, features=FEATURES)
+
+    return make
+
+
+async def test_a_launch_begins_with_an_empty_outbox(make_node):
+    node = make_node(0.0)
+    assert (await node.run()).reason == "finished"
+    assert list((node.run_folder / "outbox").iterdir()) == []
+
+
+async def test_a_node_that_has_ended_in_order_forgets_that_its_job_had_finished(make_node):
+    node = make_node(0.0)
+    (note := node.run_folder / "job-finished").touch()
+    await node.run()
+    assert not note.exists()
+
+
+async def test_a_signal_ends_the_lingering(make_node, monkeypatch):
+    node, linger = make_node(1e6), process.linger
+
+    async def interrupted(*arguments, **options):
+        asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGTERM)
+        await linger(*arguments, **options)
+
+    monkeypatch.setattr(process, "linger", interrupted)
+    async with asyncio.timeout(GENEROUS_S):
+        assert await node.run() == Outcome("stopped", 128 + signal.SIGTERM)

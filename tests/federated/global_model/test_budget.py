@@ -1,0 +1,135 @@
+"""A run with one budget of tokens: nobody waits for a slow or absent site, and all follow the same progress."""
+
+import contextlib
+from typing import Any
+
+import pytest
+from federated.global_model.labs import BATCH_ROWS, BUDGET, INTERVAL_STEPS, NUM_STEPS, STEP_S, Run, train
+
+from benchmarks.as_if_large import as_if_large
+from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.federated.global_model.events import BudgetSpent, GlobalModelFinished, MembersAwaited
+from p2pcodistill.federated.global_model.rounds import Rounds
+
+
+def fault(kind: str, at_s: float) -> dict[str, Any]:
+    return {"kind": kind, "sites": ("c",), "at_s": at_s}
+
+
+def with_budget(**options: Any) -> Run:
+    return train(**{"num_tokens": BUDGET, "late_steps": 2} | options)
+
+
+@pytest.fixture(scope="module")
+def calm() -> Run:
+    return with_budget()
+
+
+def waiting_share(run: Run, site: str) -> float:
+    """The share of the time between its first and its last exchange in which the site made no update."""
+    times_s = [at_s for at_s, _ in run.timed(BudgetSpent, site)]
+    return 1 - run.num_updates(site) * STEP_S / (times_s[-1] - times_s[0])
+
+
+def test_equal_sites_spend_the_budget_in_equal_parts(calm: Run) -> None:
+    progresses = calm.launches["a"][0].progresses
+
+    assert calm.differ() == []
+    assert [calm.num_updates(name) for name in "abc"] == [NUM_STEPS] * 3
+    assert progresses == sorted(progresses)
+    assert progresses[NUM_STEPS // 2] == pytest.approx(0.5, abs=0.01)
+    assert calm.of(BudgetSpent, "a")[-1] == BudgetSpent(1.0, BUDGET, BUDGET // 3)
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_a_slow_site_makes_fewer_steps_and_holds_nobody_up(calm: Run, is_large: bool) -> None:
+    with as_if_large(2) if is_large else contextlib.nullcontext():
+        run = with_budget(step_time_s={"c": 3 * STEP_S})
+
+    assert run.differ() == []
+    assert run.num_updates("c") == pytest.approx(run.num_updates("a") / 3, rel=0.1)
+    assert sum(map(run.num_updates, "abc")) * BATCH_ROWS == pytest.approx(BUDGET, rel=0.03)
+    assert waiting_share(run, "a") < 0.02
+    assert run.loss() < 1.15 * calm.loss()
+
+
+@pytest.mark.parametrize("kind", ["kill", "leave"])
+def test_a_site_that_comes_back_joins_at_the_present(calm: Run, kind: str) -> None:
+    run = with_budget(faults=[fault(kind, 6.5), fault("restart", 15.0)])
+    before, after = (lab.progresses for lab in run.launches["c"])
+    present = next(spent.share for at_s, spent in run.timed(BudgetSpent, "a") if at_s > 15.0)
+
+    assert run.differ() == []
+    assert before[-1] < 0.35
+    assert after[0] == pytest.approx(present, abs=0.07)
+    assert waiting_share(run, "a") < 0.02
+    assert run.loss() < 1.05 * calm.loss()
+    assert run.of(WorkerWarned, "a") == [], "its old frames do not count as late"
+
+
+def test_a_site_whose_job_is_still_queued_joins_later(calm: Run) -> None:
+    run = with_budget(faults=[fault("join", 70.0)])
+
+    assert run.differ() == []
+    assert run.timed(BudgetSpent, "a")[0][0] < 61, "the others began without it after a minute"
+    assert run.launches["c"][0].progresses[0] > 0.25
+    assert run.loss() < 1.05 * calm.loss()
+
+
+def test_the_others_spend_the_budget_of_a_site_that_never_comes_back(calm: Run) -> None:
+    run = with_budget(faults=[fault("kill", 6.5)])
+    finished = run.of(GlobalModelFinished, "a")[-1]
+
+    assert run.differ(["a", "b"]) == []
+    assert (finished.confirmed, finished.unfinished) == (["b"], ["c"])
+    assert sum(finished.steps.values()) * BATCH_ROWS == pytest.approx(BUDGET, rel=0.03)
+    assert {event.reason for event in run.of(MembersAwaited, "a")} == {"end"}
+    assert run.duration_s < 100
+    assert run.loss() < 1.05 * calm.loss()
+
+
+def test_a_site_that_comes_back_after_the_end_takes_the_model_and_trains_no_more() -> None:
+    run = with_budget(faults=[fault("kill", 6.5), fault("restart", 40.0)])
+
+    assert run.differ() == []
+    assert run.launches["c"][-1].progresses == []
+
+
+@pytest.mark.parametrize(
+    "faults", [[fault("black-hole", 6.5), fault("heal", 15.0)], [fault("replace", 8.5)]], ids=["cut", "disk"]
+)
+def test_a_cut_link_or_a_lost_disk_still_ends_with_one_good_model(
+    calm: Run, faults: list[dict[str, Any]]
+) -> None:
+    run = with_budget(faults=faults)
+
+    assert run.differ() == []
+    assert run.loss() < 1.25 * calm.loss()
+    assert run.of(WorkerWarned, "a") == []
+
+
+def test_on_a_link_that_is_too_slow_the_interval_grows_and_the_site_says_so(calm: Run) -> None:
+    run = with_budget(late_steps=1.5 * INTERVAL_STEPS)
+
+    assert run.differ() == []
+    assert len(run.of(BudgetSpent, "a")) < 0.6 * len(calm.of(BudgetSpent, "a"))
+    assert len(run.of(WorkerWarned, "a")) == 1
+    assert run.loss() < 1.3 * calm.loss()
+
+
+def test_frames_are_passed_on_along_a_ring() -> None:
+    run = with_budget(names=("a", "b", "c", "d", "e"), topology="ring", step_time_s={"e": 2 * STEP_S})
+
+    assert run.differ() == []
+    assert sum(map(run.num_updates, "abcde")) * BATCH_ROWS == pytest.approx(BUDGET, rel=0.03)
+
+
+def test_one_late_round_does_not_stretch_the_interval() -> None:
+    rounds, intervals = Rounds(10), []
+    for its_round, late_steps in enumerate([1, 1, 9, 1, 9, 9], start=1):
+        rounds.exchange(10, ["b"])
+        rounds.hear({"b": its_round}, 0)
+        rounds.take("b", its_round, late_steps)
+        intervals.append(rounds.interval_steps)
+
+    assert intervals == [10, 10, 10, 10, 27, 27]

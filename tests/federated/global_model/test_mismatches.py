@@ -1,0 +1,128 @@
+"""Mistakes that no refusal catches are told at both sites, and sites that merely differ are left alone."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from p2pcodistill.errors import MalformedError
+from p2pcodistill.federated.global_model.work import FirstUpdates, Work
+from p2pcodistill.simulation.board import MemoryBoard
+from tests.federated.global_model.language_sites import (
+    FREQUENCIES_V,
+    INTERVAL_STEPS,
+    NUM_IDS,
+    Model,
+    Script,
+    Site,
+    adam,
+    sgd_and_adam,
+    trained_together,
+)
+
+OUTER = {"outer_optimizer": "orthogonal"}
+BUDGET = OUTER | {"num_tokens": 10**6}
+TELLS = {"tells_batch_size": True}
+OTHER_IDS_V = FREQUENCIES_V.roll(3)
+
+
+@pytest.mark.parametrize(
+    ("tokyo", "table", "advice"),
+    [
+        (Script(1, options={"weight": 700}), {}, "data_seed"),
+        (Script(1), OUTER, "data_seed"),
+        (Script(1), BUDGET, "data_seed"),
+        (Script(2, frequencies_V=OTHER_IDS_V), {}, "tokenizer"),
+        (Script(2, frequencies_V=OTHER_IDS_V), BUDGET, "tokenizer"),
+        (Script(2, loss_factor=32), {}, "tokyo sums"),
+        (Script(2, loss_factor=1 / 32), {}, "berlin sums"),
+        (Script(2, batch_size=64), TELLS, "batches of tokyo"),
+        (Script(2, make_optimizers=sgd_and_adam), {}, "berlin outweighs tokyo"),
+        (Script(2, counts_tokens=False), OUTER, "num_tokens="),
+    ],
+)
+def test_both_sites_are_told_of_a_mistake_once(tokyo: Script, table: dict[str, Any], advice: str) -> None:
+    for site in trained_together(Script(1), tokyo, num_steps=3 * INTERVAL_STEPS, **table):
+        (warning,) = site.warnings
+        assert advice in warning
+
+
+@pytest.mark.parametrize(
+    ("tokyo", "table"),
+    [
+        (Script(2, batch_size=16, loss_factor=3), TELLS),
+        (Script(2, batch_size=64, options={"weight": 800}), TELLS),
+        (Script(2, frequencies_V=FREQUENCIES_V * torch.linspace(0.1, 3, NUM_IDS)), {}),
+        (Script(2, frequencies_V=torch.eye(NUM_IDS)[FREQUENCIES_V.argmax()]), {}),
+        (Script(2, batch_size=64, loss_factor=256), OUTER),
+        (Script(2, batch_size=1), BUDGET),
+        (Script(2, batch_size=64, loss_factor=256), {"uses_importance": False}),
+    ],
+)
+def test_sites_that_merely_differ_hear_nothing(tokyo: Script, table: dict[str, Any]) -> None:
+    assert [site.warnings for site in trained_together(Script(1), tokyo, **table)] == [[], []]
+
+
+@pytest.mark.parametrize(
+    "both",
+    [
+        {"frequencies_V": torch.ones(NUM_IDS)},
+        {"batch_size": 256},
+        {"make_optimizers": sgd_and_adam},
+    ],
+)
+def test_like_sites_with_other_batches_hear_nothing(both: dict[str, Any]) -> None:
+    sites = trained_together(Script(1, **both), Script(2, **both), num_steps=INTERVAL_STEPS + 1)
+    assert [site.warnings for site in sites] == [[], []]
+
+
+def test_token_ids_are_not_doubted_if_the_vocabulary_is_known_or_the_model_is_trained() -> None:
+    def after_pretraining(model: Model) -> list[torch.optim.Optimizer]:
+        nn.init.normal_(model.head.weight, mean=0.05, std=0.05)
+        return adam(model)
+
+    for both in ({"options": {"vocabulary": {"a": 0}}}, {"make_optimizers": after_pretraining}):
+        for site in trained_together(Script(1, **both), Script(2, frequencies_V=OTHER_IDS_V, **both)):
+            assert not site.warnings and not site.note.work.first.token_levels
+
+
+def test_sites_that_come_late_are_not_taken_for_copies_of_each_other() -> None:
+    board, names = MemoryBoard(), ["berlin", "lima", "tokyo"]
+    berlin = Site("berlin", names, board, Script(1), **BUDGET)
+    for _ in range(10 * INTERVAL_STEPS):
+        berlin.update()
+    late = [Site(name, names, board, Script(len(name)), **BUDGET) for name in names[1:]]
+    for _ in range(2 * INTERVAL_STEPS):
+        for site in (berlin, *late):
+            site.update()
+    assert [site.warnings for site in (berlin, *late)] == [[], [], []]
+
+
+@pytest.mark.parametrize(
+    ("table", "batch_tokens"), [({}, 0), (TELLS, 128), (TELLS | {"uses_importance": False}, 0)]
+)
+def test_a_site_only_tells_the_size_of_its_batches_if_its_file_says_so(
+    table: dict[str, Any], batch_tokens: int
+) -> None:
+    berlin, _ = trained_together(Script(1, batch_size=7), Script(2), num_steps=INTERVAL_STEPS, **table)
+    assert berlin.note.work.first.batch_tokens == batch_tokens
+
+
+@pytest.mark.parametrize(
+    "first", [FirstUpdates(4, "7f"), FirstUpdates(token_levels="A"), FirstUpdates(token_levels="AAAA" * 44)]
+)
+def test_first_updates_that_cannot_be_read_are_refused(first: FirstUpdates) -> None:
+    with pytest.raises(MalformedError):
+        Work.decode(Work(first=first).encode())
+
+
+def test_first_updates_read_as_they_were_first_stored() -> None:
+    stored = (
+        b'{"first":{"num_steps":4,"direction":"'
+        + b"7f" * 31
+        + b'","token_levels":"GxsA","batch_tokens":256}}'
+    )
+    assert Work.decode(stored) == Work(first=FirstUpdates(4, "7f" * 31, "GxsA", 256))

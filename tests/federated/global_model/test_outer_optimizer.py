@@ -1,0 +1,168 @@
+"""The outer optimizer: its arithmetic, what it gains, and late frames."""
+
+import random
+from dataclasses import replace
+
+import pytest
+import torch
+from federated.global_model import hospitals
+from federated.global_model.labs import INTERVAL_STEPS, NAMES, STEP_S, Run, make_model, train
+from torch import Tensor
+
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.errors import MalformedError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.contribution import Layout, Note
+from p2pcodistill.federated.global_model.events import GlobalModelFinished, MembersGivenUp
+from p2pcodistill.federated.global_model.outer import OuterOptimizer, orthogonalised
+from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.work import Work, interval_sizes
+
+LAYOUT = Layout(ModelPart(make_model()).read())
+
+
+def step_of(outer: OuterOptimizer, progress_N: Tensor, share: float) -> Tensor:
+    return torch.cat([piece for _, piece in outer.step(progress_N, share=share, factor=1.0)])
+
+
+@pytest.mark.parametrize("shape", [(24, 64), (64, 24)])
+def test_singular_values_are_evened_out_and_directions_stay(shape: tuple[int, int]) -> None:
+    generator = torch.Generator().manual_seed(0)
+    left, _, right = torch.linalg.svd(torch.randn(shape, generator=generator), full_matrices=False)
+    values = torch.logspace(0, -1.5, 24)
+    even = left.T @ orthogonalised(left * values @ right) @ right.T
+
+    assert even.diagonal().max() / even.diagonal().min() < 1.8
+    assert float(even.diagonal().mean()) == pytest.approx(float(values.mean()), rel=0.15)
+    assert (even - even.diagonal().diag()).abs().max() < 1e-4
+    assert not orthogonalised(torch.zeros(shape)).any()
+
+
+def test_the_nesterov_steps_of_the_sites_add_up_to_that_of_a_server() -> None:
+    config = GlobalModelConfig(outer_optimizer="nesterov", outer_rate=0.7, outer_momentum=0.9)
+    sites = {share: OuterOptimizer(config, LAYOUT) for share in (0.25, 0.75)}
+    served_N, summed_N = torch.zeros(LAYOUT.num_weights), torch.zeros(LAYOUT.num_weights)
+    server = torch.optim.SGD([served_N], lr=0.7, momentum=0.9, nesterov=True)
+    generator = torch.Generator().manual_seed(0)
+    for _ in range(5):
+        progress = {share: torch.randn(LAYOUT.num_weights, generator=generator) for share in sites}
+        served_N.grad = -(0.25 * progress[0.25] + 0.75 * progress[0.75])
+        server.step()
+        for share, outer in sites.items():
+            summed_N += step_of(outer, progress[share], share)
+
+    torch.testing.assert_close(summed_N, served_N)
+
+
+@pytest.mark.parametrize("num_lost", [0, 3])
+def test_the_momentum_survives_a_kill_also_if_frames_are_later_than_the_checkpoint(num_lost: int) -> None:
+    config = GlobalModelConfig(outer_optimizer="orthogonal")
+    progress_N = 0.01 * torch.randn(LAYOUT.num_weights, generator=torch.Generator().manual_seed(0))
+    alive, own = OuterOptimizer(config, LAYOUT), LAYOUT.nothing(Note(), {})
+    for index in range(2 + num_lost):
+        amounts = Amounts((own.amounts.flat_N + step_of(alive, progress_N, 0.5)).half())
+        own = replace(own, amounts=amounts, note=Note(num_exchanges=index + 1))
+        if index == 1:
+            saved, state = own, (alive.velocity().clone(), alive.share)
+    resumed = OuterOptimizer(config, LAYOUT)
+    resumed.resume(*state, saved.amounts, own.amounts, num_lost)
+
+    expected_N = step_of(alive, progress_N, 0.5)
+    error = (step_of(resumed, progress_N, 0.5) - expected_N).norm() / expected_N.norm()
+    assert error <= (0.03 if num_lost else 0.0)
+
+
+def test_a_killed_site_goes_on_with_its_momentum() -> None:
+    faults = [
+        {"kind": "kill", "sites": ("c",), "at_step": 52},
+        {"kind": "restart", "sites": ("c",), "at_s": 6.0},
+    ]
+    killed, calm = train(faults=faults, num_steps=60), train(num_steps=60)
+    velocities = [saved_outer(run, "c")["velocity"] for run in (killed, calm)]
+
+    assert len(killed.launches["c"]) == 2
+    assert killed.differ() == []
+    assert (velocities[0] - velocities[1]).norm() < 0.25 * velocities[1].norm()
+
+
+def saved_outer(run: Run, site: str) -> dict:
+    return run.launches[site][-1].codistiller.state_dict()["global_model"]["own"]["outer"]
+
+
+def test_shares_go_by_the_tokens_of_an_interval() -> None:
+    run = train(batch_rows={"a": 48, "b": 8, "c": 8}, num_steps=3 * INTERVAL_STEPS)
+
+    assert [saved_outer(run, name)["share"] for name in NAMES] == pytest.approx([0.75, 0.125, 0.125])
+    tokens = run.launches["a"][-1].codistiller.global_model.weights
+    assert tokens == {"a": 48 * 3 * INTERVAL_STEPS, "b": 8 * 3 * INTERVAL_STEPS, "c": 8 * 3 * INTERVAL_STEPS}
+
+
+def test_sizes_go_by_steps_unless_all_count_their_tokens() -> None:
+    counted, uncounted = Work(last_steps=10, last_tokens=800), Work(last_steps=30)
+
+    assert interval_sizes([counted, replace(counted, last_tokens=200), Work()]) == [800, 200, 500]
+    assert interval_sizes([counted, uncounted]) == [10, 30]
+
+
+def test_late_frames_cost_little_and_the_outer_optimizer_gains_a_lot() -> None:
+    plain, plain_late = (train(outer_optimizer="none", late_steps=late) for late in (0, 4))
+    outer_late = train(late_steps=4)
+
+    assert plain_late.differ() == outer_late.differ() == []
+    assert plain_late.loss() < 1.05 * plain.loss()
+    assert outer_late.loss() < 0.8 * plain.loss()
+
+
+def test_late_frames_do_not_harm_sites_with_skewed_labels() -> None:
+    sites = dict.fromkeys(hospitals.NAMES, hospitals.Site(num_steps=200))
+    prompt, late = (hospitals.train(sites=sites, late_steps=late_steps) for late_steps in (0, 4))
+
+    assert late.differ() == []
+    accuracies = [hospitals.accuracy(run.students["a"].model) for run in (prompt, late)]
+    assert accuracies[1] > accuracies[0] - 0.015
+
+
+@pytest.mark.parametrize("seed", range(16))
+def test_sites_never_all_wait_for_each_other(seed: int) -> None:
+    """A wait in a circle would last for `wait_s`, and end with a member that is given up."""
+    choose = random.Random(seed)
+    names = [*NAMES, "d"][: choose.randint(2, 4)]
+    interval_steps = choose.choice([1, 3, 7, 10])
+    run = train(
+        names=names,
+        topology=choose.choice(["full", "full", "ring"]),
+        outer_optimizer=choose.choice(["none", "orthogonal"]),
+        max_lead_intervals=choose.choice([0.0, 0.0, 0.2, 1.0]),
+        interval_steps=interval_steps,
+        num_steps=interval_steps * 3 + choose.choice([0, 0, 1, interval_steps - 1]),
+        late_steps=choose.choice([0, 2, 15]),
+        step_time_s={name: STEP_S * choose.choice([1, 1, 0.3, 4]) for name in names},
+        faults=[{"kind": "join", "sites": (names[-1],), "at_s": choose.choice([0.01, 5.0])}],
+    )
+
+    assert [event for name in names for event in run.of(MembersGivenUp, name)] == []
+    assert run.differ() == []
+    assert all(len(run.of(GlobalModelFinished, name)[-1].confirmed) == len(names) - 1 for name in names)
+    assert run.duration_s < GlobalModelConfig().wait_s / 3
+
+
+STORED_WORK = (
+    b'{"outer_optimizer":"orthogonal","budget_tokens":9600,"num_tokens":320,"last_tokens":160,"last_steps":10,'
+    b'"spent_tokens":0}'
+)
+
+
+def test_the_work_in_a_note_reads_as_it_was_first_stored() -> None:
+    work = Work("orthogonal", 9600, 320, 160, 10)
+
+    assert Work.decode(STORED_WORK) == work
+    assert Work.decode(STORED_WORK[:-1] + b',"of_a_later_version":1}') == work
+    assert Note.decode(Note(work=work).encode()).work == work
+
+
+@pytest.mark.parametrize(
+    "data", [b"", b"[]", b'{"num_tokens":-1}', b'{"num_tokens":1e30}', b'{"outer_optimizer":"\\u001b[2J"}']
+)
+def test_work_that_cannot_be_is_refused(data: bytes) -> None:
+    with pytest.raises(MalformedError):
+        Work.decode(data)

@@ -1,0 +1,36 @@
+"""Exact regressions that 0.2.0 has stored go on. `stored-fits.tar.xz` has the rows of three sites, and their run folders
+after a finished fit, and after a kill in Newton's second step, whose total only lima had by then."""
+
+from __future__ import annotations
+
+import tarfile
+from pathlib import Path
+
+import pandas as pd
+import pytest
+from training.tasks.table.test_exact import LOGISTIC, Sites, assert_pooled
+
+from p2pcodistill.federated.sums.store import FolderSumStore, Kept
+
+NAMES = ("berlin", "lima", "tokyo")
+
+
+@pytest.mark.parametrize("state", ["half-way", "finished"])
+def test_a_stored_fit_opens_and_its_members_fit_anew_under_the_thresholds(state: str, tmp_path: Path) -> None:
+    with tarfile.open(Path(__file__).with_name("stored-fits.tar.xz")) as archive:
+        archive.extractall(tmp_path, filter="data")
+    folder, frame = tmp_path / state, pd.read_csv(tmp_path / "patients.csv")
+    if state == "finished":
+        assert_pooled(folder, NAMES, frame)
+    sites = Sites(folder, frame, LOGISTIC)
+    for name, site in sites.copies.network.sites.items():
+        for held in FolderSumStore(folder / name / "store/sums").values():
+            site._store[(held.total if isinstance(held, Kept) else held.entry).sum] = held
+        assert len(site._store) > 3
+    sites.copies.run()
+
+    assert_pooled(folder, NAMES, frame)
+    assert {event.number for _, event in sites.events["part-published"]} == {1}, (
+        "nothing is added to the old sums"
+    )
+    assert len(sites.events["global-model-finished"]) == len(NAMES) and not sites.events["worker-warned"]

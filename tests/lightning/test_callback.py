@@ -1,0 +1,189 @@
+"""The callback for Lightning: it counts updates, not batches, and survives a stop."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import lightning
+import pytest
+import torch
+from core.codistill.scripted import EACH_STEP, ScriptedExchange, reference_of
+from lightning.pytorch.tuner import Tuner
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils.data import DataLoader
+
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE
+from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTried, StepMeasured, TrainingEnded
+from p2pcodistill.lightning import callback as integration
+from p2pcodistill.simulation.board import MemoryBoard
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:.*LeafSpec",
+    "ignore:.*does not have many workers",
+    "ignore:.*last checkpoint available",
+    "ignore:.*exists and is not empty",
+    "ignore:.*resuming from a checkpoint",
+    "ignore:.*`srun` command is available",
+)
+
+
+class Classifier(lightning.LightningModule):
+    def __init__(self) -> None:
+        super().__init__()
+        self.layer = nn.Linear(3, 4)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return self.layer(inputs)
+
+    def training_step(self, inputs: Tensor) -> Tensor:
+        logits, targets = self(inputs), inputs.argmax(-1)
+        loss = functional.cross_entropy(logits, targets)
+        self.log("train_loss", loss)
+        return loss + self.codistiller.loss(logits, inputs, targets)
+
+    def validation_step(self, inputs: Tensor) -> None:
+        self.log("val_loss", functional.cross_entropy(self(inputs), inputs.argmax(-1)))
+        self.log("val_accuracy", 0.5)
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+def make_trainer(
+    exchange: ScriptedExchange, folder: Path, monkeypatch: pytest.MonkeyPatch, *callbacks: Any, **options: Any
+) -> lightning.Trainer:
+    config = options.pop("config", EACH_STEP)
+
+    def join(model: nn.Module, **others: Any) -> Codistiller:
+        return make_codistiller(model, config, exchange=exchange, teachers=[{"tokyo": 1.0}], **others)
+
+    monkeypatch.setattr(integration, "join", join)
+    quiet = {
+        "enable_progress_bar": False,
+        "enable_model_summary": False,
+        "logger": False,
+        "accelerator": "cpu",
+    }
+    saving = lightning.pytorch.callbacks.ModelCheckpoint(folder, save_last=True, every_n_train_steps=1)
+    callbacks = callbacks or (integration.Codistillation(),)
+    return lightning.Trainer(
+        default_root_dir=folder, callbacks=[*callbacks, saving], log_every_n_steps=1, **quiet, **options
+    )
+
+
+def fit(
+    exchange: ScriptedExchange, folder: Path, monkeypatch: pytest.MonkeyPatch, *callbacks: Any, **options: Any
+) -> Classifier:
+    model, inputs = Classifier(), DataLoader(torch.eye(3).repeat(8, 1), batch_size=3)
+    make_trainer(exchange, folder, monkeypatch, *callbacks, **options).fit(
+        model, inputs, inputs, ckpt_path="last"
+    )
+    return model
+
+
+def test_a_step_for_each_update_and_none_is_lost_by_a_stop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    exchange = ScriptedExchange(stop_requested=True)
+    fit(exchange, tmp_path, monkeypatch, max_steps=6, accumulate_grad_batches=2)
+    stopped_at = exchange.published[-1].step
+    assert 0 < stopped_at < 6
+    assert [event.finished for event in exchange.events if isinstance(event, TrainingEnded)] == [False]
+
+    resumed = ScriptedExchange()
+    model = fit(resumed, tmp_path, monkeypatch, max_steps=6, accumulate_grad_batches=2)
+    assert [snapshot.step for snapshot in resumed.published] == [*range(stopped_at + 1, 7)]
+    assert torch.equal(resumed.published[-1].tensors["layer.weight"], model.layer.weight)
+    measured = [event for event in resumed.events if isinstance(event, StepMeasured)]
+    assert [event.step for event in measured] == [*range(stopped_at + 1, 7)]
+    evaluations = [event for event in resumed.events if isinstance(event, Evaluated)]
+    assert evaluations and evaluations[-1].metrics == {"accuracy": 0.5}
+    assert not hasattr(model, "codistiller"), "it could not be copied or saved with the model"
+
+
+def test_the_module_learns_from_its_teacher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    teacher = Classifier()
+    nn.init.zeros_(teacher.layer.weight)
+    teacher.layer.bias.data = torch.tensor([0.0, 0.0, 0.0, 0.5])  # no label is of the last class
+    biases = []
+    for name, exchange in (
+        ("alone", ScriptedExchange()),
+        ("taught", ScriptedExchange(ready=reference_of(teacher, 1))),
+    ):
+        if exchange.ready is not None:
+            exchange.offer(1)
+        torch.manual_seed(0)
+        biases.append(fit(exchange, tmp_path / name, monkeypatch, max_steps=8).layer.bias[3])
+    assert biases[1] > biases[0] + 0.02
+
+
+def test_the_callback_takes_the_keywords_of_join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    teacher = Classifier()
+    exchange = ScriptedExchange(ready=reference_of(teacher, 1))
+    exchange.offer(1)
+    callback = integration.Codistillation(outputs="numbers", criterion=lambda logits, _: 0 * logits.sum())
+    monkeypatch.setattr(
+        Classifier, "configure_optimizers", lambda self: torch.optim.SGD(self.parameters(), lr=0.0)
+    )
+    model = fit(exchange, tmp_path, monkeypatch, callback, max_steps=4)
+    expected = functional.mse_loss(model(torch.eye(3)), teacher(torch.eye(3))).item()
+    measured = [event for event in exchange.events if isinstance(event, StepMeasured)]
+    assert measured[-1].distillation_loss == pytest.approx(expected, rel=1e-2)
+    with pytest.raises(TypeError, match="no keyword 'output'"):
+        integration.Codistillation(output="numbers")
+
+
+def test_sites_that_average_try_the_mean_of_their_last_weights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    torch.manual_seed(0)
+    teacher, board, events = ModelPart.of(Classifier()), MemoryBoard(), list[Any]()
+    start = Start(teacher.read())
+    teacher.state()["layer.weight"] += 5 * torch.eye(4, 3)
+    board.exchange("tokyo", []).publish(start.mark(teacher.take_snapshot(1), is_last=True))
+    exchange: Any = board.exchange("berlin", ["tokyo"], on_event=events.append)
+    torch.manual_seed(0)
+    config = EACH_STEP.model_copy(update={"averaging_share": 0.5})
+    model = fit(exchange, tmp_path, monkeypatch, config=config, max_steps=1, val_check_interval=1)
+    (tried,) = (event for event in events if isinstance(event, FinalMeanTried))
+    found = functional.cross_entropy(model(torch.eye(3)), torch.arange(3)).item()
+    assert tried.loss == pytest.approx(found, rel=1e-5) and found < tried.own_loss / 2
+
+
+def test_the_tuner_tries_its_steps_before_the_site_joins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Tuned(Classifier):
+        batch_size, lr = 2, 0.1
+
+        def train_dataloader(self) -> Any:
+            return DataLoader(torch.eye(3).repeat(30, 1), batch_size=self.batch_size)
+
+    exchange, model = ScriptedExchange(), Tuned()
+    trainer = make_trainer(exchange, tmp_path, monkeypatch, max_steps=3, limit_val_batches=0)
+    monkeypatch.setattr(Classifier, "validation_step", lightning.LightningModule.validation_step)
+    Tuner(trainer).scale_batch_size(model, max_trials=2)
+    Tuner(trainer).lr_find(model, num_training=25, update_attr=False)
+    assert model.batch_size > 2 and not exchange.events and not hasattr(model, "codistiller")
+    trainer.fit(model)
+    assert [snapshot.step for snapshot in exchange.published] == [1, 2, 3]
+
+
+@pytest.mark.parametrize(("world_size", "starts_ranks"), [("1", True), ("2", False)])
+def test_lightning_starts_its_own_ranks_unless_the_node_has(
+    world_size: str, starts_ranks: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    told = {GROUP_SPEC_VARIABLE: "group.json", "LOCAL_RANK": "0", "RANK": "0", "WORLD_SIZE": world_size}
+    monkeypatch.setattr(os, "environ", os.environ | told)
+    callback = integration.Codistillation()
+    trainer = make_trainer(ScriptedExchange(), tmp_path, monkeypatch, callback, devices=2, strategy="ddp")
+    assert trainer.strategy.cluster_environment.creates_processes_externally != starts_ranks
+    fit(ScriptedExchange(), tmp_path, monkeypatch, callback, max_steps=1)
+    assert os.environ["LOCAL_RANK"] == "0", "a script with one rank finds it again"

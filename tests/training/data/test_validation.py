@@ -1,0 +1,105 @@
+"""Validation data have every class, and nothing that is trained on."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pcodistill.errors import DataError
+from p2pcodistill.training.config import LanguageModelConfig, TextClassificationConfig
+from p2pcodistill.training.data.validation import group_key, key_of, sample_of_classes, split_validation
+from p2pcodistill.training.tasks.language_model.site_text import load_site_text
+from p2pcodistill.training.tasks.text_classification.check import check_data
+from p2pcodistill.training.tasks.text_classification.data import split_texts
+
+
+def notes(path: Path, patients: range) -> Path:
+    """Four notes of each patient, sorted by class."""
+    rows = [
+        f"P{n},P{n} visit {visit},{'ab'[n >= patients[len(patients) // 2]]}\n"
+        for n in patients
+        for visit in range(4)
+    ]
+    path.write_text("patient,text,label\n" + "".join(rows))
+    return path
+
+
+def configure(data: Path, **keys: Any) -> TextClassificationConfig:
+    return TextClassificationConfig(
+        name="text-classification", pretrained="unused", classes=("a", "b"), data=(data,), **keys
+    )
+
+
+def test_a_split_is_stratified_keeps_groups_and_ignores_the_order() -> None:
+    keys = np.array([key_of(row // 3) for row in range(2400)], np.uint64)
+    labels = np.array([0] * 2154 + [1] * 240 + [2] * 6)
+    train, held_out = split_validation(keys, labels)
+    assert sorted([*train, *held_out]) == list(range(2400))
+    assert not {*keys[train]} & {*keys[held_out]}
+    assert np.bincount(labels[held_out]).tolist() == [270, 30, 3]
+    assert {*keys[::-1][split_validation(keys[::-1], labels[::-1])[1]]} == {*keys[held_out]}
+    assert len(split_validation(keys, max_rows=30)[1]) == 30
+
+
+def test_a_lone_or_huge_group_is_trained_on() -> None:
+    keys = [0] * 500 + list(range(1, 101)) + [999]
+    _, held_out = split_validation(keys, [0] * 600 + [1])
+    assert held_out.min() >= 500 and held_out.max() < 600
+    with pytest.raises(DataError, match="too few"):
+        split_validation([7, 7, 7])
+
+
+def test_a_patient_has_one_key_in_every_format() -> None:
+    assert key_of(7) == key_of(7.0) == key_of(" 7") != key_of(8)
+    assert (group_key("P01"), group_key("17")) == (group_key("p01 "), group_key("17.0"))
+    assert group_key("P01") != group_key("P1")
+
+
+def test_a_sample_has_every_class() -> None:
+    labels = [0] * 90 + [1] * 9 + [2]
+    assert Counter(labels[row] for row in sample_of_classes(labels, 20)) == {0: 17, 1: 2, 2: 1}
+
+
+def test_whole_patients_are_held_out(tmp_path: Path) -> None:
+    path = notes(tmp_path / "a.csv", range(48))
+    train, held_out, _ = split_texts(configure(path, group_column="patient"))
+    assert len(train.texts) == 168 and Counter(held_out.labels) == {0: 12, 1: 12}
+    assert not {text.split()[0] for text in train.texts} & {text.split()[0] for text in held_out.texts}
+    text = load_site_text(LanguageModelConfig(data=(path,), group_column="patient"))
+    assert not {*text.train.split()[::3]} & {*text.held_out.split()[::3]}
+    with pytest.raises(DataError, match=r"no column 'case': set task\.group_column"):
+        split_texts(configure(path, group_column="case"))
+
+
+def test_without_groups_texts_are_held_out_as_in_stored_runs(tmp_path: Path) -> None:
+    texts = [f"note\r\n{number}" for number in range(40)]
+    (tmp_path / "a.csv").write_bytes(("text,label\n" + "".join(f'"{text}",a\n' for text in texts)).encode())
+    first = sorted(texts, key=lambda text: hashlib.blake2b(text.encode(), digest_size=8).digest()[::-1])[:5]
+    assert {*split_texts(configure(tmp_path / "a.csv"))[1].texts} == {
+        text.replace("\r", "") for text in first
+    }
+
+
+def test_only_a_sorted_file_is_not_taken_from_its_start(tmp_path: Path) -> None:
+    data, test = notes(tmp_path / "a.csv", range(8)), notes(tmp_path / "b.csv", range(10, 20))
+    config = configure(data, held_out=(test,), max_held_out_examples=8)
+    assert Counter(split_texts(config)[1].labels) == {0: 4, 1: 4}
+    test.write_text("text,label\n" + "".join(f"{number},{'ab'[number % 2]}\n" for number in range(40)))
+    assert split_texts(config)[1].texts == [*"01234567"]
+
+
+def test_held_out_rows_that_are_trained_on_are_warned_of(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    data, test = notes(tmp_path / "a.csv", range(8)), notes(tmp_path / "b.csv", range(7, 10))
+    check_data(configure(data, held_out=(test,), group_column="patient"), batch_size=1, num_ranks=1)
+    assert "4 of 12 held-out rows are also trained on" in caplog.text
+    assert "4 of 12 held-out rows have a 'patient' that is also trained on" in caplog.text
+    caplog.clear()
+    load_site_text(LanguageModelConfig(data=(data,), held_out=(test,)))
+    assert "4 of 12 held-out rows are also trained on" in caplog.text
