@@ -147,6 +147,13 @@ class Trainee:
                 )
             )
 
+    def next_loss(self, codistiller: p2pcodistill.Codistiller | None = None) -> torch.Tensor:
+        """The loss on the next batches of the sites."""
+        text = torch.cat([_windows(self._parts[site], rng, BATCH_SIZE) for site, rng in self._rngs.items()])
+        logits = self.model(text[:, :-1])
+        loss = functional.cross_entropy(logits.flatten(0, 1), text[:, 1:].flatten())
+        return loss if codistiller is None else loss + codistiller.loss(logits, text[:, :-1], text[:, 1:])
+
     def train(self, codistiller: p2pcodistill.Codistiller | None = None) -> None:
         """Make all steps."""
         for step in range(1, self._job.num_steps + 1):
@@ -157,12 +164,7 @@ class Trainee:
     def update(self, step: int, codistiller: p2pcodistill.Codistiller | None = None) -> None:
         """Make one step. The rate rises for a twentieth of all steps, and falls to zero over the second half."""
         num_steps = self._job.num_steps
-        text = torch.cat([_windows(self._parts[site], rng, BATCH_SIZE) for site, rng in self._rngs.items()])
-        logits = self.model(text[:, :-1])
-        loss = functional.cross_entropy(logits.flatten(0, 1), text[:, 1:].flatten())
-        if codistiller is not None:
-            loss = loss + codistiller.loss(logits, text[:, :-1], text[:, 1:])
-        loss.backward()
+        self.next_loss(codistiller).backward()
         nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
         factor = min(1, 20 * step / num_steps, 2 * (num_steps + 1 - step) / num_steps)
         for optimizer in self.optimizers:
