@@ -69,7 +69,7 @@ bench-peers: $(READY) $(PEERS_READY) ## against Flower (with BANKING77=FOLDER, w
 	$(BIN)/python -m benchmarks $(ARGS) versus_torchft $(TEXTS)
 	$(BIN)/python -m benchmarks $(ARGS) exchange_vs_hivemind
 
-gpu-check: $(READY) ## does it work on this machine's GPU, and how fast? At most 8 minutes (ARGS="step_times" for one check)
+gpu-check: $(READY) ## does it work on this machine's GPUs, alone and as two ranks, and how fast? At most 15 minutes (ARGS="step_times" for one check)
 	$(BIN)/python -m benchmarks.gpu_check $(ARGS)
 
 gpu-bundle: $(READY) ## build/gpu-check.tar.gz: the same for a machine with PyTorch where nothing can be installed

@@ -12,6 +12,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, TextIO
 
+from p2pcodistill.cli.job_plan import USUAL_LINKS_MBIT, Job, plan
+from p2pcodistill.core.checkpoint.manifest import MAX_FRAME_BYTES
+from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.identity import check_site_name
 from p2pcodistill.core.topology.build import build_topology, default_members
 from p2pcodistill.core.topology.density import CODEC_BITS
@@ -112,12 +115,16 @@ def describe(
     picture: Path | None,
     as_json: bool,
     stream: TextIO,
+    job: Job | None = None,
 ) -> int:
-    """Print the figures of the topology `spec`, and draw it into the file `picture`, if any. Raises UserError or OSError."""
+    """Print the figures of the topology `spec` and the plan of the `job`, and draw the graph into the file `picture`.
+    Raises UserError or OSError."""
     if picture is not None and picture.suffix not in PICTURE_SUFFIXES:
         raise ConfigError(f"--draw {picture}: the file must end in {', '.join(PICTURE_SUFFIXES)}")
     topology = build_topology(spec, members_for(spec, members, num_sites))
     facts = figures(topology, assumptions)
+    if job is not None:
+        facts |= _job_figures(topology, facts, job)
     if picture is not None:
         from p2pcodistill.core.topology.drawing import (
             save_picture,  # here, as importing matplotlib takes time
@@ -127,7 +134,7 @@ def describe(
     if as_json:
         print(json.dumps({"topology": spec, **facts}, indent=2), file=stream)
         return 0
-    for line in _lines(spec, facts, assumptions):
+    for line in _lines(spec, facts, assumptions, job):
         print(line, file=stream)
     if picture is not None:
         print(f"drawn in {picture}", file=stream)
@@ -174,6 +181,23 @@ def figures(topology: Topology, assumptions: Assumptions) -> dict[str, Any]:
     }
 
 
+def _job_figures(topology: Topology, facts: dict[str, Any], job: Job) -> dict[str, Any]:
+    """The plan of the job, and those of the `facts` that are different for a global model."""
+    changed: dict[str, Any] = {}
+    num_others = facts["teachers"]["most"]
+    if job.has_global_model:
+        # Each member fetches the contributions of all others once, so on average it sends as much.
+        num_others = facts["num_sites"] - 1
+        traffic = dict.fromkeys(("least", "most", "mean"), num_others * facts["checkpoint_bytes"])
+        changed = {"upload_bytes": traffic, "download_bytes": traffic, "teacher_compute_ratio": None}
+    num_link_bytes = max((facts | changed)[key]["most"] for key in ("upload_bytes", "download_bytes"))
+    known = [link.bandwidth_mbit for link in topology.links.values() if link.bandwidth_mbit is not None]
+    links_mbit = [job.link_mbit] if job.link_mbit else [min(known)] if known else USUAL_LINKS_MBIT
+    return changed | {
+        "job": plan(job, num_others=num_others, num_link_bytes=num_link_bytes, links_mbit=links_mbit)
+    }
+
+
 def transfer_s(link: LinkAttributes | None, num_bytes: float) -> float:
     """The seconds that `num_bytes` take over an idle link: the time to send them, plus its one-way delay."""
     if link is None:
@@ -210,7 +234,7 @@ def _spread_s(
 # --- text --------------------------------------------------------------------------------------------------------------
 
 
-def _lines(spec: str, facts: dict[str, Any], assumptions: Assumptions) -> list[str]:
+def _lines(spec: str, facts: dict[str, Any], assumptions: Assumptions, job: Job | None) -> list[str]:
     period = facts["period_exchanges"]
     is_schedule = period > 1
     at_once = Range(**facts["teachers_at_once"])
@@ -277,17 +301,70 @@ def _lines(spec: str, facts: dict[str, Any], assumptions: Assumptions) -> list[s
         )
     if facts["slowest_link"]:
         rows.append(("slowest link", _link_line(facts["slowest_link"], interval_s)))
-    compute = facts["teacher_compute_ratio"]
+    if facts["teacher_compute_ratio"] is not None:
+        rows += _teacher_rows(facts["teacher_compute_ratio"], teachers, assumptions)
+    if job is not None:
+        rows += _job_rows(facts["job"], job, assumptions)
+    width = max(len(name) for name, _ in rows)
+    return [spec, *(f"  {name:<{width}}  {value}" for name, value in rows)]
+
+
+def _teacher_rows(
+    compute: dict[str, float], teachers: Range, assumptions: Assumptions
+) -> list[tuple[str, str]]:
     share = f"+{compute['mean']:.0%} of a training step"
     if compute["least"] != compute["most"]:
         share += f" ({compute['least']:+.0%} to {compute['most']:+.0%})"
     is_whole = assumptions.teacher_share == TEACHER_SHARE
-    rows += [
+    return [
         ("teachers' forward passes", f"{share}, {'a third' if is_whole else 'half'} for each teacher"),
         ("copies of teachers in memory", _range(teachers) + ("" if is_whole else ", of what is trained")),
     ]
-    width = max(len(name) for name, _ in rows)
-    return [spec, *(f"  {name:<{width}}  {value}" for name, value in rows)]
+
+
+def _job_rows(planned: dict[str, Any], job: Job, assumptions: Assumptions) -> list[tuple[str, str]]:
+    largest = f"up to {_bytes(planned['largest_frame_bytes'])}"
+    if planned["num_fragments"] > 1:
+        largest += f", for one of {planned['num_fragments']:,} fragments"
+    elif planned["largest_frame_bytes"] > MAX_FRAME_BYTES:
+        largest += f": no frame may exceed {_bytes(MAX_FRAME_BYTES)}, so train a global model or adapters"
+    elif planned["largest_frame_bytes"] * 1.01 > CoreSpec.model_fields["max_frame_bytes"].default:
+        largest += ": raise max_frame_bytes at all sites"
+    rows = [
+        ("largest frame", largest),
+        (
+            "a late start fetches",
+            f"up to {_bytes(planned['keyframe_bytes'])} for each other site that it learns from",
+        ),
+    ]
+    for each in planned["shortest_intervals"]:
+        num_steps = max(1, math.ceil(each["interval_s"] / assumptions.step_s))
+        steps = f"{num_steps:,} {'step' if num_steps == 1 else 'steps'} of {assumptions.step_s:g} s"
+        rows.append(
+            (
+                f"shortest interval at {each['link_mbit']:g} Mbit/s",
+                f"{_seconds(each['interval_s'])}, or {steps}",
+            )
+        )
+    teachers = "the teacher for absent members" if job.has_global_model else "teachers"
+    for memory in planned["memory"]:
+        num_ranks = memory["num_ranks"]
+        for way, name in (
+            {"ddp": ""}.items() if num_ranks == 1 else {"ddp": ", DDP", "fsdp2": ", FSDP2"}.items()
+        ):
+            held = {key.removesuffix("_bytes"): _bytes(num_bytes) for key, num_bytes in memory[way].items()}
+            on_host = held["host_all_ranks"]
+            if num_ranks > 1:
+                on_host = f"{held['host_fullest_rank']} at the fullest rank, {on_host} at all"
+            site = f"{_counted(num_ranks, 'rank')}{name}"
+            rows += [
+                (
+                    f"{site}: each device",
+                    f"{held['device_training']} with Adam, and {held['device_teachers']} for {teachers}",
+                ),
+                (f"{site}: host", on_host),
+            ]
+    return [*rows, ("not counted", "activations; teachers in bfloat16 take half")]
 
 
 def _gap(gap: float) -> str:

@@ -40,6 +40,8 @@ examples:
   p2pcodistill topology torus:4x4 --draw torus.png
   p2pcodistill topology topologies/three-continents.json --parameters 1.3e9 \\
       --exchange-interval-s 600
+  p2pcodistill topology pair --global-model --model config.json --ranks 8,4 \\
+      --link-mbit 1000
 """
 
 
@@ -56,12 +58,36 @@ def add_topology(commands: Commands) -> None:
     sites = topology.add_mutually_exclusive_group()
     sites.add_argument("-n", dest="num_sites", metavar="SITES", type=int, help="number of sites")
     sites.add_argument("--members", metavar="A,B,...", help="names of the sites, in the order of the run")
-    topology.add_argument(
+    model = topology.add_mutually_exclusive_group()
+    model.add_argument(
         "--parameters",
         metavar="NUMBER",
         type=float,
         default=100e6,
         help="number of parameters of the model (default: 100e6)",
+    )
+    model.add_argument(
+        "--model",
+        metavar="FILE",
+        type=Path,
+        help="plan a job for the model with this config.json of transformers, or in this folder, instead of --parameters",
+    )
+    topology.add_argument(
+        "--ranks",
+        metavar="N,M,...",
+        help="plan a job for sites with these numbers of ranks: memory, frames and the shortest interval (default: 1)",
+    )
+    topology.add_argument(
+        "--global-model",
+        action="store_true",
+        help="plan a job in which all sites train one model, instead of codistilling",
+    )
+    topology.add_argument(
+        "--link-mbit",
+        metavar="RATE",
+        type=float,
+        help="plan a job for sites that can send and receive so many Mbit/s (default: the graph file's slowest link, or "
+        "100 and 1000)",
     )
     topology.add_argument(
         "--trained",
@@ -127,20 +153,32 @@ def _find_graph_file(given: str) -> str:
 
 
 def _topology(options: argparse.Namespace) -> int:
+    from p2pcodistill.cli.job_plan import CONTRIBUTION_BITS, Job, even_tensors, parse_ranks
+    from p2pcodistill.cli.model_sizes import read_tensor_sizes
     from p2pcodistill.cli.topology import Assumptions, describe
     from p2pcodistill.core.topology.build import map_files
 
     bits = CODEC_BITS[options.codec] if options.bits is None else options.bits
     if options.codec == "adaptive" and options.bits is None:
         bits = adaptive_bits(options.exchanges, is_fine_tuned=options.trained is not None)
+        if options.global_model and options.trained is None:
+            bits = CONTRIBUTION_BITS
+    ranks = parse_ranks("1" if options.ranks is None else options.ranks)
+    sizes = None if options.model is None else read_tensor_sizes(options.model)
     assumptions = Assumptions(
-        num_parameters=options.parameters,
+        num_parameters=options.parameters if sizes is None else sum(sizes.values()),
         num_trained=options.trained,
         bits=bits,
         step_s=options.step_s,
         exchange_interval_steps=options.exchange_interval_steps,
         exchange_interval_s=options.exchange_interval_s,
     )
+    job = None
+    if sizes or options.global_model or options.ranks is not None or options.link_mbit is not None:
+        num_trained = options.trained or assumptions.num_parameters
+        trained = sizes if sizes and options.trained is None else even_tensors(num_trained)
+        num_frozen = round(assumptions.num_parameters - num_trained)
+        job = Job(trained, num_frozen, ranks, options.global_model, options.link_mbit)
     return describe(
         map_files(options.spec, _find_graph_file),
         members=None if options.members is None else options.members.split(","),
@@ -148,5 +186,6 @@ def _topology(options: argparse.Namespace) -> int:
         assumptions=assumptions,
         picture=options.draw,
         as_json=options.json,
+        job=job,
         stream=sys.stdout,
     )

@@ -1,0 +1,134 @@
+"""The plan of a job for `p2pcodistill topology`: the memory of its ranks, its frames, and the interval that a link allows.
+
+Everything is calculated from the sizes of the model's tensors, with the figures by which `join` refuses a job.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from p2pcodistill.core.checkpoint.fragments import fragment_sizes, owned_weights
+from p2pcodistill.core.group.host_memory import exchange_bytes
+from p2pcodistill.errors import ConfigError
+
+CONTRIBUTION_BITS = 2.0
+"""For each weight of a contribution to a global model that is pre-trained; measured are a little fewer."""
+MAX_RANKS = 65_536
+USUAL_LINKS_MBIT = (100.0, 1000.0)
+_TRAINED_BYTES = 16
+"""A weight, its gradient and Adam's two moments, in float32."""
+_FROZEN_BYTES = _KEYFRAME_BYTES = 2
+_TEACHER_BYTES = _MOMENTUM_BYTES = 4
+_FRAGMENT_FRAME_BYTES = 3
+_BUSY_SHARE, _BUSY_SHARE_IN_ONE_PIECE = 4 / 5, 1 / 3
+"""Of an interval, on the link. A global model that is one fragment waits for frames that take longer."""
+_NUM_ASSUMED_TENSORS = 256
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """What each site trains, and on how many ranks. Raises ConfigError for numbers that are out of range."""
+
+    trained: Mapping[str, int]
+    """The weights of each tensor that is trained and travels."""
+    num_frozen: int
+    ranks: Sequence[int]
+    """The numbers of ranks that sites have."""
+    has_global_model: bool
+    link_mbit: float | None
+
+    def __post_init__(self) -> None:
+        if self.num_frozen < 0:
+            raise ConfigError("--trained is more than the model's parameters: correct one of them")
+        if self.link_mbit is not None and not 0 < self.link_mbit < math.inf:
+            raise ConfigError(f"--link-mbit must be greater than 0, not {self.link_mbit:g}")
+
+    @property
+    def num_trained(self) -> int:
+        """The weights that are trained."""
+        return sum(self.trained.values())
+
+
+def parse_ranks(text: str) -> list[int]:
+    """The different numbers in the value of `--ranks`. Raises ConfigError."""
+    words = [word.strip() for word in text.split(",")]
+    if not all(word.isdecimal() and len(word) < 9 and 1 <= int(word) <= MAX_RANKS for word in words):
+        raise ConfigError(
+            f"--ranks takes numbers from 1 to {MAX_RANKS:,}, as in --ranks 8 or --ranks 8,4, not {text!r}"
+        )
+    return list(dict.fromkeys(map(int, words)))
+
+
+def even_tensors(num_weights: float) -> dict[str, int]:
+    """Stands in for tensors of which only the total is known."""
+    size, rest = divmod(math.ceil(num_weights), _NUM_ASSUMED_TENSORS)
+    return {f"{index:03}": size + (index < rest) for index in range(_NUM_ASSUMED_TENSORS)}
+
+
+def plan(job: Job, *, num_others: int, num_link_bytes: float, links_mbit: Sequence[float]) -> dict[str, Any]:
+    """All figures as one JSON object.
+
+    Args:
+        job: What is planned.
+        num_others: The other members of a global model, or else the most teachers that a site has.
+        num_link_bytes: The most that a site sends or receives for an exchange.
+        links_mbit: The rates for which the shortest interval is wanted.
+    """
+    fragments = fragment_sizes(job.trained) if job.has_global_model else [job.num_trained]
+    is_in_one_piece = job.has_global_model and len(fragments) == 1
+    busy_share = _BUSY_SHARE_IN_ONE_PIECE if is_in_one_piece else _BUSY_SHARE
+    return {
+        "num_parameters": job.num_trained + job.num_frozen,
+        "num_trained": job.num_trained,
+        "num_fragments": len(fragments),
+        "largest_frame_bytes": max(fragments)
+        * (_FRAGMENT_FRAME_BYTES if job.has_global_model else _KEYFRAME_BYTES),
+        "keyframe_bytes": job.num_trained * _KEYFRAME_BYTES,
+        "memory": [_memory(job, num_ranks, num_others) for num_ranks in job.ranks],
+        "shortest_intervals": [
+            {"link_mbit": mbit, "interval_s": num_link_bytes * 8 / (mbit * 1e6) / busy_share}
+            for mbit in links_mbit
+        ],
+    }
+
+
+def _memory(job: Job, num_ranks: int, num_others: int) -> dict[str, Any]:
+    """Bytes at a site with so many ranks, without activations and libraries."""
+    num_teachers = min(1, num_others) if job.has_global_model else num_others
+    training = _TRAINED_BYTES * job.num_trained + _FROZEN_BYTES * job.num_frozen
+    teachers = _TEACHER_BYTES * job.num_trained * num_teachers
+    memory: dict[str, Any] = {"num_ranks": num_ranks}
+    for way, num_shards in (("ddp", 1), ("fsdp2", num_ranks)):
+        on_host = _host_bytes(job, num_ranks, num_others, is_sharded=num_shards > 1)
+        memory[way] = {
+            "device_training_bytes": training / num_shards,
+            "device_teachers_bytes": teachers / num_shards,
+            "host_fullest_rank_bytes": max(on_host),
+            "host_all_ranks_bytes": sum(on_host),
+        }
+    return memory
+
+
+def _host_bytes(job: Job, num_ranks: int, num_others: int, *, is_sharded: bool) -> list[float]:
+    """What the exchange takes at each rank."""
+
+    def per_weight(*, has_rank_zero: bool) -> float:
+        return exchange_bytes(
+            num_others=num_others,
+            num_ranks=1,
+            shares_model=job.has_global_model,
+            encodes_on_host=True,
+            has_rank_zero=has_rank_zero,
+            shard_share=1 / num_ranks if is_sharded else 1.0,
+        )
+
+    if job.has_global_model:
+        return [
+            owned * (per_weight(has_rank_zero=True) + _MOMENTUM_BYTES)
+            for owned in owned_weights(job.trained, num_ranks)
+        ]
+    of_others = per_weight(has_rank_zero=False) * job.num_trained
+    return [per_weight(has_rank_zero=True) * job.num_trained, *[of_others] * (num_ranks - 1)]
