@@ -69,7 +69,7 @@ class Job:
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
         torch.cuda.set_device(device)
         dist.init_process_group("nccl", device_id=device)
-        return cls(device, width=1024, num_blocks=8, num_words=32_000, num_tokens=2048)  # 82 million weights
+        return cls(device, width=1024, num_blocks=8, num_words=8192, num_tokens=2048)  # 34 million weights
 
     @property
     def is_gpu(self) -> bool:

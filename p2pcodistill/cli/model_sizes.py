@@ -98,8 +98,8 @@ def _build(transformers: Any, model_type: str, values: dict[str, Any]) -> Any:
     # These would load kernels or code from elsewhere, and change no size.
     kept = {key: value for key, value in values.items() if not key.endswith(("_implementation", "auto_map"))}
     config = transformers.CONFIG_MAPPING[model_type](**kept)
-    kind = getattr(transformers, (config.architectures or [""])[0], None)
-    if isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel):
+    kind: Any = getattr(transformers, (config.architectures or [""])[0], None)
+    if transformers.PreTrainedModel in getattr(kind, "__mro__", ()):
         return kind._from_config(config, attn_implementation="eager")
     is_causal = type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING
     auto = transformers.AutoModelForCausalLM if is_causal else transformers.AutoModel

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint.snapshot import unwrap
 from p2pcodistill.core.strategies.distillation import first_rows
 from p2pcodistill.core.teachers.criterion import IGNORED_CLASS
-from p2pcodistill.core.teachers.head_logits import HeadLogits
+from p2pcodistill.core.teachers.head_logits import as_head_logits
 from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.transformers.fused import has_plain_head, head_logits
@@ -84,9 +84,9 @@ def select(logits_C: Tensor, positions_P: Tensor | None) -> Tensor:
         return logits_C
     logits_PC = logits_C.flatten(0, -2)
     return (
-        logits_PC[positions_P]
-        if isinstance(logits_PC, HeadLogits)
-        else logits_PC.index_select(0, positions_P)
+        logits_PC.index_select(0, positions_P)
+        if as_head_logits(logits_PC) is None
+        else logits_PC[positions_P]
     )
 
 
@@ -146,7 +146,7 @@ class LogitsRecorder:
             keywords["labels"] = call.keywords["labels"]
         logits = self._logits(call, keywords)
         return logits, TeacherInputs(
-            call.arguments, keywords, None, len(logits), is_fused=isinstance(logits, HeadLogits)
+            call.arguments, keywords, None, len(logits), is_fused=as_head_logits(logits) is not None
         )
 
     def align(self, call: Call, logits_C: Tensor, labels: Tensor) -> Tensor | None:

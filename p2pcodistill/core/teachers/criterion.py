@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 from torch import Tensor
 from torch.nn import functional
 
-from p2pcodistill.core.teachers.head_logits import HeadLogits, chunks_of, computed
+from p2pcodistill.core.teachers.head_logits import as_head_logits, chunks_of, computed
 from p2pcodistill.core.teachers.losses import in_parts
 
 Criterion: TypeAlias = Callable[[Tensor, Any], Tensor]
@@ -32,8 +32,8 @@ def cross_entropy(logits_C: Tensor, targets: Any) -> Tensor:
     else:
         targets_P = targets.flatten().long().where(is_labelled_P, IGNORED_CLASS)
     parts: Iterable[tuple[Tensor, ...]]
-    if isinstance(logits_PC, HeadLogits):
-        parts = ((computed(logits_PC[chunk]), targets_P[chunk]) for chunk in chunks_of(logits_PC))
+    if (head_PC := as_head_logits(logits_PC)) is not None:
+        parts = ((computed(head_PC[chunk]), targets_P[chunk]) for chunk in chunks_of(head_PC))
     else:
         parts = in_parts(logits_PC, targets_P)
     first, *others = (

@@ -131,6 +131,11 @@ class HeadLogits:
         return bound if self.bias is None else bound + self.bias.amax().abs()
 
 
+def as_head_logits(logits: object) -> HeadLogits | None:
+    """For code that takes `HeadLogits` for a tensor: `logits` if that is what they are."""
+    return logits if isinstance(logits, HeadLogits) else None
+
+
 def _gather(weight: Any, dtype: torch.dtype) -> Tensor:
     """All of a weight. The gradient of a sharded one becomes the mean over its ranks, as all others of the model do."""
     if not (is_sharded(weight) and weight.requires_grad and torch.is_grad_enabled()):

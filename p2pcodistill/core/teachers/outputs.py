@@ -23,7 +23,7 @@ from torch.nn import functional
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.teachers.batch_checks import MAX_LOGIT, are_finite_classes, are_finite_numbers
 from p2pcodistill.core.teachers.criterion import IGNORED_CLASS, cross_entropy, have_labels
-from p2pcodistill.core.teachers.head_logits import HeadLogits
+from p2pcodistill.core.teachers.head_logits import as_head_logits
 from p2pcodistill.core.teachers.head_loss import chunked_loss
 from p2pcodistill.core.teachers.losses import DistillationLoss, Weight, distillation_loss
 from p2pcodistill.errors import ConfigError
@@ -94,8 +94,8 @@ class Outputs:
 
     def are_finite(self, theirs: Tensor, own: Tensor, loss: DistillationLoss) -> Tensor:
         """Whether a teacher's outputs make a finite target and a finite loss for a student with these; a bool scalar."""
-        if isinstance(theirs, HeadLogits):
-            return theirs.bound() <= min(MAX_LOGIT, torch.finfo(theirs.weight.dtype).max)
+        if (head := as_head_logits(theirs)) is not None:
+            return head.bound() <= min(MAX_LOGIT, torch.finfo(head.weight.dtype).max)
         if self.kind != "none" and self.are_squared(loss):
             return are_finite_numbers(theirs, own)
         if self.are_classes:
@@ -116,9 +116,9 @@ class Outputs:
 
         Labels and numbers count one by one, as in PyTorch's losses for them.
         """
-        if isinstance(logits, HeadLogits):
+        if (head := as_head_logits(logits)) is not None:
             return chunked_loss(
-                logits[:num_rows],
+                head[:num_rows],
                 teacher_logits,
                 mask,
                 lambda own_PC, theirs_NPC, mask_P: self.distillation_loss(

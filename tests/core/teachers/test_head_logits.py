@@ -121,3 +121,14 @@ def test_less_than_half_a_copy_of_the_logits_is_ever_held() -> None:
     assert copies_of_logits(num_words=4000, trains_head=True) < 0.5 + 0.5, (
         "the head's gradient comes on top, once"
     )
+
+
+def test_teachers_run_compiled_if_their_forward_is() -> None:
+    graphs: list[Any] = []
+
+    @torch.compile(backend=lambda graph, _: graphs.append(graph) or graph.forward)
+    def forward(model: nn.Module, tokens: Tensor, state: None) -> tuple[Any, None]:
+        return model(tokens), None
+
+    torch.testing.assert_close(learnt({}, is_fused=True, forward=forward), learnt({}, is_fused=False))
+    assert 1 <= len(graphs) <= 2, "all teachers share a graph; the first batch also tries one with gradients"

@@ -17,7 +17,7 @@ from torch.nn.modules.conv import _ConvNd
 from p2pcodistill.core.checkpoint.shards import whole
 from p2pcodistill.core.strategies.base import Batch, Context
 from p2pcodistill.core.strategies.checks.loss_gradient import LossGradient
-from p2pcodistill.core.teachers.head_logits import HeadLogits
+from p2pcodistill.core.teachers.head_logits import as_head_logits
 from p2pcodistill.core.teachers.outputs import CHOICES, Outputs
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
@@ -57,7 +57,8 @@ class Inference:
 
     def check(self, batch: Batch) -> Batch:
         """Look at a batch, unless earlier ones have settled it. Returns the batch to distil on."""
-        if not self._num_left or self._gate.outputs.kind is not None or isinstance(batch.logits, HeadLogits):
+        is_known = self._gate.outputs.kind is not None or as_head_logits(batch.logits) is not None
+        if not self._num_left or is_known:
             return batch
         batch = batch._replace(logits=whole(batch.logits))
         self._num_left -= 1
