@@ -61,6 +61,8 @@ class ScriptedExchange:
     num_closed: int = 0
     ready: Reference | None = None
     finished: frozenset[str] = frozenset()
+    folder: None = None
+    """As in a simulation, a member of a global model has no folder for temporary files."""
 
     def publish(self, snapshot: Snapshot) -> None:
         self.published.append(snapshot)
