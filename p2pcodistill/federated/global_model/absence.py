@@ -15,13 +15,14 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.contribution import Contribution, Note
 from p2pcodistill.federated.global_model.history import Apart
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts, empty_halves, pieces, set_aside
 
 
-class Separations:
+class Partitions:
     """The times that `site` trains apart from other members, and its amounts when each of them began. A scalar stands for
     amounts that are all the same."""
 
@@ -34,7 +35,7 @@ class Separations:
         self._shared: dict[str, Amounts | Tensor] = {}  # the same for those that are not known to be away yet
         self._in_memory: set[str] = set()  # those for whom the last exchange has put amounts there
 
-    def make_room(self, arriving: str, folder: Path | None) -> None:
+    def free_memory(self, arriving: str, folder: Path | None) -> None:
         """Newer frames of a member with one large fragment are `arriving`, and need memory. That member is not away, and the
         amounts that are kept for the others move to `folder`."""
         self._shared.pop(arriving, None)
@@ -43,6 +44,10 @@ class Separations:
             shared = self._shared[moving[0]]
             assert isinstance(shared, Amounts), "scalars take no memory"
             self._shared |= dict.fromkeys(moving, Amounts(set_aside(shared.flat_N, folder)))
+
+    def end(self) -> None:
+        """The site makes no more intervals, so no time apart can begin."""
+        self._shared.clear()
 
     def count(self, own: Contribution, absent: Collection[str], level: Collection[str]) -> Note:
         """The note of `own`, which is about to grow by an interval without the `absent`. The members that are `level`
@@ -103,6 +108,7 @@ def _nothing() -> Tensor:
     return torch.zeros((), dtype=torch.float16, device="cpu")
 
 
+@at_owners
 def _between(before: Amounts | Tensor, now: Amounts, share: float) -> Amounts:
     """At one rank: this `share` of the way from `before`."""
     before_N = before.expand(len(now)) if isinstance(before, Tensor) else before

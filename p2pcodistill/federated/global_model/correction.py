@@ -18,13 +18,36 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Collection
 
+import torch
 from torch import Tensor
 
+from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, Sum, Term
 from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.vectors import pieces
 
 
+@at_owners
+class WithoutProgress:
+    """A rank's vector that takes no memory: it is computed when it is read, piece by piece within each turn."""
+
+    def __init__(self, owners: Owners, compute: Callable[[slice, int], Tensor]) -> None:
+        self._owners, self._compute = owners, compute
+
+    def __getitem__(self, place: slice) -> Tensor:
+        values = torch.empty(place.stop - place.start, dtype=torch.float32, device="cpu")
+        self.fill(values, place.start)
+        return values
+
+    def fill(self, values: Tensor, start: int = 0) -> None:
+        """Write it into `values`, from `start` on."""
+        for turn, place in enumerate(self._owners.turns):
+            for piece in pieces(slice(max(start, place.start), min(start + len(values), place.stop))):
+                values[piece.start - start : piece.stop - start] = self._compute(piece, turn)
+
+
+@at_owners
 class CorrectionVector:
     """A rank's part of the vector, for the tensors that it has `held`, and the arithmetic on it. `wait` returns once no
     device copies from or to `vector_N`."""
@@ -48,13 +71,15 @@ class CorrectionVector:
         self._wait()
         model.fill(self.vector_N)
 
-    def add_into(self, weights_N: Tensor, model: Sum, excess: Collection[int]) -> None:
-        """Fill `weights_N` with the global model, plus the turns that have an `excess`."""
+    def without_progress(self, model: Sum, excess: frozenset[int]) -> WithoutProgress:
+        """See `Correction`."""
         self._wait()
-        for turn in self._owners.all_turns:
-            for piece in self._owners.pieces([turn]):
-                weights_P = self._rounded(model, piece)
-                weights_N[piece] = weights_P.add_(self.vector_N[piece]) if turn in excess else weights_P
+
+        def compute(piece: slice, turn: int) -> Tensor:
+            weights_P = self._rounded(model, piece)
+            return weights_P.add_(self.vector_N[piece]) if turn in excess else weights_P
+
+        return WithoutProgress(self._owners, compute)
 
     def follow(self, before: Sum, now: Sum, turns: Collection[int], excess: Collection[int]) -> None:
         """In full precision and without a cap, this is one pass over the `turns`, however many members there are."""
@@ -112,9 +137,9 @@ class Correction:
         """Fill the vector with the global model, in place of any excess; `without` the contribution of one member."""
         self._each(self._vector.fill, self._known.sum(without))
 
-    def without_progress(self, weights_N: Tensor) -> None:
-        """Fill another vector with what the weights would be without their progress."""
-        self._each(self._vector.add_into, weights_N, self._known.sum(), self.excess)
+    def without_progress(self) -> WithoutProgress:
+        """What the weights would be without their progress, until the global model or the correction changes."""
+        return self._known.owners.make(self._vector.without_progress, self._known.sum(), self.excess)
 
     def _follow(self, before: Sum, turns: Collection[int]) -> None:
         if not self.replaces and (followed := frozenset(turns) - self._unfollowed):

@@ -20,8 +20,9 @@ from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
 from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
 from p2pcodistill.federated.global_model import resuming
-from p2pcodistill.federated.global_model.absence import Separations
+from p2pcodistill.federated.global_model.absence import Partitions
 from p2pcodistill.federated.global_model.arrivals import Arrivals, OtherStartError
+from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Note, are_finite
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, digest_of
@@ -105,12 +106,12 @@ class Member:
         self._start_rms = owners.rms(origin.weights_N, owners.all_turns)
         self.known = ContributionSum(origin.weights_N, config.max_share, owners)
         self.vetting = Vetting(roster, config, self.known, self._start_rms, owes_all=origin.is_pooled)
-        self.separations = Separations(
+        self.partitions = Partitions(
             roster.site, {} if saved is None else saved.before, config.max_share, owners
         )
         self.waiting = Waiting(config.wait_s, exchange.report)
         self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
-        self.arrivals.before_copy = lambda name: self.separations.make_room(name, exchange.folder)
+        self.arrivals.before_copy = lambda name: self.partitions.free_memory(name, exchange.folder)
         self.outer = owners.make(OuterOptimizer, config, origin.held) if config.has_outer_optimizer else None
         self._steps_per_version, self._series = steps_per_version(origin.layout), None
         if len(origin.layout.fragments) > 1:
@@ -317,7 +318,7 @@ class Member:
         self._num_unanswered[name] = 0
         self.waiting.hear(name, now_s, is_behind=name in self._behind())
         self._exchange.report(TeacherSwapped(step, name, *offer.version))
-        if (own := self.separations.meet(self.own, name, arrived.note, self.known.weights)) is not None:
+        if (own := self.partitions.meet(self.own, name, arrived.note, self.known.weights)) is not None:
             self.own = own
             if turns := self.known.put(self.roster.site, own):
                 self._returned_s.setdefault(name, now_s)
@@ -518,6 +519,8 @@ class Member:
             self._num_unanswered.update(self.roster.others)
             self._returned_s.clear()
             self._end_interval(interval)
+        if is_final:
+            self.partitions.end()
         for turn in turns:
             self._turn_steps[turn] = self.own.note.step
         self.own = replace(self.own, note=replace(self.own.note, is_final=is_final, work=work))
@@ -584,7 +587,7 @@ class Member:
         importance_N = own.importance_N
         if exponents_N is not None and vetted and self._may_tell(exponents_N, turns):
             importance_N = owners.make(with_importance, owners, importance_N, exponents_N, turns)
-        note = self.separations.count(own, absent, level)
+        note = self.partitions.count(own, absent, level)
         step = self._step(progress_N, factor, present, absent)
         amounts = owners.make(
             _grown, owners, own.amounts, step, turns, note.num_exchanges // owners.num_turns
@@ -693,10 +696,12 @@ class Member:
 # --- at each owner ---------------------------------------------------------------------------------------------------
 
 
+@at_owners
 def _largest(owners: Owners, vector_N: Tensor | Amounts, turns: Collection[int]) -> float:
     return max((find_largest(vector_N[piece]) for piece in owners.pieces(turns)), default=0.0)
 
 
+@at_owners
 def _grown(
     owners: Owners, amounts: Amounts, step: _Step, turns: Collection[int], num_intervals: int
 ) -> Amounts:
@@ -713,5 +718,6 @@ def _grown(
     return amounts
 
 
+@at_owners
 def _digest_of_turns(owners: Owners, amounts: Amounts, turns: Collection[int]) -> str:
     return digest_of(amounts[piece] for piece in owners.pieces(turns))

@@ -25,6 +25,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.teachers.part import ModelPart
+from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Note
 from p2pcodistill.federated.global_model.member import IMPORTANCE_INTERVALS, Member, Origin
 from p2pcodistill.federated.global_model.owners import Owners
@@ -199,6 +200,7 @@ def _is_uncounted(note: Note) -> bool:
     return note.work.first is not None and note.work.last_steps > 0 and not note.work.last_tokens
 
 
+@at_owners
 def _direction_sums(progress_N: Tensor, owners: Owners) -> list[float]:
     """At one rank: sums over every 31st weight of its fragments."""
     sums_K = torch.zeros(_NUM_DIRECTION_SUMS, dtype=torch.float32, device="cpu")
@@ -286,10 +288,12 @@ def _compare_importance(pair: Mapping[str, Contribution], origin: Origin) -> Ite
         )
 
 
+@at_owners
 def _sample(importance_N: Tensor | Joined, owners: Owners, stride: int) -> list[int]:
     return [value for place in owners.places.values() for value in importance_N[place][::stride].tolist()]
 
 
+@at_owners
 def _num_unmeasured(lacking_N: Tensor | Joined, having_N: Tensor | Joined, layout: Layout) -> int:
     """At one rank: the weights of the tensors that have an importance at one member, and none at all at the other."""
     return sum(

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor
 
+from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.vectors import Amounts, pieces, rms, zeros
@@ -26,6 +27,8 @@ _LAST_CODING_ERROR_SHARE = 0.1
 _NEWTON_SCHULZ = (3.4445, -4.775, 2.0315)
 """Muon's coefficients: five steps take all but the smallest singular values to between 0.7 and 1.2."""
 _NUM_NEWTON_SCHULZ_STEPS = 5
+
+at_owners(GlobalModelConfig)
 
 
 def orthogonalised(matrix: Tensor) -> Tensor:
@@ -43,6 +46,7 @@ def orthogonalised(matrix: Tensor) -> Tensor:
     return even.mul_(even.view(-1).dot(matrix.reshape(-1)) / even.view(-1).dot(even.view(-1)))
 
 
+@at_owners
 class OuterOptimizer:
     """The momentum of one rank, in float32 on the host. N counts the weights of `layout`, which that rank owns."""
 

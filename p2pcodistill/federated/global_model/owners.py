@@ -11,7 +11,7 @@ import itertools
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, Protocol
 
 import torch
 from numpy.typing import NDArray
@@ -19,12 +19,18 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.fragments import owners_of, turns_of
 from p2pcodistill.federated.global_model import vectors
+from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.twins import Twins
-from p2pcodistill.federated.global_model.vectors import Amounts, Joined, StoredVector
+from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector
 
-Vector: TypeAlias = Tensor | Joined | StoredVector
 _BATCH = 1 << 21
 """So many numbers of a vector go from one rank to another at a time."""
+
+
+class Vector(Protocol):
+    """A tensor, or something that makes one of a place."""
+
+    def __getitem__(self, place: slice, /) -> Tensor: ...
 
 
 class Owners:
@@ -89,7 +95,7 @@ class Owners:
         Raises OSError."""
         if len(self.rank_of) == 1 and isinstance(vector_N, Amounts):
             return vector_N.flat_N
-        if not self.is_spread and not isinstance(vector_N, Joined):
+        if not self.is_spread and isinstance(vector_N, Tensor | StoredVector):
             return vector_N
         return self.joined(self._batches(vector_N, slice(0, self.num_weights)))
 
@@ -98,12 +104,17 @@ class Owners:
         return torch.cat([*parts]) if self.folder is None else StoredVector(parts, self.folder)
 
     def dealt(self, vector_W: Tensor) -> Tensor:
-        """The inverse of `gathered`, for any number of ranks. `vector_W` is read once, batch by batch."""
+        """The inverse of `gathered`, for any number of ranks. `vector_W` is read once, batch by batch, and the owners
+        `set_aside` what they get."""
         if not self.is_spread:
             return vector_W.cpu()
         vector_N = self.new_vector(vector_W.dtype)
         self.deal_into(vector_N, vector_W)
-        return vector_N
+        return self.set_aside(vector_N)
+
+    def set_aside(self, vector_N: Tensor) -> Tensor:
+        """The same numbers, which will hardly be read. Those of a spread vector move to the owners' disks."""
+        return self.make(_set_aside, self, vector_N) if self.is_spread else vector_N
 
     def deal_into(self, vector_N: Tensor, vector_W: Tensor) -> None:
         """The same into a vector that exists."""
@@ -129,19 +140,28 @@ def _places(sizes: Iterable[int]) -> list[slice]:
     return [slice(*ends) for ends in itertools.pairwise([0, *itertools.accumulate(sizes)])]
 
 
+@at_owners
 def _squares(owners: Owners, vector_N: Vector, turns: Sequence[int]) -> float:
     return vectors.sum_of_squares(vector_N[piece] for piece in owners.pieces(turns))
 
 
+@at_owners
 def _empty(owners: Owners, dtype: torch.dtype) -> Tensor:
     return vectors.empty(owners.size, dtype)
 
 
+@at_owners
+def _set_aside(owners: Owners, vector_N: Tensor) -> Tensor:
+    return vectors.set_aside(vector_N, owners.folder)
+
+
+@at_owners
 def _read(owners: Owners, vector_N: Vector, index: int, batch: slice) -> NDArray[Any]:
     values_N = vector_N.mapped() if isinstance(vector_N, StoredVector) else vector_N
     start = owners.places[index].start
     return values_N[start + batch.start : start + batch.stop].numpy()
 
 
+@at_owners
 def _write(owners: Owners, vector_N: Tensor, index: int, batch: slice, values: NDArray[Any]) -> None:
     vector_N[owners.places[index]][batch].numpy()[:] = values

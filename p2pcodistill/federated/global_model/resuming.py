@@ -32,7 +32,7 @@ class Unpublished:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """What a training checkpoint holds of a site's contribution. `before` is that of `Separations`, and `outer` has the
+    """What a training checkpoint holds of a site's contribution. `before` is that of `Partitions`, and `outer` has the
     velocity and the share of the outer optimizer.
 
     A checkpoint has whole vectors, so that rank 0 alone can write it, and any number of ranks can go on from it.

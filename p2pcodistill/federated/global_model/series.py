@@ -24,11 +24,11 @@ from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncode
 from p2pcodistill.core.checkpoint.codec.frames import read_header
 from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.codec.scan import empty_tensor
 from p2pcodistill.core.checkpoint.manifest import Part, Version, codec_words
 from p2pcodistill.core.checkpoint.offer import ChainFile
 from p2pcodistill.core.checkpoint.snapshot import NOTE, START, Snapshot
 from p2pcodistill.errors import ChecksumError, MalformedError, SchemaMismatchError
+from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.contribution import (
     IMPORTANCE,
     Contribution,
@@ -37,7 +37,7 @@ from p2pcodistill.federated.global_model.contribution import (
     tolerances_of,
 )
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts, Joined, pieces, sum_of_squares, zeros
+from p2pcodistill.federated.global_model.vectors import Amounts, Joined, empty, pieces, sum_of_squares, zeros
 
 CHECKSUMS = "p2pcodistill.fragments"
 """Name of the tensor by which a record names the versions of its fragments."""
@@ -49,6 +49,8 @@ _MAX_AT_ONCE = 8
 """So many owners work at the same time at most, since rank 0 holds all their frames."""
 
 _Encoded: TypeAlias = tuple[EncodedFrame, bytes]
+at_owners(EncodedFrame)
+at_owners(FramesConfig)
 
 
 def steps_per_version(layout: Layout) -> int:
@@ -176,6 +178,7 @@ class SeriesEncoder:
         return replace(frame, base_step=base_step, codec=codec, schema_hash=self._layout.schema.hash)
 
 
+@at_owners
 class _FragmentEncoders:
     """At one rank: an encoder for each of its fragments."""
 
@@ -230,6 +233,7 @@ class _FragmentEncoders:
     def amounts(self) -> Amounts:
         """What the last frames decode to, in memory of its own."""
         amounts = _amounts_of(self._held, self._references())
+        self._encoded = {index: Joined() for index in self._encoded}  # the site is about to drop these
         amounts.copy_parts()
         return amounts
 
@@ -385,6 +389,7 @@ def _as_whole(record: Reference) -> Reference:
     return replace(record, tensors=tensors, dtypes={new: record.dtypes[old] for new, old in names.items()})
 
 
+@at_owners
 class _FragmentDecoders:
     """At one rank: what the frames of one member's fragments have decoded to."""
 
@@ -397,7 +402,7 @@ class _FragmentDecoders:
         """Raises RefusedError."""
         names, base = self._held.fragments[index], self._references.pop(index, None)
         if base is not None:  # it may be part of the version that counts, so a copy moves
-            moved = {name: empty_tensor(self._held.shapes[name], torch.float16) for name in names}
+            moved = dict(zip(names, self._new_tensors(index), strict=True))
             tensors = base.tensors | {name: moved[name].copy_(base.tensors[name]) for name in names}
             base = replace(base, tensors=tensors)
         schema = self._held.schema_of(names, has_importance=has_importance)
@@ -406,6 +411,10 @@ class _FragmentDecoders:
         )
         flat = (reference.tensors[name].view(-1) for name in names)
         self._squares[index] = sum_of_squares(each[piece] for each in flat for piece in pieces(len(each)))
+
+    def _new_tensors(self, index: int) -> list[Tensor]:
+        shapes = [self._held.shapes[name] for name in self._held.fragments[index]]
+        return [empty(math.prod(shape), torch.float16).view(shape) for shape in shapes]
 
     def copy(self, index: int, step: int) -> _Encoded:
         return _into_bytes(

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import replace
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.contribution import Contribution, Note
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Joined, pieces
@@ -38,6 +39,7 @@ def importance_of(exponents_N: Tensor) -> Tensor:
     return exponents_N.sub(_BIAS).clamp_(*_EXPONENTS)
 
 
+@at_owners
 def highest_exponent(owners: Owners, exponents_N: Tensor, turns: Collection[int]) -> float:
     """Among the `root_exponents` of these `turns` at one rank: 0 if nothing is measured, and infinite if a moment is."""
     parts = [exponents_N[owners.turns[turn]].numpy() for turn in turns]
@@ -45,6 +47,7 @@ def highest_exponent(owners: Owners, exponents_N: Tensor, turns: Collection[int]
     return math.inf if lowest < 0 or highest == torch.iinfo(torch.int8).max else float(highest)
 
 
+@at_owners
 def with_importance(
     owners: Owners, told_N: Tensor | Joined, exponents_N: Tensor, turns: Collection[int]
 ) -> Joined:
@@ -74,6 +77,20 @@ def capped(masses: Mapping[str, float], max_share: float | None) -> dict[str, fl
     return {name: min(mass, cap) for name, mass in masses.items()}
 
 
+@at_owners
+class _Claim(NamedTuple):
+    """What a member's shares go by."""
+
+    weight: float
+    has_importance: bool
+    importance_N: Tensor | Joined
+
+    @classmethod
+    def of(cls, contribution: Contribution) -> _Claim:
+        return cls(contribution.note.weight, contribution.note.has_importance, contribution.importance_N)
+
+
+@at_owners
 class Shares:
     """The share of its own progress that a member adds to each weight. Where all members know the same, these add up to 1.
 
@@ -90,15 +107,11 @@ class Shares:
         max_share: float | None = None,
         owners: Owners | None = None,
     ) -> None:
-        # The buffers stay at rank 0.
-        own, *others = (replace(each, buffers={}) for each in (own, *present, *gone))
-        present, gone = others[: len(present)], others[len(present) :]
-        self._own, self._present, self._max_share = own, present, max_share
+        self._own, self._present, self._max_share = _Claim.of(own), [*map(_Claim.of, present)], max_share
         self._step_ratio = _step_ratio([own.note, *(other.note for other in present)], max_share)
         owners = owners or Owners([len(own.importance_N)])
-        self._gone = [
-            (other, _median_excess(own, other, owners)) for other in gone if self._compares_with(other)
-        ]
+        comparable = filter(self._compares_with, map(_Claim.of, gone))
+        self._gone = [(other, _median_excess(self._own, other, owners)) for other in comparable]
 
     def step(self, progress_N: Tensor, place: slice, *, factor: float) -> Iterator[tuple[slice, Tensor]]:
         """The share of `factor` times `progress_N` within the `place` of a fragment, in pieces, each with its place."""
@@ -131,27 +144,28 @@ class Shares:
         least = 0.0 if self._max_share is None else 1 - self._max_share
         return share_P * (1 / (1 + share_P * ratio_P)).clamp(min=least)
 
-    def _compares_with(self, other: Contribution) -> bool:
-        return self._own.note.has_importance and other.note.has_importance
+    def _compares_with(self, other: _Claim) -> bool:
+        return self._own.has_importance and other.has_importance
 
-    def _size_ratio(self, other: Contribution) -> float:
-        return other.note.weight / self._own.note.weight
+    def _size_ratio(self, other: _Claim) -> float:
+        return other.weight / self._own.weight
 
-    def _importance_ratio(self, other: Contribution, piece: slice) -> Tensor | float:
+    def _importance_ratio(self, other: _Claim, piece: slice) -> Tensor | float:
         return _excess(self._own, other, piece).float().exp2_() if self._compares_with(other) else 1.0
 
 
-def _excess(own: Contribution, other: Contribution, piece: slice) -> Tensor:
+def _excess(own: _Claim, other: _Claim, piece: slice) -> Tensor:
     """By how many powers of two the importance of `other` is higher."""
     return other.importance_N[piece].clamp(*_EXPONENTS).sub_(own.importance_N[piece])
 
 
-def _median_excess(own: Contribution, other: Contribution, owners: Owners) -> int:
+def _median_excess(own: _Claim, other: _Claim, owners: Owners) -> int:
     counts = torch.tensor(owners.each(_count_excess, own, other), device="cpu").sum(0)
     return _LOWEST_EXCESS + int((2 * counts.cumsum(0) < owners.num_weights).sum())
 
 
-def _count_excess(own: Contribution, other: Contribution) -> list[int]:
+@at_owners
+def _count_excess(own: _Claim, other: _Claim) -> list[int]:
     counts = torch.zeros(-2 * _LOWEST_EXCESS, dtype=torch.int64, device="cpu")
     for piece in pieces(len(other.importance_N)):
         counts += _excess(own, other, piece).int().sub_(_LOWEST_EXCESS).bincount(minlength=len(counts))

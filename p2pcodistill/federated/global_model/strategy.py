@@ -1,4 +1,4 @@
-"""The global model as a strategy. Rank 0 decides as the `Lead`, and all ranks change their weights as it says."""
+"""The global model as a strategy. Rank 0 decides as the `Coordinator`, and all ranks change their weights as it says."""
 
 from __future__ import annotations
 
@@ -27,9 +27,11 @@ from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.background import Background, background_for
+from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.collaboration import GlobalCollaboration, Interim
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout, Note
+from p2pcodistill.federated.global_model.coordinator import Coordinator, Orders, as_mask, from_mask
 from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
 from p2pcodistill.federated.global_model.elastic import ElasticMember
 from p2pcodistill.federated.global_model.ending import Ending, Result
@@ -37,7 +39,6 @@ from p2pcodistill.federated.global_model.events import GlobalModelJoined
 from p2pcodistill.federated.global_model.guards.harm import find_harmful, suspects_of
 from p2pcodistill.federated.global_model.history import History, Roster
 from p2pcodistill.federated.global_model.interim import interim_of
-from p2pcodistill.federated.global_model.lead import Lead, Orders, as_mask, from_mask
 from p2pcodistill.federated.global_model.member import Member, Origin
 from p2pcodistill.federated.global_model.mismatches import DIRECTION_STEPS, Mismatches, output_layer_of
 from p2pcodistill.federated.global_model.owners import Owners
@@ -72,7 +73,7 @@ class GlobalModel(GlobalCollaboration):
         self._config, self._roster, self._local = config, roster, local
         self.describe_site()
         self._orders = Orders(is_held=True)
-        self._lead: Lead | None = None
+        self._coordinator: Coordinator | None = None
         self._background: Background | None = None
         self._saved: Mapping[str, Any] | None = None
         self._ending: Ending | None = None
@@ -216,8 +217,8 @@ class GlobalModel(GlobalCollaboration):
 
     def after_update(self, step: int) -> None:
         self._inference.after_update(step)
-        if self._lead is not None:
-            self._lead.has_batches = self._has_batches
+        if self._coordinator is not None:
+            self._coordinator.has_batches = self._has_batches
         self._teacher.after_update(has_batches=self._has_batches)
         self._has_published_last = False
         self._interval = self._interval.after_update(self._num_update_tokens)
@@ -244,18 +245,18 @@ class GlobalModel(GlobalCollaboration):
         is_due = self._budget_tokens and not self._orders.step and self._interval.num_steps == DIRECTION_STEPS
         if self._owners.num_turns > 1:
             is_due = step == DIRECTION_STEPS
-        if not is_due or (self._lead is None and not self._reads_on_all_ranks):
+        if not is_due or (self._coordinator is None and not self._reads_on_all_ranks):
             return
-        lead, weights = self._lead, self._weights
+        coordinator, weights = self._coordinator, self._weights
         vector_N = weights.paired(vectors.empty(self._owners.size))
-        if lead is not None:
-            lead.collect()
-            lead.correction.without_progress(vector_N)
+        if coordinator is not None:
+            coordinator.collect()
+            self._owners.each(coordinator.correction.without_progress().fill, vector_N)
         weights.meet()
         weights.read_less(vector_N)
         weights.meet()
-        if lead is not None and lead.mismatches is not None:
-            lead.mismatches.note_direction(vector_N, DIRECTION_STEPS)
+        if coordinator is not None and coordinator.mismatches is not None:
+            coordinator.mismatches.note_direction(vector_N, DIRECTION_STEPS)
 
     def _go_on(self, ending: frozenset[int], step: int) -> None:
         """An exchange that finds the background busy is put off until that is free, but by no more than an interval."""
@@ -280,14 +281,14 @@ class GlobalModel(GlobalCollaboration):
                 CorrectionVector(weights.held, self._owners, self._vector_N, weights.wait)
             )
             if self._is_rank_zero:
-                self._lead = self._make_lead(buffers, unpublished, vector)
+                self._coordinator = self._make_coordinator(buffers, unpublished, vector)
         self._sync()
         self._exchange_if_stopped()
 
     def stop(self) -> None:
-        if self._lead is not None:
-            self._lead.collect()
-            self._lead.member.stop_requested = True
+        if self._coordinator is not None:
+            self._coordinator.collect()
+            self._coordinator.member.stop_requested = True
         self.poll()
 
     def _exchange_if_stopped(self) -> None:
@@ -301,17 +302,17 @@ class GlobalModel(GlobalCollaboration):
         return self._has_begun and (self._interval.num_steps > 0 or self._has_rest)
 
     def interim(self, step: int, *, is_urgent: bool) -> Interim | None:
-        if self._lead is None or (self._lead.is_busy() and not is_urgent):
+        if self._coordinator is None or (self._coordinator.is_busy() and not is_urgent):
             return None
-        self._lead.collect()
-        return interim_of(self._lead.member, self._part, step, is_urgent=is_urgent)
+        self._coordinator.collect()
+        return interim_of(self._coordinator.member, self._part, step, is_urgent=is_urgent)
 
     def global_weights(self) -> contextlib.AbstractContextManager[None]:
         if not self._has_begun:
             return contextlib.nullcontext()
-        if self._lead is not None:
-            self._lead.collect()
-        known = None if self._lead is None else self._lead.member.known
+        if self._coordinator is not None:
+            self._coordinator.collect()
+        known = None if self._coordinator is None else self._coordinator.member.known
         return global_model_in(self._weights, known, self._buffers, self._context.ranks)
 
     def before_last_publish(self, step: int) -> None:
@@ -319,9 +320,9 @@ class GlobalModel(GlobalCollaboration):
             self._exchange(is_final=True)
             self._has_published_last = True
 
-    def _make_lead(
+    def _make_coordinator(
         self, buffers: Mapping[str, Tensor], unpublished: Unpublished | None, vector: CorrectionVector
-    ) -> Lead:
+    ) -> Coordinator:
         context, layout, counts = self._context, self._layout, self._class_counts
         note = Note(
             num_steps=self._num_steps,
@@ -342,10 +343,12 @@ class GlobalModel(GlobalCollaboration):
         )
         kind = ElasticMember if self._budget_tokens else Member
         member = kind(self._roster, self._config, origin, saved, self._link, context.clock)
-        lead = Lead(member, Correction(member.known, vector), self._background, context, counts, self._gone)
+        coordinator = Coordinator(
+            member, Correction(member.known, vector), self._background, context, counts, self._gone
+        )
         if self._tells_first_updates:
-            lead.mismatches = Mismatches(member, output_layer_of(self._part, layout))
-        return lead
+            coordinator.mismatches = Mismatches(member, output_layer_of(self._part, layout))
+        return coordinator
 
     def _num_spent(self) -> int:
         """How many of its planned steps the site cannot make any more, even if it has to begin again."""
@@ -359,13 +362,18 @@ class GlobalModel(GlobalCollaboration):
         Without `turns`, training stops or ends, and all are contributed. A script may ask for that on rank 0 alone, unless
         its model is sharded, so rank 0 then has the owners read their weights.
         """
-        lead, weights, owners, vector_N = self._lead, self._weights, self._owners, self._vector_N
+        coordinator, weights, owners, vector_N = (
+            self._coordinator,
+            self._weights,
+            self._owners,
+            self._vector_N,
+        )
         is_called = turns is None and owners.is_spread and not self._part.is_sharded
         is_together, turns = self._reads_on_all_ranks and not is_called, turns or owners.all_turns
         interval, self._interval, self._due = self._interval, Interval(), frozenset()
         self._has_rest = turns != owners.all_turns
         self._orders.is_busy |= is_beside
-        if lead is None and not is_together:
+        if coordinator is None and not is_together:
             return
 
         def read(method: Callable[[Tensor, frozenset[int]], T], chosen: frozenset[int]) -> T:
@@ -378,10 +386,10 @@ class GlobalModel(GlobalCollaboration):
 
         self._part.check_frozen()
         wants = [0, 0]
-        if lead is not None:
-            lead.collect()
-            tells_importance = lead.member.wants_importance and not (is_final or is_called)
-            wants = [tells_importance, as_mask(lead.correction.excess & turns)]
+        if coordinator is not None:
+            coordinator.collect()
+            tells_importance = coordinator.member.wants_importance and not (is_final or is_called)
+            wants = [tells_importance, as_mask(coordinator.correction.excess & turns)]
         wants_importance, mask = self._repeat(wants) if is_together else wants
         exponents_N, excess = None, from_mask(mask)
         if wants_importance and self._optimizers is not None:
@@ -390,9 +398,9 @@ class GlobalModel(GlobalCollaboration):
         if excess:  # early frames; at the end, also what the other ranks cannot be asked to take any more
             read(weights.read_less, excess)
         buffers = read(weights.read, turns - excess)
-        if lead is not None:
+        if coordinator is not None:
             job = functools.partial(
-                lead.contribute,
+                coordinator.contribute,
                 interval,
                 turns,
                 buffers,
@@ -405,8 +413,8 @@ class GlobalModel(GlobalCollaboration):
             if is_together:
                 weights.meet()
             read(weights.read, excess)
-            if lead is not None and not lead.member.has_diverged:
-                lead.correction.measure(excess)
+            if coordinator is not None and not coordinator.member.has_diverged:
+                coordinator.correction.measure(excess)
 
     def _start(self, job: Callable[[], None]) -> None:
         assert self._background is not None
@@ -414,9 +422,9 @@ class GlobalModel(GlobalCollaboration):
 
     def _sync(self, *, waits: bool = False) -> None:
         """Bring what has arrived into the weights of all ranks. Unless it `waits`, nothing has while the member is busy."""
-        lead, ranks, job = self._lead, self._context.ranks, None
-        if lead is not None:
-            self._orders, job = self._decide(lead, waits=waits)
+        coordinator, ranks, job = self._coordinator, self._context.ranks, None
+        if coordinator is not None:
+            self._orders, job = self._decide(coordinator, waits=waits)
         if ranks.place[1] > 1:
             self._orders = Orders.from_numbers(self._repeat(self._orders.as_numbers()))
         orders, weights = self._orders, self._weights
@@ -432,34 +440,34 @@ class GlobalModel(GlobalCollaboration):
         if orders.subtracts:
             weights.subtract(weights.from_owners(self._vector_N, orders.subtracts, as_shards=True))
             weights.meet()
-        if lead is not None and (orders.replaces or orders.subtracts):
-            lead.correction.clear(self._owners.all_turns if orders.replaces else orders.subtracts)
+        if coordinator is not None and (orders.replaces or orders.subtracts):
+            coordinator.correction.clear(self._owners.all_turns if orders.replaces else orders.subtracts)
         if orders.loads_teacher:
             self._teacher.load(self._global_model)
         if orders.shifts_labels and self._class_counts is not None:
             shift_K = torch.empty(len(self._class_counts), dtype=torch.float32, device="cpu")
-            if lead is not None and lead.shift_K is not None:
-                shift_K = lead.shift_K
+            if coordinator is not None and coordinator.shift_K is not None:
+                shift_K = coordinator.shift_K
             ranks.repeat(shift_K)
             self._shift_K = shift_K.to(self._context.teachers.device)
         if job is not None:
             self._start(job)
 
-    def _decide(self, lead: Lead, *, waits: bool) -> tuple[Orders, Callable[[], None] | None]:
+    def _decide(self, coordinator: Coordinator, *, waits: bool) -> tuple[Orders, Callable[[], None] | None]:
         """The orders, and what the background is to do once they have been carried out."""
-        before, member = self._orders, lead.member
-        if not waits and lead.is_busy():
+        before, member = self._orders, coordinator.member
+        if not waits and coordinator.is_busy():
             assert self._background is not None
             self._link.inbox()  # the node takes this for a sign of life
             if self._due:
                 self._background.is_wanted.set()
             standing = before.stop_requested, before.is_held, before.step, before.teaching_share
             return Orders(*standing, before.progress, is_busy=True), None
-        lead.collect()
-        job = lead.listen(is_beside=self._background is not None and self._has_begun)
+        coordinator.collect()
+        job = coordinator.listen(is_beside=self._background is not None and self._has_begun)
         if not self._has_begun:
-            lead.correction.replace()
-        orders = lead.decide(
+            coordinator.correction.replace()
+        orders = coordinator.decide(
             self._interval if self._has_begun else Interval(),
             may_correct=not self._has_published_last,
             due=self._due,
@@ -472,8 +480,8 @@ class GlobalModel(GlobalCollaboration):
 
     def _global_model(self, without: str | None = None) -> Iterator[tuple[str, Tensor]]:
         """On every rank: its weights as rank 0 knows them, `without` the contribution of one member."""
-        if self._lead is not None:
-            self._lead.correction.fill(without)
+        if self._coordinator is not None:
+            self._coordinator.correction.fill(without)
         self._weights.meet()
         yield from self._weights.from_owners(self._vector_N)
         self._weights.meet()
@@ -494,9 +502,9 @@ class GlobalModel(GlobalCollaboration):
             return None
         self.before_last_publish(step)
         member = result = None
-        if self._lead is not None:
-            self._lead.collect()
-            member = self._lead.member
+        if self._coordinator is not None:
+            self._coordinator.collect()
+            member = self._coordinator.member
             self._ending = self._ending or Ending(member)
             result = self._ending.poll()
         is_done, stop = self._repeat([result is not None, member is not None and member.stop_requested])
@@ -514,7 +522,7 @@ class GlobalModel(GlobalCollaboration):
 
     def _has_unseen_data(self) -> bool:
         """Whether the site has other data than it has trained on, as far as their size and their digest show."""
-        member = None if self._lead is None else self._lead.member
+        member = None if self._coordinator is None else self._coordinator.member
         if member is None or member.has_trained or not member.own.note.step:
             return False
         is_resized = self._config.weight is None and member.own.note.weight != self._weight
@@ -527,11 +535,15 @@ class GlobalModel(GlobalCollaboration):
             if tensor.numel():
                 self._context.ranks.repeat(tensor.reshape(-1).view(torch.uint8))
         self._weights.write(itertools.chain(self._global_model(without), buffers.items()))
-        if self._lead is not None:
-            self._lead.correction.clear(self._owners.all_turns)
+        if self._coordinator is not None:
+            self._coordinator.correction.clear(self._owners.all_turns)
 
     def _find_harmful(self, evaluate: Evaluate, result: Result | None) -> dict[str, list[float]]:
-        suspects = [] if self._lead is None else suspects_of(self._roster.site, self._lead.member.known)
+        suspects = (
+            []
+            if self._coordinator is None
+            else suspects_of(self._roster.site, self._coordinator.member.known)
+        )
         num_suspects = int(self._repeat([len(suspects)])[0])
         if not num_suspects:
             return {}
@@ -556,9 +568,9 @@ class GlobalModel(GlobalCollaboration):
     def state_dict(self) -> dict[str, Any] | None:
         if not self._is_rank_zero:
             return None
-        lead, owners = self._lead, self._owners
-        if lead is not None:
-            lead.collect()
+        coordinator, owners = self._coordinator, self._owners
+        if coordinator is not None:
+            coordinator.collect()
         if self._whole_start is None:
             self._whole_start = owners.gathered(self._start_N)
         state: dict[str, Any] = {
@@ -569,36 +581,38 @@ class GlobalModel(GlobalCollaboration):
             "is_start_pooled": self._is_start_pooled,
             "data_digest": self._trained_digest,
         }
-        if lead is not None and (member := lead.member).has_greeted:
+        if coordinator is not None and (member := coordinator.member).has_greeted:
             if self._has_progress:
                 member.note_training()
             if member.has_trained or self._interval.num_steps:
                 state["data_digest"] = self._data_digest
-            state["gone"] = lead.gone
+            state["gone"] = coordinator.gone
             outer = None if member.outer is None else (owners.make(member.outer.velocity), member.outer.share)
-            saved = Saved(member.own, before=member.separations.before, outer=outer)
-            state["own"] = saved.state_dict(owners) | {"unpublished": self._describe_unpublished(lead)}
+            saved = Saved(member.own, before=member.partitions.before, outer=outer)
+            state["own"] = saved.state_dict(owners) | {"unpublished": self._describe_unpublished(coordinator)}
         return state
 
-    def _describe_unpublished(self, lead: Lead) -> dict[str, Any] | None:
+    def _describe_unpublished(self, coordinator: Coordinator) -> dict[str, Any] | None:
         """The progress since the last exchange, which a crash would lose although the training checkpoint holds it."""
         owners, interval = self._owners, self._interval._asdict()
-        if (unpublished := lead.member.unpublished) is not None:
+        if (unpublished := coordinator.member.unpublished) is not None:
             return unpublished.interval._asdict() | {
                 "progress": vectors.as_tensor(owners.gathered(unpublished.progress_N))
             }
         if not self._has_progress:
             return None
-        if lead.correction.replaces:  # training has diverged
+        if coordinator.correction.replaces:  # training has diverged
             return interval | {"progress": vectors.zeros(owners.num_weights, torch.float32)}
-        vector_N = owners.new_vector()
-        lead.correction.without_progress(vector_N)
+        aligned = coordinator.correction.without_progress()
+        if len(self._layout.fragments) > 1:  # these go to the disk part by part
+            is_sharded = self._part.is_sharded
+            whole = (
+                owners.gathered(aligned) if is_sharded else owners.joined(self._weights.whole_less(aligned))
+            )
+            return interval | {"aligned" if is_sharded else "progress": vectors.as_tensor(whole)}
+        aligned.fill(vector_N := vectors.empty(owners.size))
         if self._part.is_sharded:  # this rank cannot read the weights alone
-            return interval | {"aligned": vectors.as_tensor(owners.gathered(vector_N))}
-        if owners.is_spread:
-            return interval | {
-                "progress": vectors.as_tensor(owners.joined(self._weights.whole_less(vector_N)))
-            }
+            return interval | {"aligned": vector_N}
         self._weights.read_less(vector_N)
         return interval | {"progress": vector_N}
 
@@ -615,17 +629,18 @@ class GlobalModel(GlobalCollaboration):
                 self._owners.deal_into(progress_N, saved["aligned"])
             weights.meet()
             weights.read_less(progress_N)
+            weights.meet()
         weights.wait()
         if saved is None:
             return buffers, None
-        if progress_N is None:
-            progress_N = self._owners.dealt(saved["progress"])
+        owners = self._owners
+        progress_N = owners.dealt(saved["progress"]) if progress_N is None else owners.set_aside(progress_N)
         return buffers, Unpublished(
             progress_N, Interval(saved["num_steps"], saved.get("num_tokens", 0)), buffers
         )
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        if self._is_rank_zero and self._lead is None:
+        if self._is_rank_zero and self._coordinator is None:
             self._keep_start(self._owners.make(_kept, self._owners, self._owners.dealt(state["start"])))
             self._saved = state["own"]
             self._gone, self._has_saved_start = state.get("gone", []), True
@@ -638,6 +653,7 @@ class GlobalModel(GlobalCollaboration):
         self._has_begun, self._due, self._orders.is_held = False, frozenset(), True
 
 
+@at_owners
 def _without_result(function: Callable[..., object], *arguments: object) -> None:
     function(*arguments)
 
@@ -647,6 +663,7 @@ def _belongs_on_disk(owners: Owners) -> bool:
     return vectors.is_large(owners.num_weights) and owners.size > 0 and owners.folder is not None
 
 
+@at_owners
 def _kept(owners: Owners, start_N: Tensor) -> Tensor | vectors.StoredVector:
     """At one rank: its part of the start, on the disk if it belongs there and finds room."""
     with contextlib.suppress(OSError):

@@ -5,17 +5,15 @@ Rank 0 alone decides what happens to the global model, but the vectors are sprea
 freed when rank 0 drops its object. The other ranks answer on a thread of their own, so their training goes on, and rank 0
 may call at any time, as it does for a training checkpoint. With one rank, a call is a plain call.
 
-Calls are pickled. They only pass between the ranks of one job, over a gloo group that has no other use.
+`calls` says what can be called and passed. The messages have a gloo group of their own.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import io
 import itertools
 import math
-import pickle
 import sys
 import threading
 import time
@@ -30,6 +28,7 @@ import torch.distributed as dist
 
 from p2pcodistill.core.checkpoint.codec.reference import keep_denormals
 from p2pcodistill.errors import MachineError
+from p2pcodistill.federated.global_model.calls import decode, encode, is_marked
 
 MAX_IDLE_S = 60.0
 """A rank that is closing answers until rank 0 has closed, too, or has not called for this long."""
@@ -89,7 +88,7 @@ class Twins:
             with self._lock, contextlib.suppress(RuntimeError):  # the other ranks may have ended
                 is_in_step, self._is_in_step = self._is_in_step, False
                 for rank in range(1, self.num_ranks) if is_in_step else ():
-                    self._send(None, rank)
+                    self._send(b"", rank)
             return
         since_s = time.monotonic()
         while self._thread.is_alive() and sys.exception() is None and not hasattr(sys, "last_value"):
@@ -109,6 +108,7 @@ class Twins:
 
     def _run(self, calls: Mapping[int, Callable[[], T]], key: int | None) -> dict[int, T]:
         """Raises what the lowest rank has raised, and MachineError if the ranks cannot reach each other."""
+        assert all(map(is_marked, calls.values())), "so that it also works with several ranks"
         if calls.keys() <= {0}:
             return {rank: call() for rank, call in calls.items()}
         with self._lock:
@@ -120,9 +120,10 @@ class Twins:
             others = [rank for rank in calls if rank]
             for rank in others:
                 dropped = self._dropped[rank - 1]
-                self._send((calls[rank], key, [dropped.popleft() for _ in range(len(dropped))]), rank)
+                message = calls[rank], key, [dropped.popleft() for _ in range(len(dropped))]
+                self._send(encode(message, self._keys), rank)
             outcomes = {0: _outcome(calls[0])} if 0 in calls else {}
-            outcomes |= {rank: self._receive(rank) for rank in others}
+            outcomes |= {rank: decode(self._receive(rank), {}) for rank in others}
             self._is_in_step = True
         for _, error in outcomes.values():
             if error is not None:
@@ -139,53 +140,38 @@ class Twins:
         self._twins.clear()
 
     def _answer_next(self) -> bool:
-        if (message := self._receive(0)) is None:
+        if not (message := self._receive(0)):
             return False
         self._called_s = math.inf
-        call, key, dropped = message
+        answer, error = _outcome(functools.partial(self._carry_out, message))
+        self._send(answer or encode((None, error), {}), 0)
+        return True
+
+    def _carry_out(self, message: memoryview) -> bytes:
+        call, key, dropped = decode(message, self._twins)
         for each in dropped:
             self._twins.pop(each, None)
-        value, error = _outcome(call)
+        value = call()
         if key is not None:
             self._twins[key], value = value, None
-        self._send((value, error), 0)
-        return True
+        return encode((value, None), {})
 
     # --- messages ----------------------------------------------------------------------------------------------------
 
-    def _send(self, message: object, rank: int) -> None:
-        file = io.BytesIO()
-        _Pickler(file, self._keys).dump(message)
-        data = torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
-        dist.send(torch.tensor([len(data)], device="cpu"), group=self._group, group_dst=rank)
-        dist.send(data, group=self._group, group_dst=rank)
+    def _send(self, message: bytes, rank: int) -> None:
+        dist.send(torch.tensor([len(message)], device="cpu"), group=self._group, group_dst=rank)
+        if message:
+            dist.send(
+                torch.frombuffer(bytearray(message), dtype=torch.uint8), group=self._group, group_dst=rank
+            )
 
-    def _receive(self, rank: int) -> Any:
+    def _receive(self, rank: int) -> memoryview:
         size = torch.zeros(1, dtype=torch.int64, device="cpu")
         dist.recv(size, group=self._group, group_src=rank)
-        file = io.BytesIO(bytes(int(size)))
-        dist.recv(torch.frombuffer(file.getbuffer(), dtype=torch.uint8), group=self._group, group_src=rank)
-        return _Unpickler(file, self._twins).load()
-
-
-class _Pickler(pickle.Pickler):
-    def __init__(self, file: io.BytesIO, keys: Mapping[int, int]) -> None:
-        super().__init__(file, pickle.HIGHEST_PROTOCOL)
-        self._keys = keys
-
-    def persistent_id(self, obj: object) -> int | None:
-        key = self._keys.get(id(obj))
-        assert key or not (isinstance(obj, torch.Tensor) and obj.ndim), "a vector of one rank has no twins"
-        return key
-
-
-class _Unpickler(pickle.Unpickler):
-    def __init__(self, file: io.BytesIO, twins: Mapping[int, object]) -> None:
-        super().__init__(file)
-        self._twins = twins
-
-    def persistent_load(self, pid: int) -> object:
-        return self._twins[pid]
+        message = torch.empty(int(size), dtype=torch.uint8, device="cpu")
+        if len(message):
+            dist.recv(message, group=self._group, group_src=rank)
+        return message.numpy().data
 
 
 def _outcome(call: Callable[[], T]) -> tuple[Any, Exception | None]:

@@ -24,11 +24,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.codec.scan import empty_tensor
+from p2pcodistill.federated.global_model.calls import at_owners
 
 PIECE = 1 << 17
 LARGE = 10_000_000
 """From this many weights on, a copy of them is worth avoiding, and a pass over them is too slow for the training thread."""
+_MAPPED_BYTES = 1 << 20
 _DROPPED_BITS = (1 << 13) - 1
 """Those of a float32 that float16 lacks."""
 _PLACE_STRIDE, _TIME_STRIDE = 5063, 3393
@@ -49,8 +50,13 @@ def is_large(size: int) -> bool:
 
 
 def empty(size: int, dtype: torch.dtype = torch.float32) -> Tensor:
-    """An unfilled vector on the host."""
-    return empty_tensor((size,), dtype)
+    """An unfilled vector on the host. A long one has pages of its own, since it would leave a hole in the heap."""
+    if size * dtype.itemsize < _MAPPED_BYTES:
+        return torch.empty(size, dtype=dtype, device="cpu")
+    memory = mmap.mmap(-1, size * dtype.itemsize, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    with contextlib.suppress(AttributeError, OSError):  # not every system has huge pages
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    return torch.frombuffer(memory, dtype=dtype)
 
 
 def zeros(size: int, dtype: torch.dtype) -> Tensor:
@@ -143,6 +149,7 @@ class Joined:
         )
 
 
+@at_owners
 class Amounts(Joined):
     """What a member adds to each weight, in float16."""
 
@@ -204,9 +211,9 @@ def as_tensor(values_N: Tensor | StoredVector) -> Tensor:
     return values_N if isinstance(values_N, Tensor) else values_N.mapped()
 
 
-def set_aside(values_N: Tensor, folder: Path) -> Tensor:
-    """The same numbers, which will hardly be read. They move to `folder`, if that has room."""
-    try:
-        return StoredVector(values_N, folder).mapped()
-    except OSError:
-        return values_N
+def set_aside(values_N: Tensor, folder: Path | None) -> Tensor:
+    """The same numbers, which will hardly be read. They move to `folder`, if there is one that has room."""
+    with contextlib.suppress(OSError):
+        if folder is not None and len(values_N):
+            return StoredVector(values_N, folder).mapped()
+    return values_N.view(-1)

@@ -121,6 +121,8 @@ if __name__ == "__main__":
     for module in ("torch._dynamo", "torch.distributed.tensor"):  # once, instead of at every rank
         importlib.import_module(module)
     torch.set_num_threads(1)
+    if hasattr(os, "SCHED_BATCH"):  # otherwise, gloo spins on a busy machine
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     weights._BATCH = 100
     with in_fragments(60), as_if_large(1, piece=300):
         for each, (_, num_ranks, _, _) in LAUNCHES.items():

@@ -3,12 +3,18 @@
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import pytest
 import torch
 from federated.global_model import spread_site
 from federated.global_model.labs import held_out_loss, make_model
 from federated.global_model.spread_site import LAUNCHES, NUM_STEPS
 from ranks import run_ranks
+
+from p2pcodistill.errors import ChecksumError
+from p2pcodistill.federated.global_model import calls
+from p2pcodistill.federated.global_model.contribution_sum import Term
+from p2pcodistill.federated.global_model.vectors import Amounts
 
 
 @pytest.fixture(scope="module")
@@ -41,3 +47,28 @@ def test_the_number_of_ranks_changes_nothing_also_when_it_changes_at_a_checkpoin
 
 def test_a_sharded_rank_only_gets_its_shard_of_a_correction(ends: dict) -> None:
     assert [rank["broadcasts"] for rank in ends["sharded"]] == [0] * 4 and ends["three"][1]["broadcasts"] > 0
+
+
+def test_a_call_arrives_with_the_ranks_own_twin_in_place_of_a_vector() -> None:
+    own, twin = Amounts(torch.ones(2).half()), Amounts(torch.full((3,), 2.0).half())
+    term = calls.decode(calls.encode(Term(own, 0.5), {id(own): 7}), {7: twin})
+    assert term.of(slice(0, 3)).tolist() == [1.0] * 3
+    plain = {"sum": 1 << 80, "turns": frozenset({1}), "place": slice(2, 5), 3: (b"frame", None, [0.5])}
+    assert calls.decode(calls.encode(plain, {}), {}) == plain
+    assert type(calls.decode(calls.encode(ChecksumError("why"), {}), {})) is ChecksumError
+    with pytest.raises(TypeError, match="Tensor"):
+        calls.encode(Term(own, 0.5), {})
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        ["marked", "os.getcwd"],
+        ["method", ["twin", 1], "__class__"],
+        ["method", "text", "upper"],
+        ["fields", "dict", ["dict"]],
+    ],
+)
+def test_a_message_can_name_nothing_that_is_not_marked(message: list[Any]) -> None:
+    with pytest.raises((TypeError, KeyError)):
+        calls.decode(msgpack.packb(message), {1: Amounts()})

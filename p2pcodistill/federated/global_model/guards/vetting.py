@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from p2pcodistill.errors import OtherColumnsError, RefusedError, SchemaMismatchError
 from p2pcodistill.federated.global_model.arrivals import OtherStartError
+from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Note
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
@@ -183,5 +184,6 @@ class Vetting:
         return [name for name in members if self._refused_s.get(name, math.inf) > now_s - REPAIR_WAIT_S]
 
 
+@at_owners
 def _squared_distance(one: Amounts, other: Amounts) -> float:
     return sum_of_squares(one[piece].float() - other[piece] for piece in pieces(len(one)))

@@ -25,10 +25,10 @@ def split_like(batch: Tensor, shapes: Mapping[str, tuple[int, ...]]) -> Iterator
 
 
 class Transfers:
-    """For the weights of `part`, among `ranks` that are all those of the default process group."""
+    """For the weights of `part`, which have these `shapes`. The `ranks` are all those of the default process group."""
 
-    def __init__(self, part: ModelPart, ranks: Ranks) -> None:
-        self._part, self._ranks = part, ranks
+    def __init__(self, part: ModelPart, shapes: Mapping[str, tuple[int, ...]], ranks: Ranks) -> None:
+        self._part, self._shapes, self._ranks = part, shapes, ranks
         self._rank, self._num_ranks = ranks.place
 
     def broadcast(self, batch: Tensor | None, size: int, owner: int) -> Tensor:
@@ -46,12 +46,11 @@ class Transfers:
         ]
         sent, sent_sizes = self._empty(0), [0] * self._num_ranks
         if batch is not None:
-            tensors = dict(split_like(batch.to(self._device, non_blocking=True), shapes))
-            ranks = range(self._num_ranks)
-            shards = [
-                self._shard_of(tensors[name], name, rank).reshape(-1) for rank in ranks for name in shapes
-            ]
-            sent, sent_sizes = torch.cat(shards), sizes
+            sent, sent_sizes = batch.to(self._device, non_blocking=True), sizes
+            if len(shapes) > 1 or not self._is_cut_in_order(*shapes):
+                tensors, ranks = dict(split_like(sent, shapes)), range(self._num_ranks)
+                shards = (self._shard_of(tensors[name], name, rank) for rank in ranks for name in shapes)
+                sent = torch.cat([shard.reshape(-1) for shard in shards])
         received = self._empty(sizes[self._rank])
         dist.all_to_all_single(received, sent, self._only(owner, len(received)), sent_sizes)
         return split_like(received, {name: self._shards[name][self._rank][1] for name in shapes})
@@ -71,10 +70,21 @@ class Transfers:
         )
         if not is_owner:
             return None
+        if self._is_cut_in_order(name):
+            return received.view(tensor.shape)
         gathered = torch.empty_like(received).view(tensor.shape)
         for rank, part in enumerate(received.split_with_sizes(sizes)):
             self._shard_of(gathered, name, rank).copy_(part.view(shards[rank][1]))
         return gathered
+
+    def _is_cut_in_order(self, name: str) -> bool:
+        """Whether the ranks' shards, one after the other, are the whole tensor, as with FSDP2."""
+        shape, start = self._shapes[name], 0
+        for offset, own_shape in self._shards[name]:
+            if math.prod(own_shape) and (offset != start or own_shape[1:] != shape[1:]):
+                return False
+            start += math.prod(own_shape)
+        return start == math.prod(shape)
 
     def _shard_of(self, tensor: Tensor, name: str, rank: int) -> Tensor:
         offset, shape = self._shards[name][rank]

@@ -20,8 +20,9 @@ from p2pcodistill.core.strategies.base import Ranks
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model import vectors
+from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.contribution import Layout
-from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.owners import Owners, Vector
 from p2pcodistill.federated.global_model.shares import root_exponents
 from p2pcodistill.federated.global_model.training.transfers import Transfers, split_like
 
@@ -35,6 +36,7 @@ _BATCH = 1 << 22
 T = TypeVar("T")
 
 
+@at_owners
 class Weights:
     """The trained weights of `part`. A vector has those that this rank owns, and `turns` choose among them; None: all.
 
@@ -49,7 +51,9 @@ class Weights:
         self._owners = owners = owners or Owners(layout.fragment_sizes)
         self.held = layout.held_by(owners)
         """The layout of this rank's vectors."""
-        self._transfers = Transfers(part, ranks) if ranks is not None and owners.is_spread else None
+        self._transfers = (
+            Transfers(part, layout.shapes, ranks) if ranks is not None and owners.is_spread else None
+        )
         self._own: dict[str, Tensor] = {}
         self._split: tuple[Tensor, dict[str, Tensor]] | None = None
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
@@ -109,7 +113,7 @@ class Weights:
         for name, values in self._at_owners(self._part.read().tensors, turns):
             torch.sub(values.to("cpu", torch.float32), into[name], out=into[name])
 
-    def whole_less(self, vector_N: Tensor) -> Iterator[Tensor]:
+    def whole_less(self, vector_N: Vector) -> Iterator[Tensor]:
         """On rank 0 alone, if the model is not sharded: all its weights less the spread `vector_N`, tensor by tensor."""
         tensors = self._part.read().tensors
         for name, place in self._layout.places.items():

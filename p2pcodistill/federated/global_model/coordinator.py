@@ -69,7 +69,7 @@ def from_mask(mask: float) -> frozenset[int]:
     return frozenset(turn for turn in range(int(mask).bit_length()) if int(mask) >> turn & 1)
 
 
-class Lead:
+class Coordinator:
     """With a `background`, whatever passes over the weights during training is done there. Between `collect` and the next
     job, the member and the correction are the training thread's.
 
