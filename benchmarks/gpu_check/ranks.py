@@ -327,9 +327,12 @@ def _members(job: Job, way: str, **options: Any) -> tuple[Tensor, list[str]]:
         """Like the `Trainer`, all ranks resume from the state of rank 0."""
         state, file = site.codistiller.state_dict(), io.BytesIO()
         torch.save(state, file)
-        of_ranks = [file.getvalue()]
-        dist.broadcast_object_list(of_ranks)
-        saved[name] = io.BytesIO(of_ranks[0])
+        num_bytes = int(_at_any_rank(0 if dist.get_rank() else file.tell(), job))
+        data = torch.frombuffer(
+            bytearray(file.getvalue()[:num_bytes].ljust(num_bytes)), dtype=torch.uint8
+        ).to(job.device)
+        dist.broadcast(data, 0)
+        saved[name] = io.BytesIO(data.cpu().numpy().tobytes())
 
     saved: dict[str, io.BytesIO] = {}
     tokyo = member("tokyo").train(_NUM_STEPS, seed=100)
