@@ -1,4 +1,4 @@
-"""Peer-to-peer federated learning for PyTorch and Hugging Face.
+"""Peer-to-peer codistillation and federated learning for PyTorch and Hugging Face.
 
 Sites train together without a server, and without pooling their data. They end with one global model, or learn from each
 other's predictions (codistillation). A training loop takes three more lines:
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from p2pcodistill.notebook.site import run_site as run_site
     from p2pcodistill.training.tasks.table.saved import load_table_model as load_table_model
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 sys.meta_path.insert(0, MovedModules())
 
