@@ -30,6 +30,8 @@ BENCHMARKS = (
     "global_model_cost",
     "global_model_delay",
     "large_exchange",
+    "fragment_owners",
+    "fragment_turns",
     "large_fine_tuning",
     "departures",
     "masked_sum",
@@ -49,10 +51,12 @@ BENCHMARKS = (
     "picture_folder",
     "privacy",
 )
-_ONLY_IF_NAMED = ("head_membership", "large_fine_tuning", "privacy")
+_ONLY_IF_NAMED = ("head_membership", "fragment_turns", "large_fine_tuning", "privacy")
 _WITH_ARGUMENTS = (
     "head_membership",
     "large_exchange",
+    "fragment_owners",
+    "fragment_turns",
     "large_fine_tuning",
     "skewed_labels",
     "faults",

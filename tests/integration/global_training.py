@@ -1,6 +1,11 @@
-"""A script for a global model, as `plain`, `ddp` or `fsdp`. Each rank saves the whole model with which it ends."""
+"""A script for a global model, as `plain`, `ddp` or `fsdp`. Each rank saves the whole model with which it ends.
+
+With `dies`, rank 0 alone saves a training checkpoint, and later kills itself once, when its node has a fragment without its
+record.
+"""
 
 import os
+import signal
 import sys
 from pathlib import Path
 
@@ -11,6 +16,8 @@ import torch.nn.functional as F
 import p2pcodistill
 from p2pcodistill.core.checkpoint import fragments
 from p2pcodistill.core.checkpoint.shards import whole
+from p2pcodistill.core.group.link_messages import FrameTaken
+from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.training import weights
 
@@ -36,7 +43,22 @@ optimizer = torch.optim.Adam(model.parameters(), lr=0.03)
 counts = [100 * (first_class <= index < first_class + 3) for index in range(6)]
 codistiller = p2pcodistill.join(model, optimizer=optimizer, weight=300, class_counts=counts)
 torch.manual_seed(10 * first_class + rank)
-for _ in range(num_steps):
+folder = Path(os.environ["P2PCODISTILL_RUN_FOLDER"])
+if (folder / "saved.pt").exists():
+    saved = torch.load(folder / "saved.pt", mmap=True)
+    inner.load_state_dict(saved["model"])
+    codistiller.load_state_dict(saved["codistiller"])
+elif "dies" in sys.argv:
+    mark_taken = FrameSender.mark_taken
+
+    def die(sender: FrameSender, taken: FrameTaken) -> None:
+        if (folder / "saved.pt").exists() and sender._rest_of_series is not None:
+            (folder / "has-died").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        mark_taken(sender, taken)
+
+    FrameSender.mark_taken = die
+while codistiller.skip_published_steps() < num_steps:
     targets = first_class + torch.randint(3, (16,))
     inputs = centres[targets] + torch.randn(16, 8)
     logits = model(inputs)
@@ -45,11 +67,16 @@ for _ in range(num_steps):
     loss.backward()
     optimizer.step()
     codistiller.step()
+    if "dies" in sys.argv and codistiller.num_steps == 70 and rank == 0:
+        torch.save(
+            {"model": inner.state_dict(), "codistiller": codistiller.state_dict()}, folder / "saving.pt"
+        )
+        (folder / "saving.pt").rename(folder / "saved.pt")
 codistiller.finish()
 with torch.no_grad():
     state = {name: whole(tensor) for name, tensor in inner.state_dict().items()}
     state["predictions"] = model(centres).argmax(1)
-torch.save(state, Path(os.environ["P2PCODISTILL_RUN_FOLDER"]) / f"rank-{rank}.pt")
+torch.save(state, folder / f"rank-{rank}.pt")
 codistiller.close()
 if kind != "plain":
     dist.barrier()

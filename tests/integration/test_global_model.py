@@ -62,10 +62,11 @@ async def test_unequal_sites_on_a_star_end_alike_although_one_is_killed(sites):
 )
 async def test_all_ranks_of_all_sites_end_with_the_same_weights(sites, kinds, size):
     made = sites.make("berlin", "tokyo", global_model={})
+    num_steps = 100 if size == "in-fragments" else 40  # put off by a busy machine, its turns would be too few
     for index, (site, kind) in enumerate(zip(made, kinds, strict=True)):
         group = {
             "script": str(SCRIPT),
-            "script_arguments": [kind, str(3 * index), str(40 + 30 * (1 - index)), size],
+            "script_arguments": [kind, str(3 * index), str(num_steps + 30 * (1 - index)), size],
         }
         site.set(group=group | {"num_ranks": 1 if kind == "plain" else 2, "max_restarts": 0})
         await site.start()
@@ -77,3 +78,30 @@ async def test_all_ranks_of_all_sites_end_with_the_same_weights(sites, kinds, si
     assert len(states) == sum(1 if kind == "plain" else 2 for kind in kinds)
     assert all(torch.equal(state[name], tensor) for state in states for name, tensor in states[0].items())
     assert (states[0]["predictions"] == torch.arange(6)).sum() >= 5  # each site knows three classes
+
+
+@pytest.mark.soak
+async def test_four_ranks_that_are_killed_between_two_fragments_go_on_as_three(sites):
+    made = berlin, tokyo = sites.make(
+        "berlin", "tokyo", global_model={}, codistillation={"exchange_interval_steps": 10}
+    )
+    for site, kind, first_class, num_ranks in ((berlin, "ddp", 0, 4), (tokyo, "plain", 3, 1)):
+        arguments = [kind, str(first_class), "150", "in-fragments", *["dies"] * (site is berlin)]
+        site.set(
+            group={
+                "script": str(SCRIPT),
+                "script_arguments": arguments,
+                "num_ranks": num_ranks,
+                "max_restarts": 0,
+            }
+        )
+        await site.start()
+    assert await berlin.wait() != 0 and (berlin.run_folder / "has-died").exists(), berlin.log()
+    berlin.set(group={"num_ranks": 3})
+    await berlin.start()
+    for site in made:
+        assert await site.wait() == 0, site.log()
+    states = [torch.load(path) for site in made for path in site.run_folder.glob("rank-*.pt")]
+    assert len(states) == 3 + 1 and berlin.all("frame-published", incarnation=2)[0]["step"] > 40
+    assert all(torch.equal(state[name], tensor) for state in states for name, tensor in states[0].items())
+    assert (states[0]["predictions"] == torch.arange(6)).sum() >= 5

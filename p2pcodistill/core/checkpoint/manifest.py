@@ -10,9 +10,9 @@ and `digests` is the concatenated BLAKE3 hashes of the chunks, in order. The ori
 Ed25519 key; the SHA-256 of the body names the frame everywhere. What is verified, kept and passed on is the body as
 received, never a re-encoding of it.
 
-`codec` is words with spaces between them. The first names the encoding, for people. A further word may be a `Part`, or
-`copies=STEP` if the frame only repeats what the origin's chain holds at that step of the same incarnation. Other words, and
-any that a release does not know, mean nothing.
+`codec` is words with spaces between them. The first names the encoding, for people. A further word may be a `Part`;
+`stride=STEPS` if so many steps number the frames of one step of training; or `copies=STEP` if the frame only repeats what
+the origin's chain holds at that step of the same incarnation. Words that a release does not know mean nothing.
 
 This module is part of the byte plane: it does not know what is inside a frame, and imports neither torch nor numpy.
 """
@@ -65,6 +65,7 @@ _MAX_THREADS = 4
 _NUM_FIELDS = 13
 _MAX_NAMES_BYTES = 8 * MAX_NAME_CHARS + 32
 _COPIES = re.compile(r" copies=([0-9]{1,19})(?: |$)")
+_STRIDE = re.compile(r" stride=([1-9][0-9]{0,5})(?: |$)")
 
 
 class Part(StrEnum):
@@ -76,10 +77,13 @@ class Part(StrEnum):
     RECORD = "record"
 
 
-def codec_words(encoding: str, part: Part = Part.WHOLE, *, copied_step: int | None = None) -> str:
+def codec_words(
+    encoding: str, part: Part = Part.WHOLE, *, stride: int = 1, copied_step: int | None = None
+) -> str:
     """The `codec` of a manifest."""
     copies = "" if copied_step is None else f"copies={copied_step}"
-    return " ".join(word for word in (encoding, part, copies) if word)
+    steps = "" if stride == 1 else f"stride={stride}"
+    return " ".join(word for word in (encoding, part, steps, copies) if word)
 
 
 class Version(NamedTuple):
@@ -155,6 +159,12 @@ class Manifest:
         """What the frame holds of a checkpoint."""
         words = self.codec.split(" ")[1:]
         return next((part for part in (Part.FRAGMENT, Part.RECORD) if part in words), Part.WHOLE)
+
+    @property
+    def stride(self) -> int:
+        """What the steps of the origin's frames are divided by before people are told of them."""
+        found = _STRIDE.search(self.codec)
+        return 1 if found is None else int(found[1])
 
     @property
     def copied(self) -> Version | None:

@@ -200,6 +200,11 @@ class Gossip:
         """The teachers that have signed that their training is over, and have not been launched again since."""
         return tuple(name for name in self._teachers if self._finishing.statement_of(name) is not None)
 
+    def stride_of(self, origin: str) -> int:
+        """The `Manifest.stride` of the newest frame that `origin` has announced."""
+        newest = self._announcements.newest.get(origin)
+        return 1 if newest is None else newest.manifest.stride
+
     def _is_done(self, member: str) -> bool:
         return self._finishing.statement_of(member) is not None or member in self._revoked
 

@@ -417,7 +417,7 @@ class Sharing:
         fetched = kind(
             origin=origin,
             incarnation=signed.version.incarnation,
-            step=signed.version.step,
+            step=signed.version.step // signed.manifest.stride,
             kind=signed.manifest.kind,
             num_bytes=signed.num_bytes,
             num_resent_bytes=download.num_resent_bytes,

@@ -198,9 +198,8 @@ class Signer:
         await self._world.aside(self._store.adopt, signed, frame.source)
         self._last = version
         manifest = signed.manifest
-        self._world.report(
-            FramePublished(*version, manifest.kind, manifest.num_bytes, manifest.num_fp16_bytes)
-        )
+        step, sizes = version.step // manifest.stride, (manifest.num_bytes, manifest.num_fp16_bytes)
+        self._world.report(FramePublished(version.incarnation, step, manifest.kind, *sizes))
         await self._announce(signed)
 
     async def _keep(self, frame: _Hashed, origin: str, version: Version) -> None:

@@ -16,6 +16,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, assert_never
 
 from p2pcodistill.core.checkpoint.manifest import (
@@ -346,11 +347,14 @@ class Site:
             return
         if isinstance(event, PeerConnected):
             event = PeerConnected(event.peer, self._through.get(event.peer))
-        self.world.report(event)
         if isinstance(event, VersionAnnounced):
+            stride = self.gossip.stride_of(event.origin)
+            self.world.report(event if stride == 1 else replace(event, step=event.step // stride))
             if self.offers.hear(event.origin, Version(event.incarnation, event.step)):
                 await self.world.ranks.send(VersionKnown(event.origin, event.incarnation, event.step))
-        elif isinstance(event, PeerDisconnected):  # in quarantine, it may remain connected
+            return
+        self.world.report(event)
+        if isinstance(event, PeerDisconnected):  # in quarantine, it may remain connected
             self.uploads.forget(event.peer)
 
     def _report_refusal(self, rejected: Rejected) -> None:

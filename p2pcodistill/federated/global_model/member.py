@@ -301,11 +301,12 @@ class Member:
 
     def _take(self, offer: Offer, arrived: Contribution | RefusedError) -> set[str]:
         name, step, now_s = offer.teacher, self.own.note.step, self.clock()
+        version = offer.incarnation, self._number_of(offer.step)
         if self.vetting.is_outdated(name, self.own.note):
             return set()
         arrived = self.vetting.judge(name, arrived, self.own.note, now_s)
         if isinstance(arrived, RefusedError):
-            self._exchange.report(TeacherRefused(step, name, *offer.version, arrived.reason, str(arrived)))
+            self._exchange.report(TeacherRefused(step, name, *version, arrived.reason, str(arrived)))
             return set()
         num_known = self.others.get(name, Note()).num_exchanges
         turns = self.known.put(name, arrived)
@@ -317,7 +318,7 @@ class Member:
             self._compare_settings(name, arrived.note.work)
         self._num_unanswered[name] = 0
         self.waiting.hear(name, now_s, is_behind=name in self._behind())
-        self._exchange.report(TeacherSwapped(step, name, *offer.version))
+        self._exchange.report(TeacherSwapped(step, name, *version))
         if (own := self.partitions.meet(self.own, name, arrived.note, self.known.weights)) is not None:
             self.own = own
             if turns := self.known.put(self.roster.site, own):

@@ -137,6 +137,10 @@ class SeriesEncoder:
         snapshot = Snapshot(series.step, tensors, {}, frozenset(tensors))
         frame, data = _into_bytes(functools.partial(record.encode, snapshot))
         self._sent_number = series.number
+        # Views compare what a version has cost with this.
+        frame = replace(
+            frame, num_fp16_bytes=frame.num_fp16_bytes + 2 * owners.num_weights // owners.num_turns
+        )
         yield self._linked(frame, Part.RECORD), data
 
     @property
@@ -174,7 +178,7 @@ class SeriesEncoder:
         self._num_frames += 1
         if frame.base_step is not None:
             self._num_delta_bytes += frame.num_bytes
-        codec = codec_words(frame.codec, part, copied_step=copied_step)
+        codec = codec_words(frame.codec, part, stride=self.num_steps, copied_step=copied_step)
         return replace(frame, base_step=base_step, codec=codec, schema_hash=self._layout.schema.hash)
 
 
@@ -317,12 +321,12 @@ class SeriesFollower:
                 self._record = decode_frame(frame, self._record, max_bytes=self._max_bytes)
                 self.version = version
             else:
-                self._add_to_wave(names, frame)
+                self._add_to_wave(names, frame, is_delta=header.base is not None)
         except BaseException:
             self._drop()
             raise
 
-    def _add_to_wave(self, names: Sequence[str], frame: bytes | memoryview) -> None:
+    def _add_to_wave(self, names: Sequence[str], frame: bytes | memoryview, *, is_delta: bool) -> None:
         if (index := self._fragment_of.get(names[0])) is None:
             raise SchemaMismatchError(
                 f"the tensor {names[0]!r} is missing here: all sites must train the same architecture"
@@ -333,7 +337,7 @@ class SeriesFollower:
         if owner in self._wave or len(self._wave) == _MAX_AT_ONCE:
             self._decode_wave()
         self._wave[owner] = functools.partial(
-            self._fragments.apply, index, bytes(frame) if owner else frame, IMPORTANCE in names
+            self._fragments.apply, index, bytes(frame) if owner else frame, IMPORTANCE in names, is_delta
         )
 
     def _decode_wave(self) -> None:
@@ -389,6 +393,15 @@ def _as_whole(record: Reference) -> Reference:
     return replace(record, tensors=tensors, dtypes={new: record.dtypes[old] for new, old in names.items()})
 
 
+def _copied(reference: Reference, names: Sequence[str]) -> Reference:
+    """`reference` with copies of the weights with these `names`."""
+    weights = {name: reference.tensors[name] for name in names}
+    copies = {
+        name: empty(each.numel(), each.dtype).view(each.shape).copy_(each) for name, each in weights.items()
+    }
+    return replace(reference, tensors=reference.tensors | copies)
+
+
 @at_owners
 class _FragmentDecoders:
     """At one rank: what the frames of one member's fragments have decoded to."""
@@ -398,23 +411,18 @@ class _FragmentDecoders:
         self._references: dict[int, Reference] = {}
         self._squares: dict[int, float] = {}
 
-    def apply(self, index: int, frame: bytes | memoryview, has_importance: bool) -> None:
+    def apply(self, index: int, frame: bytes | memoryview, has_importance: bool, is_delta: bool) -> None:
         """Raises RefusedError."""
         names, base = self._held.fragments[index], self._references.pop(index, None)
-        if base is not None:  # it may be part of the version that counts, so a copy moves
-            moved = dict(zip(names, self._new_tensors(index), strict=True))
-            tensors = base.tensors | {name: moved[name].copy_(base.tensors[name]) for name in names}
-            base = replace(base, tensors=tensors)
+        # The base may be part of the version that counts, so a copy of it moves.
+        base = _copied(base, names) if is_delta and base is not None else None
         schema = self._held.schema_of(names, has_importance=has_importance)
-        self._references[index] = reference = decode_frame(
-            frame, base, max_bytes=self._max_bytes, schema=schema
-        )
+        reference = decode_frame(frame, base, max_bytes=self._max_bytes, schema=schema)
+        if not is_delta:  # the decoder's memory would leave a hole in the heap at the next frame
+            reference = _copied(reference, names)
+        self._references[index] = reference
         flat = (reference.tensors[name].view(-1) for name in names)
         self._squares[index] = sum_of_squares(each[piece] for each in flat for piece in pieces(len(each)))
-
-    def _new_tensors(self, index: int) -> list[Tensor]:
-        shapes = [self._held.shapes[name] for name in self._held.fragments[index]]
-        return [empty(math.prod(shape), torch.float16).view(shape) for shape in shapes]
 
     def copy(self, index: int, step: int) -> _Encoded:
         return _into_bytes(

@@ -1,7 +1,9 @@
 """Models with many fragments, which take turns and travel as series of frames. Here, small models are cut."""
 
 import copy
+import zipfile
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,11 +19,13 @@ from hypothesis import strategies as st
 from benchmarks.as_if_large import as_if_large, in_fragments
 from p2pcodistill.core.checkpoint import fragments
 from p2pcodistill.core.checkpoint.manifest import Part
+from p2pcodistill.core.checkpoint.offer import ChainFile
 from p2pcodistill.core.group import sending
 from p2pcodistill.core.group.link_messages import FrameReady
-from p2pcodistill.core.telemetry.node_events import FramePublished
-from p2pcodistill.core.telemetry.training_events import TeacherRefused
+from p2pcodistill.core.telemetry.node_events import FrameFetched, FramePublished, VersionAnnounced
+from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped
 from p2pcodistill.federated.global_model import series
+from p2pcodistill.federated.global_model.contribution_sum import digest_of
 from p2pcodistill.simulation.virtual.node import VirtualNode
 
 TWO = ("a", "b")
@@ -70,6 +74,11 @@ def test_all_members_end_with_one_good_model(site: Site, table: dict[str, Any]) 
         run = hospitals.train(sites=dict.fromkeys(hospitals.NAMES, site), **table)
     assert not run.differ()
     assert hospitals.accuracy(run.students["a"].model.float()) > 0.65, "a lone site has 0.25"
+    told = [
+        event.step for kind in (FramePublished, FrameFetched, VersionAnnounced) for event in run.of(kind, "a")
+    ]
+    told += [event.teacher_step for event in run.of(TeacherSwapped, "a")]
+    assert hospitals.NUM_STEPS <= max(told) < hospitals.NUM_STEPS + 5, "people are told steps of training"
 
 
 def test_turns_cost_no_loss_with_a_budget_and_a_kill() -> None:
@@ -175,6 +184,19 @@ def test_a_checkpoint_between_two_turns_holds_as_much_as_a_stop_then_publishes()
         ends.append(weights_of(student))
     start = weights_of(members.launch("c"))
     assert (ends[0] - ends[1]).norm() < 0.02 * (ends[0] - start).norm()
+
+
+def test_a_stored_chain_of_series_still_decodes() -> None:
+    """Version 0.3.0 wrote it for the member b, with 12 steps. The comment of the archive is the digest of its amounts."""
+    members = Members()
+    with zipfile.ZipFile(Path(__file__).with_name("stored-series.zip")) as archive:
+        members.board.chains["b"] = {
+            ChainFile(1, int(name), ""): archive.read(name) for name in archive.namelist()
+        }
+    student = members.train("a", Site(num_steps=0))
+    assert student.codistiller.global_model.steps["b"] == 12
+    known = student.codistiller.exchanging._coordinator.member.known
+    assert digest_of([known.counted["b"].amounts.flat_N]) == archive.comment.decode()
 
 
 def test_another_model_is_refused_with_the_tensor_that_differs() -> None:
