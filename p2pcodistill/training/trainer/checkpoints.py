@@ -37,6 +37,8 @@ MAX_KEPT_FOR_LONG = 10
 """Of those at the kept interval. When there are more, every other one goes."""
 READ_AGAIN_S = 5.0
 _MAX_LISTED_CHECKPOINTS = 16
+_MAX_READ_BYTES = 1 << 30
+"""A larger file of one rank is only mapped: that of rank 0 has the state of a global model for all ranks."""
 _PARTIAL = "partial"
 _STEP_FOLDER = re.compile(r"step-(\d{8,18})")
 
@@ -210,8 +212,9 @@ class TrainingCheckpoints:
                 f"{folder} was written by {shared['num_ranks']} rank(s), but there are {self._num_ranks} now: "
                 'restore group.num_ranks, or start in a new run folder with codistillation.start = "teacher"'
             )
+        own = folder / f"rank-{self._rank}.pt"
         return TrainingCheckpoint(
-            step, shared["state"], _read(folder / f"rank-{self._rank}.pt", maps_file=False)
+            step, shared["state"], _read(own, maps_file=own.stat().st_size > _MAX_READ_BYTES)
         )
 
     def _steps(self) -> list[int]:
