@@ -56,7 +56,7 @@ class _Exchange(RankExchange):
 
     def __init__(self, folder: Path, rank: int, chain: Sequence[ChainFile]) -> None:
         self.folder = self._frames = folder
-        self.chain, self.largest_bytes, self._incarnation = [*chain], 0, 2 if chain else 1
+        self.chain, self._incarnation = [*chain], 2 if chain else 1
         sender = None if rank else FrameSender(folder, FramesConfig(), self._store, is_passed_on=True)
         super().__init__(sender, FrameReceiver(folder, 1 << 36, None, shortens_chains=False), time.monotonic)
         if chain and not rank:
@@ -64,8 +64,7 @@ class _Exchange(RankExchange):
 
     def _store(self, message: object) -> None:
         if isinstance(message, FrameReady):
-            path = Path(message.path).rename(self._frames / f"{self._incarnation}-{message.step}")
-            self.largest_bytes = max(self.largest_bytes, path.stat().st_size)
+            path = Path(message.path).rename(self._frames / f"{self._incarnation}-{message.step}.frame")
             earlier = [] if message.base_step is None else self.chain
             self.chain = [*earlier, ChainFile(self._incarnation, message.step, path.name)]
             self.obey(FrameTaken(message.step, message.base_step, accepted=True))
@@ -189,9 +188,7 @@ def _launch(
         codistiller.finish()
         if not rank and (codistiller.global_model is None or codistiller.global_model.confirmed != ["other"]):
             raise RuntimeError(f"not all contributions have counted: {codistiller.global_model}")
-        (folder / f"measured-{rank}").write_text(
-            json.dumps(measured | {"frame_bytes": exchange.largest_bytes})
-        )
+        (folder / f"measured-{rank}").write_text(json.dumps(measured))
     codistiller.close()
     os._exit(0)
 
@@ -232,6 +229,7 @@ def measure(num_layers: int, num_ranks: int, *, is_sharded: bool, resumes: bool 
         fullest, together = _peaks_bytes(folder, num_ranks, num_layers, is_sharded, False)
         ranks = [json.loads(path.read_text()) for path in folder.glob("measured-*")]
         resuming = _peaks_bytes(folder, num_ranks, num_layers, is_sharded, True)[0] if resumes else 0
+        frame_bytes = max(path.stat().st_size for path in folder.glob("*.frame"))
     return {
         "fullest": fullest / num_weights,
         "together": together / num_weights,
@@ -240,7 +238,7 @@ def measure(num_layers: int, num_ranks: int, *, is_sharded: bool, resumes: bool 
         "own_seconds": max(rank["seconds"] - rank["network_s"] for rank in ranks),
         "sent": sum(rank["sent_bytes"] for rank in ranks)
         / max(1, sum(rank["corrected_bytes"] for rank in ranks)),
-        "frame_bytes": max(rank["frame_bytes"] for rank in ranks),
+        "frame_bytes": frame_bytes,
     }
 
 
@@ -250,7 +248,6 @@ def main(arguments: Sequence[str]) -> None:
     num_layers, on = millions * 10**6 // WIDTH**2, f"{millions} million weights, two members"
     alone = measure(num_layers, 1, is_sharded=False, resumes=False)
     print_figure("owner_memory", round(alone["fullest"], 1), "bytes for each weight", on=on, case="alone")
-    print_figure("owner_frame", round(alone["frame_bytes"] / 1e6, 1), "MB", on=on)
     for case in ("ddp", "fsdp"):
         found = measure(num_layers, NUM_RANKS, is_sharded=case == "fsdp")
         print_figure(
@@ -274,6 +271,9 @@ def main(arguments: Sequence[str]) -> None:
         print_figure(
             "owner_correction", round(found["sent"], 2), "of the weights in float32", on=on, case=case
         )
+    print_figure(
+        "owner_frame", round(found["frame_bytes"] / 1e6, 1), "MB", on=on
+    )  # the launch again has keyframes
 
 
 if __name__ == "__main__":
