@@ -7,6 +7,9 @@
 Nesterov momentum is linear, so with `nesterov`, the sum of the sites' steps is the step of DiLoCo's server (Douillard et
 al. 2023). `orthogonal` evens out the singular values as Muon does (Jordan et al. 2024). Each site does that to its own
 progress, so no two machines have to compute the same bits, and the global model stays a plain sum.
+
+Gains and biases cannot be evened out, and the long steps that suit evened-out matrices make them overshoot: a weight that
+settles within an interval diverges above a rate of 2 (1 + momentum) / (1 + 2 momentum). So `orthogonal` only averages them.
 """
 
 from __future__ import annotations
@@ -68,10 +71,13 @@ class OuterOptimizer:
             if fragment is not None and not fragment.start <= place.start <= place.stop <= fragment.stop:
                 continue
             direction_T, shape = progress_N[place] * factor, self._layout.shapes[name]
-            if self._is_orthogonal and len(shape) > 1 and len(direction_T):
-                direction_T = orthogonalised(direction_T.view(shape[0], -1)).view(-1)
-            velocity_T = self._velocity_N[place].mul_(self._momentum).add_(direction_T)
-            step_T = direction_T.add_(velocity_T, alpha=self._momentum).mul_(share * self._rate)
+            if self._is_orthogonal and len(shape) <= 1:
+                step_T = direction_T.mul_(share)
+            else:
+                if self._is_orthogonal and len(direction_T):
+                    direction_T = orthogonalised(direction_T.view(shape[0], -1)).view(-1)
+                velocity_T = self._velocity_N[place].mul_(self._momentum).add_(direction_T)
+                step_T = direction_T.add_(velocity_T, alpha=self._momentum).mul_(share * self._rate)
             self._step_sizes[name] = rms(step_T)
             for piece in pieces(len(step_T)):
                 yield slice(place.start + piece.start, place.start + piece.stop), step_T[piece]

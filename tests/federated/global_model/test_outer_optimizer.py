@@ -38,6 +38,16 @@ def test_singular_values_are_evened_out_and_directions_stay(shape: tuple[int, in
     assert not orthogonalised(torch.zeros(shape)).any()
 
 
+def test_gains_and_biases_that_settle_within_an_interval_do_not_overshoot() -> None:
+    outer = OuterOptimizer(GlobalModelConfig(outer_optimizer="orthogonal"), LAYOUT)
+    error_N = torch.randn(LAYOUT.num_weights, generator=torch.Generator().manual_seed(0))
+    vectors = [place for name, place in LAYOUT.places.items() if len(LAYOUT.shapes[name]) == 1]
+    for _ in range(10):
+        error_N = error_N + step_of(outer, -error_N, share=1.0)
+
+    assert vectors and all(error_N[place].abs().max() < 1e-3 for place in vectors)
+
+
 def test_the_nesterov_steps_of_the_sites_add_up_to_that_of_a_server() -> None:
     config = GlobalModelConfig(outer_optimizer="nesterov", outer_rate=0.7, outer_momentum=0.9)
     sites = {share: OuterOptimizer(config, LAYOUT) for share in (0.25, 0.75)}
