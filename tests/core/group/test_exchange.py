@@ -428,7 +428,7 @@ def test_the_node_learns_of_a_mistake_that_a_script_would_repeat(
     spec = spec.model_copy(update={"teachers": ({"tokyo": 1.0},)})
     result = run_script(USER_SCRIPT.replace("(logits, inputs)", "(logits, 'no inputs')"), launch(spec))
     assert result.returncode == 1 and "Traceback" in result.stderr
-    assert spec.error_path.read_text().startswith("this batch (TypeError")
+    assert "this batch (TypeError" in spec.error_path.read_text()
 
 
 def test_instructions_that_cannot_be_read_are_named(

@@ -25,8 +25,8 @@ def test_a_stored_fit_opens_and_its_members_fit_anew_under_the_thresholds(state:
     sites = Sites(folder, frame, LOGISTIC)
     for name, site in sites.copies.network.sites.items():
         for held in FolderSumStore(folder / name / "store/sums").values():
-            site._store[(held.total if isinstance(held, Kept) else held.entry).sum] = held
-        assert len(site._store) > 3
+            site._sum_store[(held.total if isinstance(held, Kept) else held.entry).sum] = held
+        assert len(site._sum_store) > 3
     sites.copies.run()
 
     assert_pooled(folder, NAMES, frame)
