@@ -159,6 +159,8 @@ class Layout:
             if name in state.buffers
         }
         self._base_note = state.note
+        self.devices = {name: state.tensors[name].device for name in self._dtypes}
+        """Where this rank keeps each parameter, or its shard of it."""
         self._place({name: tuple(state.tensors[name].shape) for name in self._dtypes})
         sizes = dict(zip(self.shapes, self._sizes, strict=True))
         self.fragments = cut(sizes)

@@ -14,6 +14,7 @@ settles within an interval diverges above a rate of 2 (1 + momentum) / (1 + 2 mo
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 
 import torch
@@ -30,6 +31,8 @@ _LAST_CODING_ERROR_SHARE = 0.1
 _NEWTON_SCHULZ = (3.4445, -4.775, 2.0315)
 """Muon's coefficients: five steps take all but the smallest singular values to between 0.7 and 1.2."""
 _NUM_NEWTON_SCHULZ_STEPS = 5
+
+_logger = logging.getLogger("p2pcodistill")
 
 at_owners(GlobalModelConfig)
 
@@ -60,6 +63,8 @@ class OuterOptimizer:
         self.share = 1.0
         """The site's share in its last step."""
         self._step_sizes: dict[str, float] = {}
+        self._streams: dict[torch.device, torch.cuda.Stream] = {}
+        self._has_lacked_memory = False
 
     def step(
         self, progress_N: Tensor, fragment: slice | None = None, *, share: float, factor: float
@@ -75,12 +80,33 @@ class OuterOptimizer:
                 step_T = direction_T.mul_(share)
             else:
                 if self._is_orthogonal and len(direction_T):
-                    direction_T = orthogonalised(direction_T.view(shape[0], -1)).view(-1)
+                    direction_T = self._even_out(direction_T.view(shape[0], -1), name).view(-1)
                 velocity_T = self._velocity_N[place].mul_(self._momentum).add_(direction_T)
                 step_T = direction_T.add_(velocity_T, alpha=self._momentum).mul_(share * self._rate)
             self._step_sizes[name] = rms(step_T)
             for piece in pieces(len(step_T)):
                 yield slice(place.start + piece.start, place.start + piece.stop), step_T[piece]
+
+    def _even_out(self, matrix: Tensor, name: str) -> Tensor:
+        """`orthogonalised` on the GPU of the parameter `name`, in a stream beside training; a host is slow at large
+        matrices. The result is on the host."""
+        gpu = self._layout.devices[name]
+        if gpu.type != "cuda":
+            return orthogonalised(matrix)
+        if gpu not in self._streams:
+            self._streams[gpu] = torch.cuda.Stream(gpu)  # type: ignore[no-untyped-call]
+        try:
+            with torch.cuda.stream(self._streams[gpu]):
+                return orthogonalised(matrix.to(gpu)).cpu()
+        except torch.OutOfMemoryError:
+            if not self._has_lacked_memory:
+                _logger.warning(
+                    "the GPU has no room for the outer step of %r, so the host takes it, which is far slower: a "
+                    "smaller batch would make room for four float32 copies of that matrix",
+                    name,
+                )
+            self._has_lacked_memory = True
+        return orthogonalised(matrix)
 
     def tolerances(self, *, is_last: bool) -> dict[str, float]:
         """The error (rms) that the frame after the last `step` may leave in each tensor; empty before any step."""
