@@ -14,7 +14,6 @@ import pytest
 from children.fork_server import VARIABLE
 
 FORKING = {
-    "tests/cli/test_own_model.py",
     "tests/consortium/test_tutorial.py",
     "tests/consortium/cards/test_training.py",
     "tests/integration/test_codistillation_tutorial.py",
