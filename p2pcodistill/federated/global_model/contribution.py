@@ -158,6 +158,7 @@ class Layout:
             for name in names
             if name in state.buffers
         }
+        self.num_buffer_bytes = sum(shape.numel() * dtype.itemsize for shape, dtype in self._buffers.values())
         self._base_note = state.note
         self.devices = {name: state.tensors[name].device for name in self._dtypes}
         """Where this rank keeps each parameter, or its shard of it."""

@@ -45,6 +45,8 @@ _RECORD_START = "p2pcodistill.fragments.start"
 """The name of `START` in a record, whose few tensors would not allow one of that size."""
 MAX_CHAIN_SIZE_RATIO = 6.0
 """A chain begins anew once its delta frames are this many times as large as the model in fp16."""
+_RECORD_SLACK_BYTES = 16 << 20
+"""More than the note, the start and the checksums of a record take."""
 _MAX_AT_ONCE = 8
 """So many owners work at the same time at most, since rank 0 holds all their frames."""
 
@@ -318,13 +320,20 @@ class SeriesFollower:
             names = [entry.name for entry in header.entries]
             if NOTE in names or not names:
                 self._decode_wave()
-                self._record = decode_frame(frame, self._record, max_bytes=self._max_bytes)
+                self._record = self._decode_record(frame, is_whole=CHECKSUMS not in names)
                 self.version = version
             else:
                 self._add_to_wave(names, frame, is_delta=header.base is not None)
         except BaseException:
             self._drop()
             raise
+
+    def _decode_record(self, frame: bytes | memoryview, *, is_whole: bool) -> Reference:
+        """A few bytes can decode to any number of zeros, and rank 0 only has room for its own fragments."""
+        if is_whole:
+            return decode_frame(frame, self._record, max_bytes=self._max_bytes, schema=self._layout.schema)
+        max_bytes = min(self._max_bytes, 2 * self._layout.num_buffer_bytes + _RECORD_SLACK_BYTES)
+        return decode_frame(frame, self._record, max_bytes=max_bytes)
 
     def _add_to_wave(self, names: Sequence[str], frame: bytes | memoryview, *, is_delta: bool) -> None:
         if (index := self._fragment_of.get(names[0])) is None:
