@@ -339,7 +339,14 @@ class Member:
             f'outer_optimizer = "{work.outer_optimizer}" and num_tokens = {work.budget_tokens or "none"}'
             for work in (told, self.origin.empty.note.work)
         )
-        if theirs != ours and name not in self._unlike and name not in self.roster.retired:
+        # The last word of a member whose budget was spent says nothing about the larger budget that it has now.
+        is_outdated = 0 < told.spent_tokens < self.origin.empty.note.work.budget_tokens
+        if (
+            theirs != ours
+            and not is_outdated
+            and name not in self._unlike
+            and name not in self.roster.retired
+        ):
             self._unlike.add(name)
             warning = f"{name} has {theirs}, but this site has {ours}: give all sites the same [global_model]"
             self._exchange.report(WorkerWarned(warning))

@@ -99,6 +99,7 @@ class Run:
     launches: dict[str, list[Lab]] = field(default_factory=dict)
     events: list[tuple[float, str, Event]] = field(default_factory=list)
     duration_s: float = 0.0
+    copies: Copies = field(init=False)
 
     def of(self, kind: type[E], site: str) -> list[E]:
         return [event for _, event in self.timed(kind, site)]
@@ -143,7 +144,7 @@ def train(
         run.launches.setdefault(name, []).append(lab)
         return lab
 
-    copies = Copies(
+    run.copies = copies = Copies(
         build_topology(topology, names),
         make_lab,
         codistillation=CodistillationConfig(exchange_interval_steps=interval_steps),

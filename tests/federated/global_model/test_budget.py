@@ -133,3 +133,19 @@ def test_one_late_round_does_not_stretch_the_interval() -> None:
         intervals.append(rounds.interval_steps)
 
     assert intervals == [10, 10, 10, 10, 27, 27]
+
+
+def test_a_finished_run_goes_on_in_silence_when_all_raise_the_budget() -> None:
+    run = with_budget(num_tokens=BUDGET // 5)
+    num_updates, copies = run.num_updates("a"), run.copies
+    for name, site in copies.network.sites.items():
+        site.kill()
+        ranks = copies._ranks[name]
+        ranks._global_model = ranks._global_model.model_copy(update={"num_tokens": 2 * BUDGET // 5})
+    for site in copies.network.sites.values():
+        site.start()
+    copies.network.clock.run(copies.now_s + 0.5)
+    copies.run()
+
+    assert run.num_updates("a") == pytest.approx(2 * num_updates, rel=0.2)
+    assert run.differ() == [] and run.of(WorkerWarned, "a") == []
