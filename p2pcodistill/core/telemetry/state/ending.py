@@ -128,8 +128,8 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
         )
     if teacher.announced is not None:
         return Shortfall(
-            f"{never}its first checkpoint had not arrived when training ended ({state.num_bytes_fetched(name)} bytes had); "
-            "train for longer, or see `p2pcodistill status` for what the link carries",
+            f"{never}its first checkpoint had not arrived when training ended; train for longer, or see whether the link or "
+            f"the max_upload_mbit of {name} is too slow for it",
             is_fault=False,
         )
     if name in state.known_peers or name in state.relays:

@@ -420,10 +420,6 @@ class CoreState:
             if self.time_s < until_s
         }
 
-    def num_bytes_fetched(self, teacher: str) -> int:
-        """Bytes of frames of `teacher` that have arrived."""
-        return self.fetched[teacher].num_bytes if teacher in self.fetched else 0
-
     @property
     def staleness_steps(self) -> dict[str, int]:
         """Per teacher in use: its newest announced step minus the step in use."""
