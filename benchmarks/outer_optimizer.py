@@ -44,12 +44,12 @@ from benchmarks.pretraining_job import (
 )
 from benchmarks.versus_torchft import SEEDS, WEAK_LINK_MBIT, run_in_one_place
 from p2pcodistill.assembly.config import CodistillationConfig
-from p2pcodistill.core.group.joining import Join
+from p2pcodistill.assembly.joining import Join
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import BudgetSpent
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import UserError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.events import BudgetSpent
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.scenario.faults import FaultConfig
