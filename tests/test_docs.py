@@ -40,6 +40,17 @@ def test_tables_and_included_examples_are_those_of_the_code(page: str) -> None:
     assert (ROOT / page).read_text() == tables.with_tables(page), "run `make docs`"
 
 
+def test_an_included_function_keeps_the_comment_on_its_last_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    function = "def train():\n    begin()  # 1\n    close()  # 2\n"
+    (tmp_path / "examples").mkdir()
+    (tmp_path / "examples/loop.py").write_text(f"{function}\n\ntrain()\n")
+    (tmp_path / "page.md").write_text("<!-- examples/loop.py train -->\n```python\n```\n")
+    monkeypatch.setattr(tables, "ROOT", tmp_path)
+    assert f"```python\n{function}```" in tables.with_tables("page.md")
+
+
 def test_the_comparisons_show_the_stored_results() -> None:
     text = results.PAGE.read_text()
     assert text == results.with_results(text, results.stored()), "run `make docs`"

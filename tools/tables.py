@@ -135,7 +135,9 @@ def _example(path: str, function: str | None) -> str:
     module = ast.parse(source)
     if function is None:
         return "\n".join(source.splitlines()[module.body[0].end_lineno :]).strip()
-    return ast.get_source_segment(source, _defined(function, module)) or ""
+    found = _defined(function, module)
+    # Whole lines, because the function's node ends before a comment on its last line.
+    return "\n".join(source.splitlines()[found.lineno - 1 : found.end_lineno])
 
 
 def _defined(name: str, scope: ast.Module | ast.ClassDef) -> Any:
