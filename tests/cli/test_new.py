@@ -5,11 +5,18 @@ from pathlib import Path
 import pytest
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.cli.commands import main
 from p2pcodistill.cli.consortium.new import KINDS, write_sites
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError, UserError
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_command_takes_each_kind(tmp_path: Path, kind: str) -> None:
+    assert main(["new", str(tmp_path / "trial"), "--kind", kind]) == 0
+    assert (tmp_path / "trial/north.toml").is_file()
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -179,9 +179,9 @@ def _add_new(commands: Commands) -> None:
     )
     by_hand.add_argument(
         "--kind",
-        choices=("classifier", "language-model", "script"),
-        help="what to train: a pretrained classifier of texts (the default), a pretrained language model, or a script of "
-        "your own",
+        choices=("classifier", "language-model", "pretraining", "script"),
+        help="what to train: a pretrained classifier of texts (the default), a pretrained language model, a new "
+        "language model (pretraining), or a script of your own",
     )
     new.set_defaults(call=_calling("new", "new"))
 
