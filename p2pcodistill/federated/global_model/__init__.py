@@ -17,7 +17,7 @@ With equal timing and without importance, this is FedAvg (McMahan et al. 2017). 
 moment, as in Fisher merging (Matena and Raffel 2022). Label shift is corrected by logit adjustment (Menon et al. 2021).
 
 A large model is cut into fragments, which take turns at this. Each has one rank as its owner, which does its arithmetic
-and its coding when rank 0 says so (`owners`, `twins`, `series`).
+and its coding when rank 0 says so (`owners`, `series`).
 
 Begin with `strategy`, which every rank runs, and `member`, which decides on rank 0. `correction` says how training can go on
 meanwhile, and `history` why no contribution is ever taken out of the sum.

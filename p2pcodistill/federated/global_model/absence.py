@@ -15,7 +15,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from p2pcodistill.federated.global_model.calls import at_owners
+from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.federated.global_model.contribution import Contribution, Note
 from p2pcodistill.federated.global_model.history import Apart
 from p2pcodistill.federated.global_model.owners import Owners

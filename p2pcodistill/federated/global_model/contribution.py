@@ -15,11 +15,11 @@ import msgpack
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.fragments import cut
 from p2pcodistill.core.checkpoint.snapshot import MAX_NOTE_BYTES, NOTE, START, Schema, Snapshot
 from p2pcodistill.errors import ConfigError, MalformedError
-from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.config import MAX_WEIGHT
 from p2pcodistill.federated.global_model.history import MAX_COUNT, Heard, History
 from p2pcodistill.federated.global_model.owners import Owners

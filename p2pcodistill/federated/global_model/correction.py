@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection
 import torch
 from torch import Tensor
 
-from p2pcodistill.federated.global_model.calls import at_owners
+from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, Sum, Term
 from p2pcodistill.federated.global_model.owners import Owners

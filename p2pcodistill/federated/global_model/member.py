@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, NoReturn, TypeAlias
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION, RAW_CODES_VERSION
 from p2pcodistill.core.checkpoint.codec.scan import find_largest
 from p2pcodistill.core.checkpoint.initial_weights import Start
@@ -22,7 +23,6 @@ from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
 from p2pcodistill.federated.global_model import resuming
 from p2pcodistill.federated.global_model.absence import Partitions
 from p2pcodistill.federated.global_model.arrivals import Arrivals, OtherStartError
-from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Note, are_finite
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, digest_of

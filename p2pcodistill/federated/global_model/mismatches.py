@@ -23,9 +23,9 @@ from dataclasses import replace
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Note
 from p2pcodistill.federated.global_model.member import IMPORTANCE_INTERVALS, Member, Origin
 from p2pcodistill.federated.global_model.owners import Owners

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor
 
-from p2pcodistill.federated.global_model.calls import at_owners
+from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.vectors import Amounts, pieces, rms, zeros

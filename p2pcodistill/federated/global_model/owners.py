@@ -17,10 +17,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.fragments import owners_of, turns_of
+from p2pcodistill.core.checkpoint.twins import Twins
 from p2pcodistill.federated.global_model import vectors
-from p2pcodistill.federated.global_model.calls import at_owners
-from p2pcodistill.federated.global_model.twins import Twins
 from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector
 
 _BATCH = 1 << 21

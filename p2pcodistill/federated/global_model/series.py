@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.assembly.config import FramesConfig
+from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder, encode_reference_keyframe
@@ -28,7 +29,6 @@ from p2pcodistill.core.checkpoint.manifest import Part, Version, codec_words
 from p2pcodistill.core.checkpoint.offer import ChainFile
 from p2pcodistill.core.checkpoint.snapshot import NOTE, START, Snapshot
 from p2pcodistill.errors import ChecksumError, MalformedError, SchemaMismatchError
-from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.contribution import (
     IMPORTANCE,
     Contribution,

@@ -16,8 +16,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.fragments import turns_between
 from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.twins import Twins
 from p2pcodistill.core.strategies.base import Batch, Context, Evaluate, unmeasured
 from p2pcodistill.core.strategies.checks.inference import Inference
 from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS, steps_of
@@ -27,7 +29,6 @@ from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.background import Background, background_for
-from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.collaboration import GlobalCollaboration, Interim
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout, Note
@@ -49,7 +50,6 @@ from p2pcodistill.federated.global_model.training.local_training import LocalTra
 from p2pcodistill.federated.global_model.training.local_training import budget_of, counts_of, weight_of
 from p2pcodistill.federated.global_model.training.standing_in import global_model_in
 from p2pcodistill.federated.global_model.training.weights import Weights, forget_moments
-from p2pcodistill.federated.global_model.twins import Twins
 from p2pcodistill.federated.global_model.work import Interval, Work
 
 if TYPE_CHECKING:

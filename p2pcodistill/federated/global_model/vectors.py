@@ -24,7 +24,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pcodistill.federated.global_model.calls import at_owners
+from p2pcodistill.core.checkpoint.calls import at_owners
 
 PIECE = 1 << 17
 LARGE = 10_000_000

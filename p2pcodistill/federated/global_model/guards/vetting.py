@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
+from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.errors import OtherColumnsError, RefusedError, SchemaMismatchError
 from p2pcodistill.federated.global_model.arrivals import OtherStartError
-from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Note
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum

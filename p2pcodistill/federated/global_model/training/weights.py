@@ -14,17 +14,17 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.shards import cut_like, is_sharded, own_part, whole
 from p2pcodistill.core.checkpoint.snapshot import own_names
+from p2pcodistill.core.codistill.transfers import Transfers, split_like
 from p2pcodistill.core.strategies.base import Ranks
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model import vectors
-from p2pcodistill.federated.global_model.calls import at_owners
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.owners import Owners, Vector
 from p2pcodistill.federated.global_model.shares import root_exponents
-from p2pcodistill.federated.global_model.training.transfers import Transfers, split_like
 
 _SECOND_MOMENT = "exp_avg_sq"
 """Where Adam, AdamW and their relatives keep the moving average of squared gradients."""

@@ -1,6 +1,6 @@
 """Lets rank 0 run a function on all ranks of its site, each time on that rank's own data.
 
-Rank 0 alone decides what happens to the global model, but the vectors are spread over the ranks. So a vector at rank 0 has a
+Rank 0 alone decides what happens to a large model, but its fragments are spread over the ranks. So an object at rank 0 has a
 *twin* at every other rank. Wherever such an object is among the arguments of a call, each rank uses its twin. The twins are
 freed when rank 0 drops its object. The other ranks answer on a thread of their own, so their training goes on, and rank 0
 may call at any time, as it does for a training checkpoint. With one rank, a call is a plain call.
@@ -26,9 +26,9 @@ from typing import Any, ParamSpec, TypeVar
 import torch
 import torch.distributed as dist
 
+from p2pcodistill.core.checkpoint.calls import decode, encode, is_marked
 from p2pcodistill.core.checkpoint.codec.reference import keep_denormals
 from p2pcodistill.errors import MachineError
-from p2pcodistill.federated.global_model.calls import decode, encode, is_marked
 
 MAX_IDLE_S = 60.0
 """A rank that is closing answers until rank 0 has closed, too, or has not called for this long."""
