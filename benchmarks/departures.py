@@ -131,13 +131,13 @@ def _wipe(copies: Copies) -> None:
 
 
 def _noise(own: Contribution, scale: float) -> Contribution:
-    if own.note.weight != LIAR_WEIGHT:
+    if own.metadata.weight != LIAR_WEIGHT:
         return own
     amounts_N = scale * torch.randn(
-        len(own.amounts), generator=torch.Generator().manual_seed(own.note.serial)
+        len(own.amounts), generator=torch.Generator().manual_seed(own.metadata.serial)
     )
     return Contribution(
-        replace(own.note, has_importance=True),
+        replace(own.metadata, has_importance=True),
         Amounts(amounts_N.half()),
         torch.full((len(own.amounts),), 8, dtype=torch.int8),
         own.buffers,

@@ -45,7 +45,7 @@ from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model import ending
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Note
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.history import History
 from p2pcodistill.federated.global_model.member import IMPORTANCE_INTERVALS
 from p2pcodistill.federated.global_model.vectors import Amounts
@@ -95,8 +95,8 @@ def write_frames(folder: Path, num_layers: int, width: int, uses_importance: boo
     layout, start, noise = Layout(state), Start(state).describe(), _Noise(width * width, seed=1)
     del state
     history = History(heard={}, frames_version=RAW_CODES_VERSION)
-    note = Note(num_steps=_NUM_STEPS, interval_steps=INTERVAL_STEPS, weight=1000.0, history=history)
-    own, encoder = layout.nothing(note, {}), FrameEncoder(FramesConfig(format_version=RAW_CODES_VERSION))
+    metadata = Metadata(num_steps=_NUM_STEPS, interval_steps=INTERVAL_STEPS, weight=1000.0, history=history)
+    own, encoder = layout.nothing(metadata, {}), FrameEncoder(FramesConfig(format_version=RAW_CODES_VERSION))
     for index in range(NUM_EXCHANGES + 2):
         if index:
             for amounts in layout.split(own.amounts.flat_N).values():
@@ -105,12 +105,12 @@ def write_frames(folder: Path, num_layers: int, width: int, uses_importance: boo
             for importance in layout.split(own.importance_N).values() if tells else ():
                 importance.copy_((noise.like(importance) / 2).round_().sub_(10))
             is_final = index > NUM_EXCHANGES
-            note = replace(note, serial=index, step=index * INTERVAL_STEPS, num_exchanges=index)
-            note = replace(note, largest_progress=_MOVE_RMS, has_importance=uses_importance)
-            note = replace(note, is_final=is_final, digest="another" * is_final)
-            own = Contribution(note, Amounts(own.amounts.flat_N), own.importance_N, {})
+            metadata = replace(metadata, serial=index, step=index * INTERVAL_STEPS, num_exchanges=index)
+            metadata = replace(metadata, largest_progress=_MOVE_RMS, has_importance=uses_importance)
+            metadata = replace(metadata, is_final=is_final, digest="another" * is_final)
+            own = Contribution(metadata, Amounts(own.amounts.flat_N), own.importance_N, {})
         with (folder / f"{index}.frame").open("wb") as file:
-            encoder.encode(layout.to_snapshot(own, step=note.step, start=start, is_exact=not index), file)
+            encoder.encode(layout.to_snapshot(own, step=metadata.step, start=start, is_exact=not index), file)
 
 
 class _Exchange(RankExchange):

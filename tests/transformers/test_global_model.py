@@ -22,7 +22,7 @@ from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import NOTE, Note
+from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
 from p2pcodistill.lightning import callback as lightning_integration
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.transformers import trainer as integration
@@ -60,8 +60,8 @@ class Members:
             self._patch.setattr(module, "join", join)
         return join
 
-    def note_of(self, site: str) -> Note:
-        return Note.decode(self.board.newest[site].tensors[NOTE])
+    def metadata_in(self, site: str) -> Metadata:
+        return Metadata.decode(self.board.newest[site].tensors[METADATA])
 
 
 @pytest.fixture
@@ -117,8 +117,8 @@ def test_trainers_end_with_one_model_and_the_same_script_takes_a_late_member_in(
         "berlin": (8, 10),
         "tokyo": (24, 10),
     }
-    note = members.note_of("tokyo")
-    assert note.has_importance and note.num_steps == 10
+    metadata = members.metadata_in("tokyo")
+    assert metadata.has_importance and metadata.num_steps == 10
 
 
 def test_a_late_site_with_trl_and_autocast_learns_from_the_model_as_it_found_it(
@@ -162,9 +162,9 @@ def test_steps_that_were_contributed_before_a_crash_do_not_count_twice(
     trainer.add_callback(Crash())
     with pytest.raises(KeyboardInterrupt):
         trainer.train()
-    assert members.note_of("berlin").step == 4
+    assert members.metadata_in("berlin").step == 4
     found = trained(tmp_path, BERLIN, resume=True, **options).model.state_dict()
-    assert members.note_of("berlin").step == 6
+    assert members.metadata_in("berlin").step == 6
     start = classifier().state_dict()["classifier.bias"]
     torch.testing.assert_close(
         found["classifier.bias"] - start, expected["classifier.bias"] - start, rtol=0.05, atol=0
@@ -181,9 +181,9 @@ def test_a_crash_right_after_the_last_checkpoint_loses_no_step(members: Members,
     trainer.add_callback(Crash())
     with pytest.raises(KeyboardInterrupt):
         trainer.train()
-    assert members.note_of("berlin").step == 2
+    assert members.metadata_in("berlin").step == 2
     found = trained(tmp_path, BERLIN, resume=True, save_strategy="steps").model
-    assert members.note_of("berlin").step == 4
+    assert members.metadata_in("berlin").step == 4
     assert torch.allclose(found.classifier.bias, trainer.model.classifier.bias, atol=3e-3)
 
 
@@ -302,7 +302,7 @@ def test_a_stream_of_examples_needs_a_weight(members: Members, tmp_path: Path) -
     with pytest.raises(ConfigError, match="weight= to"):
         train()
     train(weight=500)
-    assert members.note_of("berlin").weight == 500
+    assert members.metadata_in("berlin").weight == 500
 
 
 def test_a_loop_of_ones_own_is_asked_what_its_outputs_mean(members: Members) -> None:
@@ -348,8 +348,11 @@ def test_lightning_ends_with_the_global_model_in_the_module_and_its_last_checkpo
         assert are_equal(torch.load(tmp_path / site / "last.ckpt", weights_only=True)["state_dict"], again)
         told, described = (json.loads((tmp_path / site / name).read_text()) for name in FILES)
         assert told["global_model_digest"] == described["digest"] and told["losses"]["own"] is not None
-    notes = [members.note_of(site) for site in ("berlin", "tokyo")]
-    assert [(note.weight, note.step, note.num_steps, note.has_importance) for note in notes] == [
+    metadata_of = [members.metadata_in(site) for site in ("berlin", "tokyo")]
+    assert [
+        (metadata.weight, metadata.step, metadata.num_steps, metadata.has_importance)
+        for metadata in metadata_of
+    ] == [
         (20, 10, 10, True),
         (8, 4, 4, True),
     ]

@@ -102,8 +102,8 @@ def train_two_sites(
     assert of_ranks[0] == of_ranks[1]
     again.save_model(str(folder / "model"))
     if again.args.should_save:
-        note = members.note_of("tokyo")
-        assert (note.step, note.has_importance) == (NUM_STEPS, True)
+        metadata = members.metadata_in("tokyo")
+        assert (metadata.step, metadata.has_importance) == (NUM_STEPS, True)
         assert (folder / "model" / GLOBAL_MODEL_FILE).exists()
         (path,) = (folder / "model").glob("*.safetensors")
         saved = load_file(path)

@@ -39,11 +39,11 @@ def test_sigterm_ends_with_a_checkpoint_of_that_step_and_is_not_published_as_fin
     assert trainer.codistiller.stop_requested and [path.name for path in tmp_path.iterdir()] == [
         "checkpoint-3"
     ]
-    assert (members.note_of("berlin").step, members.note_of("berlin").is_final) == (3, False)
+    assert (members.metadata_in("berlin").step, members.metadata_in("berlin").is_final) == (3, False)
 
     trainer = make_trainer(tmp_path, BERLIN, max_steps=6)
     trainer.train(resume_from_checkpoint=True)
-    assert (members.note_of("berlin").step, members.note_of("berlin").is_final) == (6, True)
+    assert (members.metadata_in("berlin").step, members.metadata_in("berlin").is_final) == (6, True)
 
 
 def test_the_global_model_is_saved_before_the_own_one_is_begun(

@@ -73,7 +73,7 @@ def test_the_budget_ends_training_and_stretches_the_schedule(
     members.start("berlin", **budget(8))
     trainer = pretrained(tmp_path, max_steps=max_steps, save_strategy="steps", save_steps=100)
     assert rates_of(trainer) == pytest.approx(expected or [left / 8 for left in range(8, 0, -1)])
-    assert members.note_of("berlin").work.num_tokens == 8 * STEP_TOKENS, "without padding"
+    assert members.metadata_in("berlin").work.num_tokens == 8 * STEP_TOKENS, "without padding"
     assert [path.name for path in tmp_path.glob("checkpoint-*")] == ["checkpoint-8"]
 
 

@@ -1,7 +1,7 @@
 """How a call from rank 0 to the owners, and its result, become bytes.
 
-Nothing is pickled. A message can hold plain data, arrays, twins, and what is marked with `at_owners`: functions, and classes
-with their public methods. Anything else is refused, so no message can make a rank run other code.
+Nothing is pickled. A message can hold plain data, arrays, counterparts, and what is marked with `at_owners`: functions, and
+classes with their public methods. Anything else is refused, so no message can make a rank run other code.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ def is_marked(function: object) -> bool:
 
 
 def encode(message: object, keys: Mapping[int, int]) -> bytes:
-    """`keys` name the objects that have twins, by their ids. Raises TypeError for what no message can hold."""
+    """`keys` name the objects that have counterparts, by their ids. Raises TypeError for what no message can hold."""
 
     def plain(value: Any) -> object:
         if (key := keys.get(id(value))) is not None:
-            return ["twin", key]
+            return ["counterpart", key]
         if type(value) is int:
             return value if value.bit_length() < 64 else ["int", str(value)]
         if value is None or type(value) in (bool, float, str, bytes):
@@ -85,7 +85,7 @@ def _taken_apart(value: Any) -> tuple[Any, ...]:
         return "method", value.__self__, value.__name__
     if kind not in _NAMES:
         if not (callable(value) and value in _NAMES):
-            raise TypeError(f"this {kind.__name__} has no twins, and cannot go to another rank")
+            raise TypeError(f"this {kind.__name__} has no counterparts, and cannot go to another rank")
         return "marked", _NAMES[value]
     if isinstance(value, BaseModel):
         return "fields", kind, value.model_dump(exclude_unset=True)
@@ -96,14 +96,14 @@ def _taken_apart(value: Any) -> tuple[Any, ...]:
     return "object", kind, vars(value)
 
 
-def decode(data: bytes | memoryview, twins: Mapping[int, object]) -> Any:
-    """The inverse of `encode`, with this rank's `twins` by their keys. Raises TypeError, ValueError or KeyError."""
+def decode(data: bytes | memoryview, counterparts: Mapping[int, object]) -> Any:
+    """The inverse of `encode`, with this rank's `counterparts` by their keys. Raises TypeError, ValueError or KeyError."""
 
     def rich(value: Any) -> Any:
         if type(value) is not list:
             return value
         kind, *parts = value
-        return twins[parts[0]] if kind == "twin" else _put_together(kind, [*map(rich, parts)])
+        return counterparts[parts[0]] if kind == "counterpart" else _put_together(kind, [*map(rich, parts)])
 
     return rich(msgpack.unpackb(data))
 

@@ -55,7 +55,7 @@ class Start:
     def limit_error(self, snapshot: Snapshot) -> Snapshot:
         """`snapshot`, of which students' copies will hold most of the change since the start."""
         tolerances = _Tolerances(snapshot, self._samples, MAX_HIDDEN_SHARE)
-        return replace(snapshot if snapshot.note is None else self.mark(snapshot), tolerances=tolerances)
+        return replace(snapshot if snapshot.base_tag is None else self.mark(snapshot), tolerances=tolerances)
 
     def mark(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
         """`snapshot`, which also tells what it started from, and whether training has ended. Students' copies will hold
@@ -64,7 +64,7 @@ class Start:
         return replace(
             snapshot,
             tensors=snapshot.tensors
-            | {START: told if snapshot.note is None else snapshot.note.write_into(told)},
+            | {START: told if snapshot.base_tag is None else snapshot.base_tag.write_into(told)},
             buffers=snapshot.buffers | {START},
             tolerances=_Tolerances(snapshot, self._samples, MAX_AVERAGED_HIDDEN_SHARE),
         )

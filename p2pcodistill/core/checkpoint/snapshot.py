@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from p2pcodistill.core.checkpoint.base_note import BaseNote
+from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.shards import is_sharded, own_part, whole
 from p2pcodistill.errors import ConfigError, OtherColumnsError, SchemaMismatchError
 
@@ -29,9 +29,9 @@ START = "p2pcodistill.start"
 schema."""
 MAX_TOLD_SAMPLES = 4
 """Values of each tensor that travel in it."""
-NOTE = "p2pcodistill.note"
+METADATA = "p2pcodistill.note"
 """Name of the bytes that describe a contribution to a global model. They are no part of the schema either."""
-MAX_NOTE_BYTES = 1 << 18
+MAX_METADATA_BYTES = 1 << 18
 FROZEN = "p2pcodistill.frozen."
 """Begins the name of an empty tensor. The rest is the digest of the frozen weights, which do not travel."""
 PREDICTIONS = "shared_predictions_"
@@ -62,7 +62,7 @@ class Schema:
     """The dtype (as in `dtype_name`) and shape of each tensor, by name."""
     aliases: Mapping[str, str]
     """As in `Snapshot`."""
-    note: BaseNote | None = field(default=None, compare=False)
+    base_tag: BaseTag | None = field(default=None, compare=False)
     """As in `Snapshot`. It is no part of the hash, and a frame's header does not show it."""
 
     @classmethod
@@ -70,20 +70,20 @@ class Schema:
         cls,
         specs: Iterable[tuple[str, str, tuple[int, ...]]],
         aliases: Mapping[str, str],
-        note: BaseNote | None = None,
+        base_tag: BaseTag | None = None,
     ) -> Schema:
-        """The schema of tensors with these names, dtypes and shapes. Raises SchemaMismatchError for a `START` or `NOTE`
+        """The schema of tensors with these names, dtypes and shapes. Raises SchemaMismatchError for a `START` or `METADATA`
         that no site could have."""
         tensors = {name: (dtype, shape) for name, dtype, shape in specs}
-        said = tensors.pop(NOTE, None)
-        if said is not None and (said[0] != "uint8" or math.prod(said[1]) > MAX_NOTE_BYTES):
-            raise SchemaMismatchError(f"the tensor {NOTE!r} is no note of a contribution")
+        said = tensors.pop(METADATA, None)
+        if said is not None and (said[0] != "uint8" or math.prod(said[1]) > MAX_METADATA_BYTES):
+            raise SchemaMismatchError(f"the tensor {METADATA!r} is not a contribution's metadata")
         told = tensors.pop(START, None)
         if told is not None and (
             told[0] != "float32" or math.prod(told[1]) > MAX_TOLD_SAMPLES * len(tensors)
         ):
             raise SchemaMismatchError(f"the tensor {START!r} is not one that tells the start of this model")
-        return cls(tensors, aliases, note)
+        return cls(tensors, aliases, base_tag)
 
     @property
     def hash(self) -> bytes:
@@ -95,13 +95,13 @@ class Schema:
     def check(self, theirs: Schema, *, is_header: bool = False) -> None:
         """Raise SchemaMismatchError unless `theirs` is the same, naming the first tensor that differs.
 
-        If it `is_header`, its note is not known yet, so frozen weights have to be checked again once it is.
+        If it `is_header`, its tag is not known yet, so frozen weights have to be checked again once it is.
         """
-        notes = (self.note, theirs.note) if self.note and theirs.note else None
-        if (is_header and self.note) or (notes and BaseNote.has_base_of(*notes)):
+        tags = (self.base_tag, theirs.base_tag) if self.base_tag and theirs.base_tag else None
+        if (is_header and self.base_tag) or (tags and BaseTag.has_base_of(*tags)):
             theirs = theirs._with_base_of(self)
         self._check_tensors(theirs)
-        if notes and notes[0].settings != notes[1].settings:
+        if tags and tags[0].settings != tags[1].settings:
             raise SchemaMismatchError(
                 "the same adapters compute something else there: all sites must give them the same scaling (lora_alpha, "
                 "use_rslora, alpha_pattern) and the same other settings"
@@ -148,8 +148,8 @@ class Snapshot:
     `tensors` are contiguous copies, on the CPU unless asked otherwise, in the order of the model's state dict. `aliases`
     maps the name of a tied tensor to the name under which its values travel. `buffers` are the names in `tensors` that are
     not parameters. `tolerances` has the rms error that students' copies of a parameter may have, where that is limited.
-    `copied` are the events that end copying from GPUs, which goes on in the background: see `wait`. `note` travels in the
-    tensor `START`, if that is added. `format_version` is one of frames that all its receivers are known to read.
+    `copied` are the events that end copying from GPUs, which goes on in the background: see `wait`. `base_tag` travels in
+    the tensor `START`, if that is added. `format_version` is one of frames that all its receivers are known to read.
     """
 
     step: int
@@ -158,7 +158,7 @@ class Snapshot:
     buffers: frozenset[str] = frozenset()
     tolerances: Mapping[str, float] = field(default_factory=dict)
     copied: tuple[torch.cuda.Event, ...] = ()
-    note: BaseNote | None = None
+    base_tag: BaseTag | None = None
     format_version: int | None = None
 
     def wait(self) -> None:
@@ -172,7 +172,7 @@ class Snapshot:
         return Schema.of(
             ((name, dtype_name(tensor.dtype), tuple(tensor.shape)) for name, tensor in self.tensors.items()),
             self.aliases,
-            self.note,
+            self.base_tag,
         )
 
 

@@ -10,7 +10,7 @@ import msgpack
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.core.checkpoint.base_note import BaseNote
+from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.codec.scan import checksum_tensor
 from p2pcodistill.core.checkpoint.shards import own_part, whole
 from p2pcodistill.core.checkpoint.snapshot import own_names
@@ -28,8 +28,8 @@ _PEFT_SETTINGS = (
 """Keys of PEFT's configurations that change what the same trained tensors compute, other than by a factor."""
 
 
-def describe_frozen(module: nn.Module, frozen: Mapping[str, Tensor]) -> tuple[str, BaseNote | None]:
-    """The digest of the `frozen` tensors of `module` ("" without any), and its note, if it has frozen weights or adapters.
+def describe_frozen(module: nn.Module, frozen: Mapping[str, Tensor]) -> tuple[str, BaseTag | None]:
+    """The digest of the `frozen` tensors of `module` ("" without any), and its tag, if it has frozen weights or adapters.
 
     The digest is of names and shapes, and of the parameters' values. These count as bfloat16, so that one site may hold in
     float32 what another has in bfloat16. Those of packed weights do not count: packing may differ between processors, as may
@@ -51,7 +51,7 @@ def describe_frozen(module: nn.Module, frozen: Mapping[str, Tensor]) -> tuple[st
     if not frozen and not settings:
         return "", None
     digest = _hash(by_value).hex()[:32] if frozen else ""
-    return digest, BaseNote(is_half, _hash(settings)[:2], _hash(by_sign)[:2])
+    return digest, BaseTag(is_half, _hash(settings)[:2], _hash(by_sign)[:2])
 
 
 def _hash(described: Any) -> bytes:

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.utils.parametrize import ParametrizationList
 
-from p2pcodistill.core.checkpoint.base_note import BaseNote
+from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.codec.decoder import worth_cutting
 from p2pcodistill.core.checkpoint.shards import Cut, cut_like, cut_of, own_part, whole
 from p2pcodistill.core.checkpoint.snapshot import (
@@ -58,7 +58,7 @@ class ModelPart:
     make_copy: Callable[[], nn.Module] | None = None
     marks: tuple[str, ...] = ()
     """Names of empty tensors in its snapshots, which hold digests of what else all sites must have in common."""
-    note: BaseNote | None = None
+    base_tag: BaseTag | None = None
     """What the digest does not say of frozen weights and adapters."""
 
     @classmethod
@@ -69,7 +69,7 @@ class ModelPart:
         module = unwrap(model)
         reshard(module)
         if published == "all" or all(parameter.requires_grad for parameter in module.parameters()):
-            return cls(module, note=describe_frozen(module, {})[1])
+            return cls(module, base_tag=describe_frozen(module, {})[1])
         own_name = own_names(module)
         names = frozenset(own_name(name) for name in _trained_names(module))
         if not any(parameter.requires_grad for parameter in module.parameters()):
@@ -78,8 +78,8 @@ class ModelPart:
                 "p2pcodistill.join after that"
             )
         frozen = dict(_frozen_tensors(module, names))
-        digest, note = describe_frozen(module, frozen)
-        part = cls(module, names, digest, _versions_of(frozen), note=note)
+        digest, base_tag = describe_frozen(module, frozen)
+        part = cls(module, names, digest, _versions_of(frozen), base_tag=base_tag)
         part.schema()  # raises if the trained part cannot travel
         return part
 
@@ -105,14 +105,14 @@ class ModelPart:
 
     def with_digest_of(self, repeat: Callable[[Tensor], None]) -> ModelPart:
         """The same part, with the digest of rank 0. `repeat` puts the numbers of rank 0 in the place of a rank's own."""
-        if not self.digest or self.note is None:
+        if not self.digest or self.base_tag is None:
             return self
         numbers = torch.tensor(
-            [*self.digest.encode(), *self.note.to_bytes()], dtype=torch.uint8, device="cpu"
+            [*self.digest.encode(), *self.base_tag.to_bytes()], dtype=torch.uint8, device="cpu"
         )
         repeat(numbers)
         told, length = bytes(numbers.tolist()), len(self.digest)
-        return replace(self, digest=told[:length].decode(), note=BaseNote.from_bytes(told[length:]))
+        return replace(self, digest=told[:length].decode(), base_tag=BaseTag.from_bytes(told[length:]))
 
     @functools.cached_property
     def is_sharded(self) -> bool:
@@ -175,7 +175,7 @@ class ModelPart:
             snapshot,
             tensors=snapshot.tensors | marks,
             buffers=snapshot.buffers | frozenset(marks),
-            note=self.note,
+            base_tag=self.base_tag,
         )
 
     def take_snapshot(self, step: int, *, on_device: bool = False) -> Snapshot:
@@ -201,7 +201,7 @@ class ModelPart:
                 self.names,
                 self.digest,
                 marks=self.marks,
-                note=self.note,
+                base_tag=self.base_tag,
             )
         if any(isinstance(module, torch.jit.ScriptModule) for module in self.module.modules()):
             raise ConfigError(
@@ -216,7 +216,7 @@ class ModelPart:
             copied = copy_sharded(self.module, shared=shared, dtype=shard_dtype)
         else:
             copied = copy_frozen(self.module, shared=shared)
-        return ModelPart(copied, self.names, self.digest, marks=self.marks, note=self.note)
+        return ModelPart(copied, self.names, self.digest, marks=self.marks, base_tag=self.base_tag)
 
     def check_frozen(self) -> None:
         """Raise ConfigError if weights that do not travel have changed since `of`: teachers share them.

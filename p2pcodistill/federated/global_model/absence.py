@@ -1,4 +1,4 @@
-"""Training while other members are away, and making room for what they have learnt meanwhile.
+"""Training while other members are away, and scaling back for what they have learnt meanwhile.
 
 A site cannot tell a member that is gone from one behind a cut link. It goes on at full pace in both cases. If the other has
 done the same, both have learnt much the same, and their sum would overshoot. So when they meet again, each side gives back
@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.calls import at_owners
-from p2pcodistill.federated.global_model.contribution import Contribution, Note
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.history import Apart
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts, empty_halves, pieces, set_aside
@@ -49,13 +49,13 @@ class Partitions:
         """The site makes no more intervals, so no time apart can begin."""
         self._shared.clear()
 
-    def count(self, own: Contribution, absent: Collection[str], level: Collection[str]) -> Note:
-        """The note of `own`, which is about to grow by an interval without the `absent`. The members that are `level`
+    def count(self, own: Contribution, absent: Collection[str], level: Collection[str]) -> Metadata:
+        """The metadata of `own`, which is about to grow by an interval without the `absent`. The members that are `level`
         with it are taken to have it as it is."""
-        apart = dict(own.note.history.apart)
-        amounts = own.amounts if own.note.num_exchanges else _nothing()
+        apart = dict(own.metadata.history.apart)
+        amounts = own.amounts if own.metadata.num_exchanges else _nothing()
         self._shared |= dict.fromkeys(level, amounts)
-        self._in_memory = {*level} if own.note.num_exchanges else set()
+        self._in_memory = {*level} if own.metadata.num_exchanges else set()
         for name in absent:
             shared = self._shared.pop(name, amounts)
             if not apart.get(name, Apart()).num_open:
@@ -67,19 +67,23 @@ class Partitions:
             else:
                 apart[name] = known._replace(num_open=0, num_met=0.0)
                 self.before.pop(name, None)
-        return own.note.with_history(apart=dict(sorted(apart.items())))
+        return own.metadata.with_history(apart=dict(sorted(apart.items())))
 
     def meet(
-        self, own: Contribution, name: str, told: Note, weights: Mapping[str, float]
+        self, own: Contribution, name: str, told: Metadata, weights: Mapping[str, float]
     ) -> Contribution | None:
-        """`own`, once it has made room for what the member `name` has `told` to have learnt without this site; None if that
-        is nothing new. `weights` are those of all members."""
-        apart = {each: own.note.history.apart.get(each, Apart()) for each in weights}
+        """`own`, once it has scaled back for what the member `name` has `told` to have learnt without this site; None if
+        that is nothing new. `weights` are those of all members."""
+        apart = {each: own.metadata.history.apart.get(each, Apart()) for each in weights}
         known = apart[name]
         num_new = told.history.apart.get(self._site, Apart()).num_own - known.num_settled
         if num_new <= 0:
             return None
-        if own.note.is_final and 0 < known.num_open < own.note.num_exchanges and name not in self.before:
+        if (
+            own.metadata.is_final
+            and 0 < known.num_open < own.metadata.num_exchanges
+            and name not in self.before
+        ):
             return None  # no training would follow to mend a guess, so the site stays `unsettled`
         amounts = own.amounts
         if known.num_open:
@@ -95,13 +99,15 @@ class Partitions:
                 )
             kept_share = ours / (ours + weights[name] * (num_met - known.num_met))
             if name not in self.before:  # no training checkpoint has it, so take the growth to have been even
-                earlier_share = max(0.0, 1 - known.num_open / own.note.num_exchanges)
+                earlier_share = max(0.0, 1 - known.num_open / own.metadata.num_exchanges)
                 self.before[name] = self._owners.make(_between, _nothing(), amounts, earlier_share)
             amounts = self._owners.make(_between, self.before[name], amounts, kept_share)
             known = known._replace(num_met=num_met)
         known = known._replace(num_settled=known.num_settled + num_new)
-        note = own.note.with_history(apart=dict(sorted((own.note.history.apart | {name: known}).items())))
-        return replace(own, note=note, amounts=amounts)
+        metadata = own.metadata.with_history(
+            apart=dict(sorted((own.metadata.history.apart | {name: known}).items()))
+        )
+        return replace(own, metadata=metadata, amounts=amounts)
 
 
 def _nothing() -> Tensor:
@@ -119,16 +125,16 @@ def _between(before: Amounts | Tensor, now: Amounts, share: float) -> Amounts:
     return Amounts(amounts_N)
 
 
-def unsettled(notes: Mapping[str, Note]) -> list[str]:
-    """The members that have finished, and have yet to make room for what another one has learnt apart from them."""
+def unsettled(metadata_of: Mapping[str, Metadata]) -> list[str]:
+    """The members that have finished, and have yet to scale back for what another one has learnt apart from them."""
     return [
         name
-        for name, note in notes.items()
-        if note.is_final
+        for name, metadata in metadata_of.items()
+        if metadata.is_final
         and any(
             known.num_open
-            and other in notes
-            and notes[other].history.apart.get(name, Apart()).num_own > known.num_settled
-            for other, known in note.history.apart.items()
+            and other in metadata_of
+            and metadata_of[other].history.apart.get(name, Apart()).num_own > known.num_settled
+            for other, known in metadata.history.apart.items()
         )
     ]

@@ -17,7 +17,7 @@ from p2pcodistill.errors import MalformedError, NonFiniteError, RefusedError, Sc
 from p2pcodistill.federated.global_model.contribution import (
     Contribution,
     Layout,
-    Note,
+    Metadata,
     SpreadReference,
     are_finite,
 )
@@ -32,11 +32,11 @@ MAX_FAILURES = 30
 
 
 class OtherStartError(SchemaMismatchError):
-    """A contribution, which has this `note`, is to another start than this site's."""
+    """A contribution, which has this `metadata`, is to another start than this site's."""
 
-    def __init__(self, why: str, note: Note) -> None:
+    def __init__(self, why: str, metadata: Metadata) -> None:
         super().__init__(why)
-        self.note = note
+        self.metadata = metadata
 
 
 class Arrivals:
@@ -76,7 +76,7 @@ class Arrivals:
         taken = self._settled.get(member)
         return member in self.newest and (taken is None or taken.version < self.newest[member])
 
-    def note(self, inbox: Inbox) -> None:
+    def remember(self, inbox: Inbox) -> None:
         """Remember what the node has for `take`."""
         self._offers, self.newest = inbox.offers, inbox.newest
         self.shut_out = {
@@ -167,7 +167,7 @@ class Arrivals:
             raise OtherStartError(
                 "it began with other weights than this site: give all sites the same training.seed or, in a script, call "
                 "torch.manual_seed with the same number before the model is built",
-                contribution.note,
+                contribution.metadata,
             )
         self._fitting[member] = outline
         if is_large(self._layout.num_weights) and not isinstance(reference, SpreadReference):

@@ -18,7 +18,7 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.fragments import cut
-from p2pcodistill.core.checkpoint.snapshot import MAX_NOTE_BYTES, NOTE, START, Schema, Snapshot
+from p2pcodistill.core.checkpoint.snapshot import MAX_METADATA_BYTES, METADATA, START, Schema, Snapshot
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.federated.global_model.config import MAX_WEIGHT
 from p2pcodistill.federated.global_model.history import MAX_COUNT, Heard, History
@@ -28,21 +28,21 @@ from p2pcodistill.federated.global_model.work import Work
 
 HIDDEN_SHARE = 0.035
 """The error (rms) that compression may leave in a contribution, relative to its size. Later frames make up for it."""
-MAX_CLASSES = MAX_NOTE_BYTES // 2
+MAX_CLASSES = MAX_METADATA_BYTES // 2
 IMPORTANCE = "p2pcodistill.importance"
-_MIN_NOTE_BYTES = 1024
-"""Notes are padded to this times a power of two: a delta frame needs tensors of the same shapes as the frame before."""
+_MIN_METADATA_BYTES = 1024
+"""Metadata is padded to this times a power of two: a delta frame needs tensors of the same shapes as the frame before."""
 _MAX_DIGEST_CHARACTERS = 64
 _NUM_FIRST_FIELDS = 11
-"""A note has at least the fields up to `digest`."""
+"""Metadata has at least the fields up to `digest`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
+class Metadata:
     """What a member says about its contribution. Later versions may add fields at the end, which this one ignores."""
 
     serial: int = 0
-    """Counts the notes of this member."""
+    """Counts how often this member has published its metadata."""
     step: int = 0
     """The updates that have gone into the contribution in this stage of the run."""
     num_exchanges: int = 0
@@ -79,24 +79,24 @@ class Note:
             min(1.0, self.step / self.num_steps) if self.num_steps else float(self.is_final and self.step > 0)
         )
 
-    def with_history(self, **changes: Any) -> Note:
-        """This note, with these fields of its history replaced."""
+    def with_history(self, **changes: Any) -> Metadata:
+        """This metadata, with these fields of its history replaced."""
         return replace(self, history=replace(self.history, **changes))
 
     def encode(self) -> Tensor:
-        """The tensor called `NOTE`."""
+        """The tensor called `METADATA`."""
         plain = [getattr(self, each.name) for each in fields(self)[:_NUM_PLAIN_FIELDS]]
         work = [] if self.work == Work() else [self.work.encode()]
         body = msgpack.packb([*plain, self.history.encode(), *work])
-        num_bytes = max(_MIN_NOTE_BYTES, 1 << (len(body) - 1).bit_length())
+        num_bytes = max(_MIN_METADATA_BYTES, 1 << (len(body) - 1).bit_length())
         return torch.frombuffer(bytearray(body.ljust(num_bytes, b"\0")), dtype=torch.uint8)
 
     @classmethod
-    def decode(cls, tensor: Tensor | None) -> Note:
+    def decode(cls, tensor: Tensor | None) -> Metadata:
         """The inverse of `encode`, for untrusted bytes. Raises MalformedError."""
         if tensor is None:
             raise MalformedError("its checkpoints are no contributions to a global model")
-        unpacker = msgpack.Unpacker(max_buffer_size=MAX_NOTE_BYTES, max_array_len=64, max_map_len=0)
+        unpacker = msgpack.Unpacker(max_buffer_size=MAX_METADATA_BYTES, max_array_len=64, max_map_len=0)
         try:
             unpacker.feed(tensor.numpy().tobytes())
             values = unpacker.unpack()
@@ -104,22 +104,28 @@ class Note:
             values = None
         known = values[: len(_FIELD_TYPES)] if type(values) is list else []
         if [*map(type, known)] != _FIELD_TYPES[: max(len(known), _NUM_FIRST_FIELDS)]:
-            raise MalformedError("the note of its contribution cannot be read")
+            raise MalformedError("the metadata of its contribution cannot be read")
         records = zip((History.decode, Work.decode), known[_NUM_PLAIN_FIELDS:], strict=False)
-        note = cls(*known[:_NUM_PLAIN_FIELDS], *(decode(data) for decode, data in records))
-        counts = (note.serial, note.step, note.num_exchanges, note.num_steps, note.interval_steps - 1)
+        metadata = cls(*known[:_NUM_PLAIN_FIELDS], *(decode(data) for decode, data in records))
+        counts = (
+            metadata.serial,
+            metadata.step,
+            metadata.num_exchanges,
+            metadata.num_steps,
+            metadata.interval_steps - 1,
+        )
         if not (
             all(0 <= count < MAX_COUNT for count in counts)
-            and 0 < note.weight <= MAX_WEIGHT
-            and all(0 <= size < math.inf for size in (note.largest_progress, note.discarded_progress))
-            and len(note.digest) <= _MAX_DIGEST_CHARACTERS
+            and 0 < metadata.weight <= MAX_WEIGHT
+            and all(0 <= size < math.inf for size in (metadata.largest_progress, metadata.discarded_progress))
+            and len(metadata.digest) <= _MAX_DIGEST_CHARACTERS
         ):
-            raise MalformedError("the note of its contribution has an impossible weight or step")
-        return note
+            raise MalformedError("the metadata of its contribution has an impossible weight or step")
+        return metadata
 
 
-_NUM_PLAIN_FIELDS = len(fields(Note)) - 2
-_FIELD_TYPES = [*(type(each.default) for each in fields(Note)[:_NUM_PLAIN_FIELDS]), bytes, bytes]
+_NUM_PLAIN_FIELDS = len(fields(Metadata)) - 2
+_FIELD_TYPES = [*(type(each.default) for each in fields(Metadata)[:_NUM_PLAIN_FIELDS]), bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +135,7 @@ class Contribution:
     `importance_N` holds powers of two as their exponents. `buffers` are the member's own, such as running statistics.
     """
 
-    note: Note
+    metadata: Metadata
     amounts: Amounts
     importance_N: Tensor | Joined
     buffers: Mapping[str, Tensor]
@@ -159,7 +165,7 @@ class Layout:
             if name in state.buffers
         }
         self.num_buffer_bytes = sum(shape.numel() * dtype.itemsize for shape, dtype in self._buffers.values())
-        self._base_note = state.note
+        self._base_tag = state.base_tag
         self.devices = {name: state.tensors[name].device for name in self._dtypes}
         """Where this rank keeps each parameter, or its shard of it."""
         self._place({name: tuple(state.tensors[name].shape) for name in self._dtypes})
@@ -207,12 +213,12 @@ class Layout:
         return values_P
 
     def nothing(
-        self, note: Note, buffers: Mapping[str, Tensor], owners: Owners | None = None
+        self, metadata: Metadata, buffers: Mapping[str, Tensor], owners: Owners | None = None
     ) -> Contribution:
         """A contribution that adds nothing, and takes next to no memory. Without `owners`, one rank holds all of it."""
         owners = owners or Owners(self.fragment_sizes)
         amounts = owners.make(Amounts, owners.make(_zeros, owners, torch.float16))
-        return Contribution(note, amounts, owners.make(_zeros, owners, torch.int8), buffers)
+        return Contribution(metadata, amounts, owners.make(_zeros, owners, torch.int8), buffers)
 
     @functools.cached_property
     def schema(self) -> Schema:
@@ -221,7 +227,7 @@ class Layout:
             name: torch.empty(shape, dtype=dtype, device="meta")
             for name, (shape, dtype) in self._buffers.items()
         }
-        return Snapshot(0, tensors, {}, note=self._base_note).schema
+        return Snapshot(0, tensors, {}, base_tag=self._base_tag).schema
 
     def schema_of(self, names: Collection[str], *, has_importance: bool) -> Schema:
         """What the frames of the fragment with these `names` have in common."""
@@ -236,9 +242,9 @@ class Layout:
 
     def record_of(self, contribution: Contribution, start: Tensor) -> dict[str, Tensor]:
         """The tensors that travel beside amounts and importance. `start` tells which weights the site began with."""
-        start = start if self._base_note is None else self._base_note.write_into(start)
+        start = start if self._base_tag is None else self._base_tag.write_into(start)
         buffers = {name: contribution.buffers[name] for name in self._buffers}
-        return buffers | {NOTE: contribution.note.encode(), START: start}
+        return buffers | {METADATA: contribution.metadata.encode(), START: start}
 
     def spread_reference(
         self, record: Reference, amounts: Amounts, importance_N: Tensor | Joined
@@ -275,7 +281,7 @@ class Layout:
         return Snapshot(step, tensors, {}, frozenset(exact), tolerances or tolerances_of(amounts))
 
     def from_reference(self, reference: Reference) -> Contribution:
-        """What a member's frames have decoded to. Raises RefusedError if its note is wrong.
+        """What a member's frames have decoded to. Raises RefusedError if its metadata is wrong.
 
         The reference must have this `schema`. The amounts of one large fragment are its own tensors, so they have to
         `copy_parts` before it moves. No frame moves the importance: it is replaced.
@@ -296,7 +302,7 @@ class Layout:
             else torch.empty(shape, dtype=dtype, device="cpu")
             for name, (shape, dtype) in self._buffers.items()
         }
-        return Contribution(Note.decode(tensors.get(NOTE)), amounts, importance_N, buffers)
+        return Contribution(Metadata.decode(tensors.get(METADATA)), amounts, importance_N, buffers)
 
 
 def tolerances_of(amounts: Mapping[str, Tensor]) -> dict[str, float]:

@@ -109,7 +109,7 @@ class ContributionSum:
     @property
     def weights(self) -> dict[str, float]:
         """How much each member counts by its size."""
-        return capped({name: each.note.weight for name, each in self.counted.items()}, self._max_share)
+        return capped({name: each.metadata.weight for name, each in self.counted.items()}, self._max_share)
 
     def digest(self, buffers: Mapping[str, Tensor]) -> str:
         """The name of the global model: the beginning of the SHA-256 of its trained weights and its `buffers`. With many
@@ -125,9 +125,9 @@ class ContributionSum:
         """The buffers of the global model: the members' mean by weight, or under a cap their median. Whole numbers are those
         of the first member. Those of a member that has not finished belong to other weights, and are left out."""
         counted = [*self.counted.values()]
-        trained = [each for each in counted if each.note.num_exchanges] or counted
-        trained = [each for each in trained if each.note.is_final and each.note.step] or trained
-        total_weight = sum(each.note.weight for each in trained)
+        trained = [each for each in counted if each.metadata.num_exchanges] or counted
+        trained = [each for each in trained if each.metadata.is_final and each.metadata.step] or trained
+        total_weight = sum(each.metadata.weight for each in trained)
         means = {}
         for name, first in trained[0].buffers.items() if trained else ():
             if not first.is_floating_point() or all(
@@ -139,7 +139,7 @@ class ContributionSum:
             else:
                 mean = torch.zeros_like(first, dtype=torch.float64)
                 for each in trained:
-                    mean += each.buffers[name].double() * (each.note.weight / total_weight)
+                    mean += each.buffers[name].double() * (each.metadata.weight / total_weight)
                 means[name] = mean.to(first.dtype)
         return means
 

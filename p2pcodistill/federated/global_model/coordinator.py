@@ -175,7 +175,9 @@ class Coordinator:
         if member.catch_up():
             self._changed.add(member.roster.site)
             is_held = member.must_wait(Interval())
-        orders = Orders(member.stop_requested, is_held, member.own.note.step, drops_interval=drops_interval)
+        orders = Orders(
+            member.stop_requested, is_held, member.own.metadata.step, drops_interval=drops_interval
+        )
         orders.progress = member.progress(interval)
         orders.due = due | member.due_turns(interval) if may_correct else due
         orders.resets_optimizer, member.has_diverged = member.has_diverged, False
@@ -202,14 +204,14 @@ class Coordinator:
         orders.subtracts = correction.excess & corrected
         self._standing_in -= corrected
         member.news -= corrected
-        notes = member.vetting.notes
-        pooled = [(name, note.history.stage, note.weight) for name, note in notes.items()]
+        metadata_of = member.vetting.metadata_of
+        pooled = [(name, metadata.history.stage, metadata.weight) for name, metadata in metadata_of.items()]
         if pooled != self._pooled:
             self._pooled, weights = pooled, member.known.weights
             self._pool_buffers()
             if self._class_counts is not None:
                 orders.shifts_labels = True
-                told = [replace(note, weight=weights[name]) for name, note in notes.items()]
+                told = [replace(metadata, weight=weights[name]) for name, metadata in metadata_of.items()]
                 self.shift_K = label_shift(self._class_counts, told)
         return orders
 
@@ -236,11 +238,12 @@ class Coordinator:
         of its training that it has done counts: a model that has hardly begun to learn would hold the others back."""
         if not (self.member.config.distils and self.has_batches) or self._context.gate.outputs.kind == "none":
             return {}
-        notes, weights = self.member.others, self.member.known.weights
+        metadata_of, weights = self.member.others, self.member.known.weights
         done = {
-            name: (notes[name].history.stage - 1 + notes[name].done_share) / self.member.config.stage
+            name: (metadata_of[name].history.stage - 1 + metadata_of[name].done_share)
+            / self.member.config.stage
             for name in self.member.absent
-            if name in notes
+            if name in metadata_of
         }
         done |= dict.fromkeys(self._far_ahead, 1.0)
         return {name: share * weights[name] / sum(weights.values()) for name, share in done.items() if share}

@@ -99,8 +99,8 @@ class CorrectionVector:
 
 
 class Correction:
-    """At rank 0: what brings a site's weights to the global model `known`. It is kept in the `vector` and its twins. For one
-    thread at a time."""
+    """At rank 0: what brings a site's weights to the global model `known`. It is kept in the `vector` and its counterparts.
+    For one thread at a time."""
 
     def __init__(self, known: ContributionSum, vector: CorrectionVector) -> None:
         self._known, self._vector, self._each = known, vector, known.owners.each

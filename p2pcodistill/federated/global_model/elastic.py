@@ -18,7 +18,7 @@ from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Note
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.events import BudgetSpent
 from p2pcodistill.federated.global_model.history import MAX_COUNT, Roster
 from p2pcodistill.federated.global_model.member import Member, Origin
@@ -48,8 +48,8 @@ class ElasticMember(Member):
         clock: Callable[[], float],
     ) -> None:
         super().__init__(roster, config, origin, saved, exchange, clock)
-        self._interval_steps = origin.empty.note.interval_steps
-        self._budget_tokens = origin.empty.note.work.budget_tokens
+        self._interval_steps = origin.empty.metadata.interval_steps
+        self._budget_tokens = origin.empty.metadata.work.budget_tokens
         self._rounds = Rounds(self._interval_steps, self.owners.num_turns)
         self._last_turns: frozenset[int] = frozenset()
         self._interval = Interval()
@@ -78,8 +78,8 @@ class ElasticMember(Member):
         return has_work
 
     def _round_of(self, name: str, frame_step: int) -> int:
-        note = self.vetting.told.get(name)
-        interval_steps = self._interval_steps if note is None else note.interval_steps
+        metadata = self.vetting.told.get(name)
+        interval_steps = self._interval_steps if metadata is None else metadata.interval_steps
         return min(self._number_of(frame_step), MAX_COUNT) // interval_steps
 
     def _take(self, offer: Offer, arrived: Contribution | RefusedError) -> set[str]:
@@ -89,7 +89,7 @@ class ElasticMember(Member):
             self._rounds.take(name, self._round_of(name, offer.step), self._interval.num_steps)
         return changed
 
-    def _is_early(self, offer: Offer, note: Note) -> bool:
+    def _is_early(self, offer: Offer, metadata: Metadata) -> bool:
         return 0 < self._round_of(offer.teacher, offer.step) - self._rounds.own <= self.owners.num_turns
 
     # --- who takes part ----------------------------------------------------------------------------------------------
@@ -111,7 +111,7 @@ class ElasticMember(Member):
     def worth_awaiting(self, members: Iterable[str]) -> list[str]:
         """Nor are those worth it that have yet to finish, and have fallen silent."""
         since_s = self.clock() - max(SILENCE_S, _SILENT_ROUNDS * self.owners.num_turns * self._round_s)
-        finished = {name for name, note in self.others.items() if note.is_final}
+        finished = {name for name, metadata in self.others.items() if metadata.is_final}
         return [
             name
             for name in super().worth_awaiting(members)
@@ -124,11 +124,13 @@ class ElasticMember(Member):
         """Once the run is under way, only those whose frames are needed for its present model. Until a member has been
         heard from, the frames on this site's disk may be of any age."""
         rounds, unheard = self._rounds, super()._unheard()
-        if any(note.step for note in self.others.values()):
+        if any(metadata.step for metadata in self.others.values()):
             unheard = {name for name in unheard if self.arrivals.is_newer_coming(name)} | self._lost()
             if not self._has_company:
                 unheard |= {
-                    name for name, note in self.others.items() if name in self.trusted and not note.is_final
+                    name
+                    for name, metadata in self.others.items()
+                    if name in self.trusted and not metadata.is_final
                 }
         for name, announced in rounds.announced.items():
             taken = rounds.taken.get(name, 0)
@@ -145,7 +147,7 @@ class ElasticMember(Member):
             self._has_started, self._interval, self.has_fallen_behind = False, Interval(), True
         if self.stop_requested or self._has_started:
             return False
-        if self._waits_at_start(self.own.note.step):
+        if self._waits_at_start(self.own.metadata.step):
             return True
         self._join()
         return False
@@ -164,7 +166,7 @@ class ElasticMember(Member):
         self._report_progress()
 
     def _report_progress(self) -> None:
-        own_tokens = self.own.note.work.num_tokens
+        own_tokens = self.own.metadata.work.num_tokens
         self._exchange.report(BudgetSpent(self.progress(Interval()), self._budget_tokens, own_tokens))
 
     def far_ahead(self, before: Sequence[str]) -> list[str]:
@@ -216,8 +218,8 @@ class ElasticMember(Member):
 
     def progress(self, interval: Interval) -> float:
         """What the others have trained since their last frames is estimated from this site's own pace."""
-        own, rounds = self.own.note.work, self._rounds
-        works = {name: note.work for name, note in self.others.items()}
+        own, rounds = self.own.metadata.work, self._rounds
+        works = {name: metadata.work for name, metadata in self.others.items()}
         num_tokens = float(interval.num_tokens + sum(work.num_tokens for work in (own, *works.values())))
         done_share = min(1.0, interval.num_tokens / own.last_tokens) if own.last_tokens else 0.0
         for name in works.keys() - {*self.absent}:

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.global_model.absence import unsettled
-from p2pcodistill.federated.global_model.contribution import Note
+from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.global_model.member import Member
 
@@ -54,8 +54,8 @@ class Ending:
         has_changed = bool(member.listen())
         now_s = member.clock()
         if self._result is None:
-            awaited = member.worth_awaiting({*self._unfinished(), *unsettled(member.vetting.notes)})
-            is_waiting = member.waiting.goes_on(awaited, "end", step=member.own.note.step, now_s=now_s)
+            awaited = member.worth_awaiting({*self._unfinished(), *unsettled(member.vetting.metadata_of)})
+            is_waiting = member.waiting.goes_on(awaited, "end", step=member.own.metadata.step, now_s=now_s)
             if not self._take_sent(now_s) or is_waiting:
                 return None
             self._confirming_s = now_s
@@ -73,23 +73,23 @@ class Ending:
 
     def _patience_s(self, result: Result) -> float:
         """How long it is worth waiting for the others to confirm `result`."""
-        member, notes = self._member, self._member.others
+        member, metadata_of = self._member, self._member.others
         if self._flaw is not None:
             return CONFIRMATION_WAIT_S
         silent = member.worth_awaiting(
             name
             for name in member.trusted
-            if name in notes and notes[name].is_final and not _agrees(notes[name], result)
+            if name in metadata_of and metadata_of[name].is_final and not _agrees(metadata_of[name], result)
         )
         if not silent:
             return 0.0
-        is_needed = not self._has_majority(result) and any(not notes[name].digest for name in silent)
+        is_needed = not self._has_majority(result) and any(not metadata_of[name].digest for name in silent)
         return member.config.wait_s if is_needed else CONFIRMATION_WAIT_S
 
     def _has_majority(self, result: Result) -> bool:
         """Whether most members have `result`, so that no others can agree on another model."""
-        notes, trusted = self._member.others, self._member.trusted
-        num_agreeing = 1 + sum(name in notes and _agrees(notes[name], result) for name in trusted)
+        metadata_of, trusted = self._member.others, self._member.trusted
+        num_agreeing = 1 + sum(name in metadata_of and _agrees(metadata_of[name], result) for name in trusted)
         return 2 * num_agreeing > 1 + len(trusted)
 
     def _take_sent(self, now_s: float) -> bool:
@@ -108,22 +108,24 @@ class Ending:
         return True
 
     def _unfinished(self) -> list[str]:
-        notes = self._member.others
-        return [name for name in self._member.trusted if name not in notes or not notes[name].is_final]
+        metadata_of = self._member.others
+        return [
+            name for name in self._member.trusted if name not in metadata_of or not metadata_of[name].is_final
+        ]
 
     def _recipe(self) -> str:
         member = self._member
         versions = [
             (
                 name,
-                *note.version,
-                note.weight,
-                note.is_final,
+                *metadata.version,
+                metadata.weight,
+                metadata.is_final,
                 name in member.known.factors,
-                [each.num_met for each in note.history.apart.values()],
+                [each.num_met for each in metadata.history.apart.values()],
             )
-            for name, note in member.vetting.notes.items()
-            if note.num_exchanges
+            for name, metadata in member.vetting.metadata_of.items()
+            if metadata.num_exchanges
         ]
         made_of: tuple[object, ...] = (versions, member.config.max_share)
         if (
@@ -141,25 +143,25 @@ class Ending:
             advice = (
                 f"it is lost: revoke {name}, so that the others train again, or begin a run with another name"
             )
-            if len(witnesses) == 1 and len(vetting.notes) > 2:
+            if len(witnesses) == 1 and len(vetting.metadata_of) > 2:
                 advice = f"check {witnesses[0]}, since no other member says so"
             return (
                 f"{', '.join(witnesses)} trained on a contribution of {name} that this site does not have. Run the same "
                 f"command again while the other members' nodes run. If that does not help, {advice}"
             )
-        if names := unsettled(vetting.notes):
+        if names := unsettled(vetting.metadata_of):
             return (
-                f"{', '.join(names)} trained without hearing of some members, and has to make room for what these have "
-                "learnt: run the same command again at all sites, at the same time. If that does not help, the members "
-                "mend the sum by training on: see `p2pcodistill continue --help`"
+                f"{', '.join(names)} trained without hearing of some members, and has to scale back its own part for what "
+                "these have learnt: run the same command again at all sites, at the same time. If that does not help, the "
+                "members mend the sum by training on: see `p2pcodistill continue --help`"
             )
         if names := vetting.oversized():
             return (
                 f"the contribution of {names[0]} is too large to be training: check that site, or revoke it"
             )
-        history, origin = member.own.note.history, member.origin
-        most_steps = max(note.step for note in vetting.notes.values())
-        if origin.num_spent and history.without and 2 * most_steps < origin.empty.note.num_steps:
+        history, origin = member.own.metadata.history, member.origin
+        most_steps = max(metadata.step for metadata in vetting.metadata_of.values())
+        if origin.num_spent and history.without and 2 * most_steps < origin.empty.metadata.num_steps:
             return (
                 f"the members' privacy budgets only had {most_steps} steps left to train again. The saved model still owes "
                 "something to the revoked member. A run with another name spends a new budget"
@@ -174,43 +176,52 @@ class Ending:
     def describe(self, result: Result) -> GlobalModelFinished:
         """What went into `result`, and who has the same."""
         member, vetting, roster = self._member, self._member.vetting, self._member.roster
-        notes, own = vetting.notes, member.own.note
-        ended = {name: note for name, note in member.others.items() if note.digest and name in member.trusted}
+        metadata_of, own = vetting.metadata_of, member.own.metadata
+        ended = {
+            name: metadata
+            for name, metadata in member.others.items()
+            if metadata.digest and name in member.trusted
+        }
         left_out = dict.fromkeys(
             sorted({*roster.withdrawals} - {roster.site, *roster.others}), "it is revoked"
         )
-        left_out |= {name: "it has retired" for name in roster.retired if name not in notes}
+        left_out |= {name: "it has retired" for name in roster.retired if name not in metadata_of}
         lineage = {
             stage: digest
-            for note in (*notes.values(), own)
-            for stage, digest in note.history.lineage
+            for metadata in (*metadata_of.values(), own)
+            for stage, digest in metadata.history.lineage
             if digest
         }
         return GlobalModelFinished(
             step=own.step,
             digest=result.digest,
-            steps={name: note.step for name, note in notes.items()},
-            weights=_weights_of(notes),
+            steps={name: metadata.step for name, metadata in metadata_of.items()},
+            weights=_weights_of(metadata_of),
             unfinished=[name for name in self._unfinished() if name not in vetting.refused],
             left_out=left_out,
             refused=dict(vetting.refused),
-            confirmed=sorted(name for name, note in ended.items() if _agrees(note, result)),
-            differing=sorted(name for name, note in ended.items() if not _agrees(note, result)),
+            confirmed=sorted(name for name, metadata in ended.items() if _agrees(metadata, result)),
+            differing=sorted(name for name, metadata in ended.items() if not _agrees(metadata, result)),
             lacks_majority=not self._has_majority(result),
             stage=own.history.stage,
             lineage={str(stage): lineage[stage] for stage in sorted(lineage)},
             without=sorted({*own.history.without}),
-            retired=[name for name in roster.retired if name in notes],
+            retired=[name for name in roster.retired if name in metadata_of],
             capped=dict(member.known.factors),
         )
 
 
-def _weights_of(notes: Mapping[str, Note]) -> dict[str, float]:
+def _weights_of(metadata_of: Mapping[str, Metadata]) -> dict[str, float]:
     """How much each member has counted: its tokens if shares go by these, and otherwise the size that it tells."""
-    trained = [note for note in notes.values() if note.step]
-    by_tokens = bool(trained) and all(note.work.num_tokens for note in trained)
-    return {name: float(note.work.num_tokens) if by_tokens else note.weight for name, note in notes.items()}
+    trained = [metadata for metadata in metadata_of.values() if metadata.step]
+    by_tokens = bool(trained) and all(metadata.work.num_tokens for metadata in trained)
+    return {
+        name: float(metadata.work.num_tokens) if by_tokens else metadata.weight
+        for name, metadata in metadata_of.items()
+    }
 
 
-def _agrees(note: Note, result: Result) -> bool:
-    return note.digest == result.digest or (bool(note.digest) and note.history.recipe == result.recipe)
+def _agrees(metadata: Metadata, result: Result) -> bool:
+    return metadata.digest == result.digest or (
+        bool(metadata.digest) and metadata.history.recipe == result.recipe
+    )

@@ -1,4 +1,4 @@
-"""What a contribution rests on. Members tell each other this in their notes.
+"""What a contribution rests on. Members tell each other this in their metadata.
 
 Each contribution answers the others, and large parts of them cancel. So none can be taken out of the sum, or replaced, once
 others have trained on it. These records show who has trained on what: when all have to begin again, and whether a sum is
@@ -56,7 +56,7 @@ class Apart(NamedTuple):
     num_settled: _Count = 0
     """All of the other's that it knows of."""
     num_met: Annotated[float, Field(ge=0, lt=MAX_COUNT)] = 0.0
-    """Those of the other's for which it has made room since they last trained together."""
+    """Those of the other's for which it has scaled back since they last trained together."""
 
 
 class PastStage(NamedTuple):
@@ -96,7 +96,7 @@ class History:
         try:
             return _ADAPTER.validate_json(data, strict=True)
         except ValidationError:
-            raise MalformedError("the note of its contribution does not say what that rests on") from None
+            raise MalformedError("the metadata of its contribution does not say what that rests on") from None
 
 
 _ADAPTER = TypeAdapter(History)

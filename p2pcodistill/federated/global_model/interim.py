@@ -12,35 +12,35 @@ from collections.abc import Iterator
 
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.federated.global_model.collaboration import Interim
-from p2pcodistill.federated.global_model.contribution import Note
+from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.member import FAR_AHEAD_INTERVALS, Member
-from p2pcodistill.federated.global_model.pace import leads
+from p2pcodistill.federated.global_model.pace import intervals_ahead
 from p2pcodistill.federated.global_model.training.weights import Weights
 from p2pcodistill.federated.global_model.vectors import as_tensor
 
 
 def interim_of(member: Member, part: ModelPart, step: int, *, is_urgent: bool) -> Interim | None:
     """See `GlobalCollaboration.interim`. The `member` must not be at work, and `part` not be sharded."""
-    own, others = member.own.note, member.others
+    own, others = member.own.metadata, member.others
     reached = min(step, own.step)
-    lead_of = leads(own, others, reached - own.step)
-    behind = {name for name, note in others.items() if _owes_exchange(note, lead_of[name])}
+    ahead_of = intervals_ahead(own, others, reached - own.step)
+    behind = {name for name, metadata in others.items() if _owes_exchange(metadata, ahead_of[name])}
     behind |= {name for name in member.roster.others if reached and name not in others}
-    ended = {name for name, note in others.items() if note.is_final}
+    ended = {name for name, metadata in others.items() if metadata.is_final}
     if not is_urgent and (reached < step or behind - ended - {*member.absent}):
         return None
-    if any(-lead >= FAR_AHEAD_INTERVALS for lead in lead_of.values()):
+    if any(-ahead >= FAR_AHEAD_INTERVALS for ahead in ahead_of.values()):
         return None
     steps = {name: others[name].step if name in others else 0 for name in behind}
     return Interim(steps, functools.partial(_in_place, member, part))
 
 
-def _owes_exchange(note: Note, lead: float) -> bool:
-    """Whether the member of this `note` has an exchange within the next `lead` of its intervals. If it has one in every
-    step, nobody waits for the latest."""
-    interval = note.interval_steps
-    due_step = round(note.step + lead * interval) // interval * interval
-    return note.step < due_step - (interval == 1)
+def _owes_exchange(metadata: Metadata, ahead: float) -> bool:
+    """Whether the member of this `metadata` has an exchange within the intervals by which this site is `ahead`. If it has
+    one in every step, nobody waits for the latest."""
+    interval = metadata.interval_steps
+    due_step = round(metadata.step + ahead * interval) // interval * interval
+    return metadata.step < due_step - (interval == 1)
 
 
 @contextlib.contextmanager

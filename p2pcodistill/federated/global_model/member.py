@@ -24,7 +24,7 @@ from p2pcodistill.federated.global_model import resuming
 from p2pcodistill.federated.global_model.absence import Partitions
 from p2pcodistill.federated.global_model.arrivals import Arrivals, OtherStartError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Note, are_finite
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata, are_finite
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, digest_of
 from p2pcodistill.federated.global_model.events import ContributionLeftOut, TrainingBegunAgain
 from p2pcodistill.federated.global_model.guards.soundness import MAX_UNVETTED_RATIO, progress_limit
@@ -33,7 +33,7 @@ from p2pcodistill.federated.global_model.history import MAX_BRANCHES, Branch
 from p2pcodistill.federated.global_model.history import Roster as Roster
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.pace import Waiting, leads
+from p2pcodistill.federated.global_model.pace import Waiting, intervals_ahead
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.series import (
     Publication,
@@ -141,9 +141,11 @@ class Member:
         self._told_start = origin.samples.describe()
 
     @property
-    def others(self) -> dict[str, Note]:
-        """The notes of the other members whose contributions count."""
-        return {name: note for name, note in self.vetting.notes.items() if name != self.roster.site}
+    def others(self) -> dict[str, Metadata]:
+        """The metadata of the other members whose contributions count."""
+        return {
+            name: metadata for name, metadata in self.vetting.metadata_of.items() if name != self.roster.site
+        }
 
     @property
     def trusted(self) -> list[str]:
@@ -168,7 +170,7 @@ class Member:
             raise BeginAgainError("this site has fetched its contribution from the other members")
         self._stored = inbox.offers.get(self.roster.site)
         self._has_read_own |= self._stored is None
-        self.arrivals.note(inbox)
+        self.arrivals.remember(inbox)
         return not self.has_greeted or self.arrivals.has_work(self.clock())
 
     def listen(self) -> set[str]:
@@ -196,7 +198,7 @@ class Member:
             changed.add(site)
         elif (
             self._unjudged
-            and (without := self.vetting.without(self.own.note)) != self.own.note.history.without
+            and (without := self.vetting.without(self.own.metadata)) != self.own.metadata.history.without
         ):
             self._begin_again(without)
             self._relaunch()
@@ -222,30 +224,30 @@ class Member:
         origin, saved, refusal = self.origin, self._saved, self._own_refusal
         published = None if refusal is not None else self._published
         if isinstance(refusal, OtherStartError):
-            note = refusal.note
-            is_void = not note.num_exchanges or self.vetting.without(note) != note.history.without
+            metadata = refusal.metadata
+            is_void = not metadata.num_exchanges or self.vetting.without(metadata) != metadata.history.without
             if is_void:  # but it tells without whom the site has begun again
-                published, refusal = replace(origin.empty, note=note), None
+                published, refusal = replace(origin.empty, metadata=metadata), None
         if refusal is not None and not self._may_replace(refusal):
             return False
         if saved is not None and (
             why := resuming.why_stale(
-                saved.own.note, published.note if published else None, self.config.stage
+                saved.own.metadata, published.metadata if published else None, self.config.stage
             )
         ):
             raise BeginAgainError(why)
         own, self.unpublished = resuming.resume(origin.empty, saved, published, num_spent=origin.num_spent)
-        has_importance = own.note.has_importance and self.config.uses_importance
-        self.own = replace(own, note=replace(own.note, has_importance=has_importance))
-        without = self.vetting.without(own.note, *([] if saved is None else [saved.own.note]))
-        if without == own.note.history.without:
+        has_importance = own.metadata.has_importance and self.config.uses_importance
+        self.own = replace(own, metadata=replace(own.metadata, has_importance=has_importance))
+        without = self.vetting.without(own.metadata, *([] if saved is None else [saved.own.metadata]))
+        if without == own.metadata.history.without:
             if self.outer is not None and saved is not None and saved.outer is not None:
                 num_lost = math.ceil(
-                    (own.note.num_exchanges - saved.own.note.num_exchanges) / self.owners.num_turns
+                    (own.metadata.num_exchanges - saved.own.metadata.num_exchanges) / self.owners.num_turns
                 )
                 self.owners.each(self.outer.resume, *saved.outer, saved.own.amounts, own.amounts, num_lost)
             self.repeat()
-        elif own.note.history.heard is None and origin.num_spent:
+        elif own.metadata.history.heard is None and origin.num_spent:
             raise ConfigError(
                 f"an earlier release has spent this site's privacy budget, and did not record whether it trained on "
                 f"{', '.join(without)}. If not, list that member under `retired` instead; otherwise begin a run with "
@@ -274,7 +276,7 @@ class Member:
                     "in the first launch and load checkpoints only after p2pcodistill.join, or save and load "
                     "codistiller.state_dict() with them, or start a new run"
                 )
-        step = self.own.note.step + (self.unpublished.interval.num_steps if self.unpublished else 0)
+        step = self.own.metadata.step + (self.unpublished.interval.num_steps if self.unpublished else 0)
         kept = (
             f"has its training up to step {step}, from a training checkpoint" if step else "loses all of that"
         )
@@ -284,9 +286,9 @@ class Member:
 
     def _begin_again(self, without: tuple[str, ...]) -> None:
         """Publish an empty contribution, which only adds up with those of members that train `without` the same ones."""
-        empty, before = self.origin.empty, self.own.note
-        note = replace(empty.note, serial=before.serial).with_history(without=without)
-        self.own = resuming.begin(empty, replace(empty, note=note), num_spent=self.origin.num_spent)
+        empty, before = self.origin.empty, self.own.metadata
+        metadata = replace(empty.metadata, serial=before.serial).with_history(without=without)
+        self.own = resuming.begin(empty, replace(empty, metadata=metadata), num_spent=self.origin.num_spent)
         self.unpublished = None
         if before.num_exchanges or self._has_checkpoint:
             names = sorted(Counter(without) - Counter(before.history.without))
@@ -296,30 +298,30 @@ class Member:
     def _relaunch(self) -> NoReturn:
         """Only a new launch is rid of the optimizer's state, and of all else that the site has learnt."""
         raise BeginAgainError(
-            f"the members train again without {', '.join(sorted({*self.own.note.history.without}))}"
+            f"the members train again without {', '.join(sorted({*self.own.metadata.history.without}))}"
         )
 
     def _take(self, offer: Offer, arrived: Contribution | RefusedError) -> set[str]:
-        name, step, now_s = offer.teacher, self.own.note.step, self.clock()
+        name, step, now_s = offer.teacher, self.own.metadata.step, self.clock()
         version = offer.incarnation, self._number_of(offer.step)
-        if self.vetting.is_outdated(name, self.own.note):
+        if self.vetting.is_outdated(name, self.own.metadata):
             return set()
-        arrived = self.vetting.judge(name, arrived, self.own.note, now_s)
+        arrived = self.vetting.judge(name, arrived, self.own.metadata, now_s)
         if isinstance(arrived, RefusedError):
             self._exchange.report(TeacherRefused(step, name, *version, arrived.reason, str(arrived)))
             return set()
-        num_known = self.others.get(name, Note()).num_exchanges
+        num_known = self.others.get(name, Metadata()).num_exchanges
         turns = self.known.put(name, arrived)
         changed = {name} if turns else set()
-        is_next = 0 < arrived.note.num_exchanges - num_known <= self.owners.num_turns
-        if not (is_next and self._is_early(offer, arrived.note)):
+        is_next = 0 < arrived.metadata.num_exchanges - num_known <= self.owners.num_turns
+        if not (is_next and self._is_early(offer, arrived.metadata)):
             self.news |= turns
-        if arrived.note.history.stage == self.config.stage:
-            self._compare_settings(name, arrived.note.work)
+        if arrived.metadata.history.stage == self.config.stage:
+            self._compare_settings(name, arrived.metadata.work)
         self._num_unanswered[name] = 0
         self.waiting.hear(name, now_s, is_behind=name in self._behind())
         self._exchange.report(TeacherSwapped(step, name, *version))
-        if (own := self.partitions.meet(self.own, name, arrived.note, self.known.weights)) is not None:
+        if (own := self.partitions.meet(self.own, name, arrived.metadata, self.known.weights)) is not None:
             self.own = own
             if turns := self.known.put(self.roster.site, own):
                 self._returned_s.setdefault(name, now_s)
@@ -328,19 +330,19 @@ class Member:
                 self.repeat("")
         return changed
 
-    def _is_early(self, offer: Offer, note: Note) -> bool:
-        """Whether a frame with this `note` belongs to the interval that this site has yet to end."""
-        its_lead = leads(note, {self.roster.site: self.own.note})[self.roster.site]
-        return 0 < its_lead <= 1 + 1 / self.own.note.interval_steps
+    def _is_early(self, offer: Offer, metadata: Metadata) -> bool:
+        """Whether a frame with this `metadata` belongs to the interval that this site has yet to end."""
+        ahead = intervals_ahead(metadata, {self.roster.site: self.own.metadata})[self.roster.site]
+        return 0 < ahead <= 1 + 1 / self.own.metadata.interval_steps
 
     def _compare_settings(self, name: str, told: Work) -> None:
         """Say once if the member `name` has other settings than this site, since their shares then do not add up to 1."""
         theirs, ours = (
             f'outer_optimizer = "{work.outer_optimizer}" and num_tokens = {work.budget_tokens or "none"}'
-            for work in (told, self.origin.empty.note.work)
+            for work in (told, self.origin.empty.metadata.work)
         )
         # The last word of a member whose budget was spent says nothing about the larger budget that it has now.
-        is_outdated = 0 < told.spent_tokens < self.origin.empty.note.work.budget_tokens
+        is_outdated = 0 < told.spent_tokens < self.origin.empty.metadata.work.budget_tokens
         if (
             theirs != ours
             and not is_outdated
@@ -353,21 +355,23 @@ class Member:
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 
-    def _leads(self, num_new_steps: int = 0) -> dict[str, float]:
-        idle = {name for name, note in self.others.items() if note.is_final and not note.step}
-        return leads(self.own.note, {k: v for k, v in self.others.items() if k not in idle}, num_new_steps)
+    def _intervals_ahead(self, num_new_steps: int = 0) -> dict[str, float]:
+        idle = {name for name, metadata in self.others.items() if metadata.is_final and not metadata.step}
+        return intervals_ahead(
+            self.own.metadata, {k: v for k, v in self.others.items() if k not in idle}, num_new_steps
+        )
 
     def _behind(self, num_new_steps: int = 0) -> list[str]:
         """The members whose next contribution is overdue once this site has made `num_new_steps` since its last.
 
         Only a member that has published less than this site can be behind. So sites never wait for each other in a circle.
         """
-        others, trusted, published_leads = self.others, self.trusted, self._leads()
+        others, trusted, published_ahead_of = self.others, self.trusted, self._intervals_ahead()
         return [
             name
-            for name, lead in self._leads(num_new_steps).items()
-            if lead >= 1 / self.owners.num_turns + self.config.max_lead_intervals
-            and published_leads[name] > 0
+            for name, ahead in self._intervals_ahead(num_new_steps).items()
+            if ahead >= 1 / self.owners.num_turns + self.config.max_lead_intervals
+            and published_ahead_of[name] > 0
             and name in trusted
             and not others[name].is_final
         ]
@@ -376,11 +380,11 @@ class Member:
         """The members that train along, and whose frames up to this site's last exchange of a `turn` are still to come. A
         member may be a step off, if it has not waited for the others before its first update."""
         gap = 1 / self.owners.num_turns
-        others, absent, max_lead = self.others, self.absent, 2 + int(self.config.max_lead_intervals)
+        others, absent, max_ahead = self.others, self.absent, 2 + int(self.config.max_lead_intervals)
         return [
             name
-            for name, lead in self._leads(self._turn_steps[turn] - self.own.note.step).items()
-            if max(gap / 2, gap - 1.5 / others[name].interval_steps) < lead < max_lead
+            for name, ahead in self._intervals_ahead(self._turn_steps[turn] - self.own.metadata.step).items()
+            if max(gap / 2, gap - 1.5 / others[name].interval_steps) < ahead < max_ahead
             and name not in absent
             and not others[name].is_final
         ]
@@ -390,14 +394,14 @@ class Member:
         behind."""
         if self.stop_requested:
             return False
-        step, now_s = self.own.note.step + interval.num_steps, self.clock()
+        step, now_s = self.own.metadata.step + interval.num_steps, self.clock()
         if not self._has_started and self._waits_at_start(step):
             return True
         # Of a member that has trained apart, all has to be here before the next interval closes that time.
         for name, since_s in self._returned_s.items():
             if self.arrivals.is_newer_coming(name) and now_s - since_s < self.config.wait_s:
                 return True
-        is_last = interval.num_steps > 0 and step == self.own.note.num_steps  # no update follows
+        is_last = interval.num_steps > 0 and step == self.own.metadata.num_steps  # no update follows
         behind = [] if is_last else self.worth_awaiting(self._behind(interval.num_steps))
         return self.waiting.goes_on(behind, "pace", step=step, now_s=now_s)
 
@@ -413,7 +417,9 @@ class Member:
 
     def _unheard(self) -> set[str]:
         """The members whose frames this site needs before its first update."""
-        begun = {name for name, note in self.others.items() if note.history.stage == self.config.stage}
+        begun = {
+            name for name, metadata in self.others.items() if metadata.history.stage == self.config.stage
+        }
         return {*self.trusted} - begun | self._lost()
 
     def _lost(self) -> set[str]:
@@ -425,11 +431,11 @@ class Member:
         others, trusted, now_s = self.others, self.trusted, self.clock()
 
         def is_absent(name: str) -> bool:
-            note = others.get(name)
-            if note is None or name in self.vetting.refused or self.vetting.is_diverging(name):
+            metadata = others.get(name)
+            if metadata is None or name in self.vetting.refused or self.vetting.is_diverging(name):
                 return True
-            if note.is_final:
-                return note.done_share < MIN_DONE_SHARE
+            if metadata.is_final:
+                return metadata.done_share < MIN_DONE_SHARE
             return name not in trusted or (
                 self._num_unanswered[name] > 0 and self.waiting.has_left(name, now_s)
             )
@@ -451,9 +457,9 @@ class Member:
         others = self.others
         return [
             name
-            for name, lead in self._leads().items()
-            if -lead > max(FAR_AHEAD_INTERVALS, 1 + self.config.max_lead_intervals)
-            or (others[name].is_final and (name in before or not self.own.note.num_steps))
+            for name, ahead in self._intervals_ahead().items()
+            if -ahead > max(FAR_AHEAD_INTERVALS, 1 + self.config.max_lead_intervals)
+            or (others[name].is_final and (name in before or not self.own.metadata.num_steps))
         ]
 
     # --- contributing ------------------------------------------------------------------------------------------------
@@ -478,7 +484,7 @@ class Member:
     @property
     def wants_importance(self) -> bool:
         """Whether the next exchange tells the others this site's importance anew. It changes slowly, and costs bytes."""
-        is_due = self.own.note.num_exchanges // self.owners.num_turns % IMPORTANCE_INTERVALS == 0
+        is_due = self.own.metadata.num_exchanges // self.owners.num_turns % IMPORTANCE_INTERVALS == 0
         is_incomplete = 0 < len(self._highest_exponents) < self.owners.num_turns
         return self._uses_importance and (is_due or is_incomplete)
 
@@ -488,9 +494,11 @@ class Member:
 
     def note_training(self) -> None:
         """The site has made steps from the global model as it is now, and so owes something to all who are in it."""
-        versions = {self.roster.alias(name): note.version for name, note in self.vetting.notes.items()}
-        heard = (self.own.note.history.heard or {}) | versions
-        self.own = replace(self.own, note=self.own.note.with_history(heard=heard))
+        versions = {
+            self.roster.alias(name): metadata.version for name, metadata in self.vetting.metadata_of.items()
+        }
+        heard = (self.own.metadata.history.heard or {}) | versions
+        self.own = replace(self.own, metadata=self.own.metadata.with_history(heard=heard))
 
     def contribute(
         self,
@@ -513,16 +521,23 @@ class Member:
         added, self._open_turns = turns & self._open_turns, self._open_turns - turns
         if added:
             level = [
-                name for name, lead in self._leads().items() if lead <= 0 or not self._num_unanswered[name]
+                name
+                for name, ahead in self._intervals_ahead().items()
+                if ahead <= 0 or not self._num_unanswered[name]
             ]
             self.note_training()
-            self.has_trained, now = True, self.origin.empty.note
-            note = replace(self.own.note, step=self.own.note.step + num_steps, digest="")
+            self.has_trained, now = True, self.origin.empty.metadata
+            metadata = replace(self.own.metadata, step=self.own.metadata.step + num_steps, digest="")
             self.own = replace(
-                self.own, note=replace(note, weight=now.weight, class_rarities=now.class_rarities)
+                self.own, metadata=replace(metadata, weight=now.weight, class_rarities=now.class_rarities)
             )
             self._add(
-                progress_N, added, buffers, exponents_N, level, is_only=is_final and not note.num_exchanges
+                progress_N,
+                added,
+                buffers,
+                exponents_N,
+                level,
+                is_only=is_final and not metadata.num_exchanges,
             )
             self._num_unanswered.update(self.roster.others)
             self._returned_s.clear()
@@ -530,14 +545,14 @@ class Member:
         if is_final:
             self.partitions.end()
         for turn in turns:
-            self._turn_steps[turn] = self.own.note.step
-        self.own = replace(self.own, note=replace(self.own.note, is_final=is_final, work=work))
+            self._turn_steps[turn] = self.own.metadata.step
+        self.own = replace(self.own, metadata=replace(self.own.metadata, is_final=is_final, work=work))
         self.news |= turns | self.known.put(self.roster.site, self.own)
         self._publish(is_exact=not added)
 
     def _count(self, interval: Interval, *, is_final: bool) -> Work:
         """What the site tells of its work after this `interval`."""
-        work = self.own.note.work
+        work = self.own.metadata.work
         if self.outer is None or not interval.num_steps:
             return work
         return replace(
@@ -563,8 +578,13 @@ class Member:
         """Add an interval, unless training has diverged in it: then the last sound version stays."""
         own, absent, owners = self.own, self.absent, self.owners
         size = owners.rms(progress_N, turns)
-        note, limit = own.note, progress_limit(own.note, self.others.values(), start_rms=self._start_rms)
-        if note.step < note.interval_steps:  # the first steps before a stop say nothing about an interval
+        metadata, limit = (
+            own.metadata,
+            progress_limit(own.metadata, self.others.values(), start_rms=self._start_rms),
+        )
+        if (
+            metadata.step < metadata.interval_steps
+        ):  # the first steps before a stop say nothing about an interval
             limit = math.inf
         present = [self.known.counted[name] for name in self.others if name not in absent]
         factor, vetted = 1.0, size
@@ -572,7 +592,7 @@ class Member:
         if (
             limit == math.inf
             and present
-            and not (is_only or note.discarded_progress)
+            and not (is_only or metadata.discarded_progress)
             and 0 < unvetted_limit < size
         ):
             factor, vetted = unvetted_limit / size, 0.0
@@ -587,33 +607,33 @@ class Member:
             why = f"its weights moved {size / limit:.1f} times as far as training can"
         if why is not None:
             self.has_diverged = True
-            self._exchange.report(ContributionLeftOut(note.step, self.roster.site, why))
+            self._exchange.report(ContributionLeftOut(metadata.step, self.roster.site, why))
             self.own = replace(
-                own, note=replace(note, discarded_progress=size if math.isfinite(size) else 0.0)
+                own, metadata=replace(metadata, discarded_progress=size if math.isfinite(size) else 0.0)
             )
             return
         importance_N = own.importance_N
         if exponents_N is not None and vetted and self._may_tell(exponents_N, turns):
             importance_N = owners.make(with_importance, owners, importance_N, exponents_N, turns)
-        note = self.partitions.count(own, absent, level)
+        metadata = self.partitions.count(own, absent, level)
         step = self._step(progress_N, factor, present, absent)
         amounts = owners.make(
-            _grown, owners, own.amounts, step, turns, note.num_exchanges // owners.num_turns
+            _grown, owners, own.amounts, step, turns, metadata.num_exchanges // owners.num_turns
         )
         if not self._has_branched:
             digests = owners.each(_digest_of_turns, owners, amounts, turns)
             self._has_branched, name = True, f"{sum(int(digest[:8], 16) for digest in digests) % 16**8:08x}"
-            branches = (*note.history.branches, Branch(name, note.num_exchanges))[-MAX_BRANCHES:]
-            note = note.with_history(line=note.history.line or name, branches=branches)
-        note = replace(
-            note,
-            num_exchanges=note.num_exchanges + 1,
-            largest_progress=max(note.largest_progress, vetted),
+            branches = (*metadata.history.branches, Branch(name, metadata.num_exchanges))[-MAX_BRANCHES:]
+            metadata = metadata.with_history(line=metadata.history.line or name, branches=branches)
+        metadata = replace(
+            metadata,
+            num_exchanges=metadata.num_exchanges + 1,
+            largest_progress=max(metadata.largest_progress, vetted),
             discarded_progress=size - vetted,
-            has_importance=note.has_importance
+            has_importance=metadata.has_importance
             or (len(self._highest_exponents) == owners.num_turns and any(self._highest_exponents.values())),
         )
-        self.own = Contribution(note, amounts, importance_N, buffers)
+        self.own = Contribution(metadata, amounts, importance_N, buffers)
 
     def _may_tell(self, exponents_N: Tensor, turns: frozenset[int]) -> bool:
         """Whether these `root_exponents` are an importance. Some turns may have none, such as the matrices under Muon."""
@@ -628,7 +648,7 @@ class Member:
     ) -> _Step:
         """What `factor` times `progress_N` adds to the contribution."""
         if self.outer is not None:
-            sizes = interval_sizes([each.note.work for each in (self.own, *present)])
+            sizes = interval_sizes([each.metadata.work for each in (self.own, *present)])
             counted = capped({str(index): size for index, size in enumerate(sizes)}, self.config.max_share)
             share = counted["0"] / sum(counted.values())
             return functools.partial(self.outer.step, progress_N, share=share, factor=factor)
@@ -641,7 +661,7 @@ class Member:
         this site ends with."""
         if digest is not None:
             self.own = replace(
-                self.own, note=replace(self.own.note, digest=digest).with_history(recipe=recipe)
+                self.own, metadata=replace(self.own.metadata, digest=digest).with_history(recipe=recipe)
             )
         self._publish(is_exact=True)
 
@@ -666,13 +686,13 @@ class Member:
         return True
 
     def _publish(self, *, is_exact: bool) -> None:
-        note = replace(self.own.note, serial=self.own.note.serial + 1)
-        self.own = own = replace(self.own, note=note.with_history(frames_version=RAW_CODES_VERSION))
+        metadata = replace(self.own.metadata, serial=self.own.metadata.serial + 1)
+        self.own = own = replace(self.own, metadata=metadata.with_history(frames_version=RAW_CODES_VERSION))
         self._last_number = number = max(self._last_number + 1, self._least_number)
         start, version = self._told_start, self._frames_version
         tolerances: dict[str, float] = {}
         for of_rank in (
-            () if self.outer is None else self.owners.each(self.outer.tolerances, is_last=note.is_final)
+            () if self.outer is None else self.owners.each(self.outer.tolerances, is_last=metadata.is_final)
         ):
             tolerances |= of_rank
         if self._series is None:
@@ -689,13 +709,15 @@ class Member:
     @property
     def _least_number(self) -> int:
         """The number of the next version, unless an earlier version had it."""
-        return self.own.note.step
+        return self.own.metadata.step
 
     @property
     def _frames_version(self) -> int:
         """The faster one if the model is large, and all other members have said that they read it."""
         able = {
-            name for name, note in self.others.items() if note.history.frames_version >= RAW_CODES_VERSION
+            name
+            for name, metadata in self.others.items()
+            if metadata.history.frames_version >= RAW_CODES_VERSION
         }
         is_faster = is_large(self.origin.layout.num_weights) and able.issuperset(self.trusted)
         return RAW_CODES_VERSION if is_faster else FORMAT_VERSION

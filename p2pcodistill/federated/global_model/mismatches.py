@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.teachers.part import ModelPart
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Note
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.member import IMPORTANCE_INTERVALS, Member, Origin
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.shares import NO_IMPORTANCE
@@ -71,7 +71,7 @@ class Mismatches:
     def note_interval(self, progress_N: Tensor, interval: Interval, turns: Collection[int]) -> None:
         """The site is about to contribute the progress of these `turns`."""
         member, owners = self._member, self._member.owners
-        num_exchanges = member.own.note.num_exchanges
+        num_exchanges = member.own.metadata.num_exchanges
         if num_exchanges >= owners.num_turns or not interval.num_steps or not member.roster.others:
             return
         self._tell()
@@ -80,7 +80,7 @@ class Mismatches:
         if member.config.tells_batch_size and member.wants_importance and interval.num_tokens:
             exponent = round(math.log2(interval.num_tokens / interval.num_steps))
             self._tell(batch_tokens=1 << max(0, exponent))
-        is_late = any(note.num_exchanges > owners.num_turns for note in member.others.values())
+        is_late = any(metadata.num_exchanges > owners.num_turns for metadata in member.others.values())
         fragments = zip(member.origin.layout.fragments, owners.turn_of, strict=True)
         name = self._output_layer
         if (
@@ -93,12 +93,12 @@ class Mismatches:
 
     @property
     def _first(self) -> FirstUpdates:
-        return self._member.own.note.work.first or FirstUpdates()
+        return self._member.own.metadata.work.first or FirstUpdates()
 
     def _tell(self, **told: int | str) -> None:
         own = self._member.own
-        work = replace(own.note.work, first=replace(self._first, **told))  # type: ignore[arg-type]
-        self._member.own = replace(own, note=replace(own.note, work=work))
+        work = replace(own.metadata.work, first=replace(self._first, **told))  # type: ignore[arg-type]
+        self._member.own = replace(own, metadata=replace(own.metadata, work=work))
 
     def _token_levels(self, name: str, progress_N: Tensor, num_tokens: int) -> str:
         """A new model first learns how frequent each token is. Empty if progress on so many tokens cannot show that."""
@@ -130,11 +130,11 @@ class Mismatches:
         """What the contributions that are here show, and has not been said."""
         member, own = self._member, self._member.own
         num_turns = member.owners.num_turns
-        if own.note.num_exchanges < num_turns:
+        if own.metadata.num_exchanges < num_turns:
             return
-        uncounted = [member.roster.site] if _is_uncounted(own.note) and member.roster.others else []
-        if own.note.work.last_tokens:
-            uncounted = [name for name, note in member.others.items() if _is_uncounted(note)]
+        uncounted = [member.roster.site] if _is_uncounted(own.metadata) and member.roster.others else []
+        if own.metadata.work.last_tokens:
+            uncounted = [name for name, metadata in member.others.items() if _is_uncounted(metadata)]
         for name in uncounted:
             if self._is_new(name, "counts"):
                 yield (
@@ -142,12 +142,13 @@ class Mismatches:
                     "equal batches: its script should call codistiller.step(num_tokens=...) or codistiller.loss"
                 )
         for name, other in member.known.counted.items():
-            if name == member.roster.site or other.note.num_exchanges < num_turns:
+            if name == member.roster.site or other.metadata.num_exchanges < num_turns:
                 continue
-            if (theirs := other.note.work.first) is not None and self._is_new(name, "updates"):
+            if (theirs := other.metadata.work.first) is not None and self._is_new(name, "updates"):
                 yield from self._compare_updates(name, theirs)
             are_first = all(
-                each.note.has_importance and each.note.num_exchanges <= IMPORTANCE_INTERVALS * num_turns
+                each.metadata.has_importance
+                and each.metadata.num_exchanges <= IMPORTANCE_INTERVALS * num_turns
                 for each in (own, other)
             )
             if are_first and self._is_new(name, "importance"):
@@ -195,9 +196,9 @@ def output_layer_of(part: ModelPart, layout: Layout) -> str | None:
     return next((name for name in names if name in layout.shapes), None)
 
 
-def _is_uncounted(note: Note) -> bool:
+def _is_uncounted(metadata: Metadata) -> bool:
     """A private site, which tells nothing of its first updates, must not count its tokens either."""
-    return note.work.first is not None and note.work.last_steps > 0 and not note.work.last_tokens
+    return metadata.work.first is not None and metadata.work.last_steps > 0 and not metadata.work.last_tokens
 
 
 @at_owners
@@ -267,7 +268,7 @@ def _compare_importance(pair: Mapping[str, Contribution], origin: Origin) -> Ite
                 "the same optimizers at all sites and pass all of them to join, or set global_model.uses_importance = false"
             )
             return
-    weak, strong = pair[weaker].note, pair[stronger].note
+    weak, strong = pair[weaker].metadata, pair[stronger].metadata
     if abs(excess) >= _MIN_OUTWEIGHING_EXPONENT - 0.5:
         if 0 not in weak.class_rarities:  # a site with nearly one class is meant to count little
             yield (
@@ -276,7 +277,7 @@ def _compare_importance(pair: Mapping[str, Contribution], origin: Origin) -> Ite
                 "accumulated batches; otherwise, set global_model.uses_importance = false at all sites"
             )
         return
-    large, small = ((note.work.first or FirstUpdates()).batch_tokens for note in (weak, strong))
+    large, small = ((metadata.work.first or FirstUpdates()).batch_tokens for metadata in (weak, strong))
     is_unlike = (
         small and large >= _MIN_BATCH_RATIO * small and large / small > 2 * weak.weight / strong.weight
     )

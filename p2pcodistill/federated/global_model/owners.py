@@ -19,7 +19,7 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.fragments import owners_of, turns_of
-from p2pcodistill.core.checkpoint.twins import Twins
+from p2pcodistill.core.checkpoint.rpc import RankRpc
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector
 
@@ -34,22 +34,22 @@ class Vector(Protocol):
 
 
 class Owners:
-    """Of the fragments with these `sizes`, as `rank` sees them. They are the ranks of `twins`, or rank 0 alone. A rank may
+    """Of the fragments with these `sizes`, as `rank` sees them. They are the ranks of `rpc`, or rank 0 alone. A rank may
     keep temporary files in its `folder`.
 
-    `each`, `make`, `at` and `pair` are those of `Twins`. All methods but `pair` and `pieces` are for rank 0.
+    `each`, `make`, `at` and `pair` are those of `RankRpc`. All methods but `pair` and `pieces` are for rank 0.
     """
 
     def __init__(
-        self, sizes: Sequence[int], twins: Twins | None = None, *, rank: int = 0, folder: Path | None = None
+        self, sizes: Sequence[int], rpc: RankRpc | None = None, *, rank: int = 0, folder: Path | None = None
     ) -> None:
-        twins = twins or Twins()
-        self.each, self.make, self.at, self.pair = twins.each, twins.make, twins.at, twins.pair
-        self.close, self.folder = twins.close, folder
-        self.is_spread = twins.num_ranks > 1
+        rpc = rpc or RankRpc()
+        self.each, self.make, self.at, self.pair = rpc.each, rpc.make, rpc.at, rpc.pair
+        self.close, self.folder = rpc.close, folder
+        self.is_spread = rpc.num_ranks > 1
         """Whether other ranks than 0 take part."""
         self.num_weights = sum(sizes)
-        self.rank_of, self.turn_of = owners_of(sizes, twins.num_ranks), turns_of(sizes)
+        self.rank_of, self.turn_of = owners_of(sizes, rpc.num_ranks), turns_of(sizes)
         """By fragment."""
         self._whole_places = _places(sizes)
         own = [index for index, owner in enumerate(self.rank_of) if owner == rank]
@@ -63,7 +63,7 @@ class Owners:
             for turn in range(self.num_turns)
         )
         """The place of each turn in this rank's vectors."""
-        twins.pair(self)
+        rpc.pair(self)
 
     def pieces(self, turns: Iterable[int]) -> Iterator[slice]:
         """The pieces of this rank's vectors that belong to these `turns`."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Literal, TypeAlias
 
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.federated.global_model.contribution import Note
+from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import MembersAwaited, MembersGivenUp
 
 Reason: TypeAlias = Literal["start", "pace", "end"]
@@ -15,18 +15,20 @@ QUIET_S = 3.0
 """Shorter waits are not reported: sites that keep pace wait for a moment at many exchanges."""
 
 
-def leads(own: Note, others: Mapping[str, Note], num_new_steps: int = 0) -> dict[str, float]:
+def intervals_ahead(
+    own: Metadata, others: Mapping[str, Metadata], num_new_steps: int = 0
+) -> dict[str, float]:
     """How far this site is ahead of each other member, in that member's exchange intervals; negative if it is behind.
-    The site has made `num_new_steps` since its `own` note.
+    The site has made `num_new_steps` since its `own` metadata.
 
     If all say how many steps they will make, shares of these are compared, so that all finish together.
     """
     step = own.step + num_new_steps
-    by_share = all(note.num_steps for note in (own, *others.values()))
+    by_share = all(metadata.num_steps for metadata in (own, *others.values()))
     return {
-        name: ((step * note.num_steps / own.num_steps if by_share else step) - note.step)
-        / note.interval_steps
-        for name, note in others.items()
+        name: ((step * metadata.num_steps / own.num_steps if by_share else step) - metadata.step)
+        / metadata.interval_steps
+        for name, metadata in others.items()
     }
 
 

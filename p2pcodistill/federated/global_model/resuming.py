@@ -11,7 +11,7 @@ from typing import Any, cast
 from torch import Tensor
 
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model.contribution import Contribution, Note
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.history import MAX_LINEAGE, History, PastStage
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts, as_tensor
@@ -51,13 +51,13 @@ class Saved:
             is_scalar = isinstance(vector_N, Tensor) and not vector_N.ndim
             return cast("Tensor", vector_N) if is_scalar else as_tensor(owners.gathered(vector_N))
 
-        note, outer = self.own.note, self.outer
+        metadata, outer = self.own.metadata, self.outer
         return {
             "amounts": whole(self.own.amounts),
-            **{key: getattr(note, key) for key in (*_COUNTERS, "weight")},
-            "history": note.history.encode().decode(),
+            **{key: getattr(metadata, key) for key in (*_COUNTERS, "weight")},
+            "history": metadata.history.encode().decode(),
             "before": {name: whole(each) for name, each in self.before.items()},
-            "work": note.work.encode().decode(),
+            "work": metadata.work.encode().decode(),
             "outer": None if outer is None else {"velocity": whole(outer[0]), "share": outer[1]},
         }
 
@@ -71,13 +71,13 @@ class Saved:
         def dealt(vector_W: Tensor) -> Amounts:
             return owners.make(Amounts, owners.dealt(vector_W))
 
-        note = replace(
-            empty.note,
+        metadata = replace(
+            empty.metadata,
             **{key: state[key] for key in (*_COUNTERS, "weight") if key in state},
             history=History.decode(state["history"].encode()) if "history" in state else History(),
             work=Work.decode(state["work"].encode()) if "work" in state else Work(),
         )
-        own = replace(empty, note=note, amounts=dealt(state["amounts"]))
+        own = replace(empty, metadata=metadata, amounts=dealt(state["amounts"]))
         before = {
             name: dealt(each) if each.ndim else each.cpu() for name, each in state.get("before", {}).items()
         }
@@ -85,7 +85,7 @@ class Saved:
         return cls(own, unpublished, before, outer and (owners.dealt(outer["velocity"]), outer["share"]))
 
 
-def why_stale(saved: Note, published: Note | None, stage: int) -> str | None:
+def why_stale(saved: Metadata, published: Metadata | None, stage: int) -> str | None:
     """Why training cannot go on from a checkpoint in this `stage`, given the site's last frame; None if it can."""
     ours = saved.history
     if ours.stage < stage:
@@ -108,54 +108,62 @@ def resume(
     Of the steps that it plans, `num_spent` cannot be made any more. Raises ConfigError if it was in a later stage before.
     """
     own, unpublished = published, None
-    if saved is not None and (published is None or _place(saved.own.note) > _place(published.note)):
+    if saved is not None and (published is None or _place(saved.own.metadata) > _place(published.metadata)):
         own, unpublished = saved.own, saved.unpublished
         if published is not None:  # the training checkpoint was written, and its frame was not
-            note = replace(
-                own.note, serial=published.note.serial, has_importance=published.note.has_importance
+            metadata = replace(
+                own.metadata,
+                serial=published.metadata.serial,
+                has_importance=published.metadata.has_importance,
             )
-            own = replace(published, note=note, amounts=own.amounts)
-    elif saved is not None and published is not None and _place(saved.own.note) == _place(published.note):
+            own = replace(published, metadata=metadata, amounts=own.amounts)
+    elif (
+        saved is not None
+        and published is not None
+        and _place(saved.own.metadata) == _place(published.metadata)
+    ):
         unpublished = saved.unpublished
     if own is None:
         return begin(empty, empty, num_spent=num_spent), None
-    note, now = own.note, empty.note
+    metadata, now = own.metadata, empty.metadata
     stage = now.history.stage
-    if note.history.stage > stage:
+    if metadata.history.stage > stage:
         raise ConfigError(
-            f"this site has trained in stage {note.history.stage} of the run, but its file has global_model.stage = "
+            f"this site has trained in stage {metadata.history.stage} of the run, but its file has global_model.stage = "
             f"{stage}: use the newest file"
         )
-    if note.history.stage < stage:
-        lineage = (*note.history.lineage, PastStage(note.history.stage, note.digest))[-MAX_LINEAGE:]
-        note = replace(note, step=0).with_history(stage=stage, lineage=lineage)
-    if not note.step and unpublished is None:
-        return begin(empty, replace(own, note=note), num_spent=num_spent), None
-    has_more_steps = now.num_steps > note.num_steps > 0 and not num_spent
-    is_longer = has_more_steps or now.work.budget_tokens > note.work.spent_tokens
-    note = replace(
-        note,
-        num_steps=note.num_steps if num_spent else now.num_steps,
+    if metadata.history.stage < stage:
+        lineage = (*metadata.history.lineage, PastStage(metadata.history.stage, metadata.digest))[
+            -MAX_LINEAGE:
+        ]
+        metadata = replace(metadata, step=0).with_history(stage=stage, lineage=lineage)
+    if not metadata.step and unpublished is None:
+        return begin(empty, replace(own, metadata=metadata), num_spent=num_spent), None
+    has_more_steps = now.num_steps > metadata.num_steps > 0 and not num_spent
+    is_longer = has_more_steps or now.work.budget_tokens > metadata.work.spent_tokens
+    metadata = replace(
+        metadata,
+        num_steps=metadata.num_steps if num_spent else now.num_steps,
         interval_steps=now.interval_steps,
-        class_rarities=note.class_rarities if now.class_rarities else b"",
-        is_final=note.is_final and not is_longer,
-        work=replace(now.work, num_tokens=note.work.num_tokens, spent_tokens=note.work.spent_tokens),
+        class_rarities=metadata.class_rarities if now.class_rarities else b"",
+        is_final=metadata.is_final and not is_longer,
+        work=replace(now.work, num_tokens=metadata.work.num_tokens, spent_tokens=metadata.work.spent_tokens),
     )
-    return replace(own, note=note), unpublished
+    return replace(own, metadata=metadata), unpublished
 
 
 def begin(empty: Contribution, own: Contribution, *, num_spent: int) -> Contribution:
     """`own` before its first step of a stage, with what the site's `empty` contribution tells of its data and its plan."""
     kept = ("serial", "num_exchanges", "largest_progress", "has_importance", "history")
-    note = replace(
-        empty.note,
-        **{key: getattr(own.note, key) for key in kept},
-        num_steps=max(0, empty.note.num_steps - num_spent),
+    metadata = replace(
+        empty.metadata,
+        **{key: getattr(own.metadata, key) for key in kept},
+        num_steps=max(0, empty.metadata.num_steps - num_spent),
     )
-    if not note.num_exchanges and note.history.heard is None:
-        note = note.with_history(heard={})
-    return replace(own, note=note.with_history(recipe=""), buffers=empty.buffers)
+    if not metadata.num_exchanges and metadata.history.heard is None:
+        metadata = metadata.with_history(heard={})
+    return replace(own, metadata=metadata.with_history(recipe=""), buffers=empty.buffers)
 
 
-def _place(note: Note) -> tuple[int, int, int]:
-    return len(note.history.without), note.history.stage, note.step
+def _place(metadata: Metadata) -> tuple[int, int, int]:
+    return len(metadata.history.without), metadata.history.stage, metadata.step

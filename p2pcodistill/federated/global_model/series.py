@@ -1,8 +1,8 @@
 """The frames of a model with many fragments. Each fragment's owner encodes and decodes it, and rank 0 passes the bytes on.
 
 A version of a contribution travels as a series: a frame for each fragment that has changed, and then the *record*, which has
-the note, the buffers and the checksums of all fragments. A version counts once its record is there, so a member that dies
-between two fragments leaves its last version whole. checkpoint/FORMAT.md specifies the frames and their steps.
+the metadata, the buffers and the checksums of all fragments. A version counts once its record is there, so a member that
+dies between two fragments leaves its last version whole. checkpoint/FORMAT.md specifies the frames and their steps.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Part, Version, codec_words
 from p2pcodistill.core.checkpoint.offer import ChainFile
-from p2pcodistill.core.checkpoint.snapshot import NOTE, START, Snapshot
+from p2pcodistill.core.checkpoint.snapshot import METADATA, START, Snapshot
 from p2pcodistill.errors import ChecksumError, MalformedError, SchemaMismatchError
 from p2pcodistill.federated.global_model.contribution import (
     IMPORTANCE,
@@ -46,7 +46,7 @@ _RECORD_START = "p2pcodistill.fragments.start"
 MAX_CHAIN_SIZE_RATIO = 6.0
 """A chain begins anew once its delta frames are this many times as large as the model in fp16."""
 _RECORD_SLACK_BYTES = 16 << 20
-"""More than the note, the start and the checksums of a record take."""
+"""More than the metadata, the start and the checksums of a record take."""
 _MAX_AT_ONCE = 8
 """So many owners work at the same time at most, since rank 0 holds all their frames."""
 
@@ -318,7 +318,7 @@ class SeriesFollower:
                     f"a frame that was signed as step {version.step} is of step {header.step}"
                 )
             names = [entry.name for entry in header.entries]
-            if NOTE in names or not names:
+            if METADATA in names or not names:
                 self._decode_wave()
                 self._record = self._decode_record(frame, is_whole=CHECKSUMS not in names)
                 self.version = version

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.calls import at_owners
-from p2pcodistill.federated.global_model.contribution import Contribution, Note
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Joined, pieces
 
@@ -87,7 +87,9 @@ class _Claim(NamedTuple):
 
     @classmethod
     def of(cls, contribution: Contribution) -> _Claim:
-        return cls(contribution.note.weight, contribution.note.has_importance, contribution.importance_N)
+        return cls(
+            contribution.metadata.weight, contribution.metadata.has_importance, contribution.importance_N
+        )
 
 
 @at_owners
@@ -108,7 +110,7 @@ class Shares:
         owners: Owners | None = None,
     ) -> None:
         self._own, self._present, self._max_share = _Claim.of(own), [*map(_Claim.of, present)], max_share
-        self._step_ratio = _step_ratio([own.note, *(other.note for other in present)], max_share)
+        self._step_ratio = _step_ratio([own.metadata, *(other.metadata for other in present)], max_share)
         owners = owners or Owners([len(own.importance_N)])
         comparable = filter(self._compares_with, map(_Claim.of, gone))
         self._gone = [(other, _median_excess(self._own, other, owners)) for other in comparable]
@@ -172,14 +174,14 @@ def _count_excess(own: _Claim, other: _Claim) -> list[int]:
     return [*counts.tolist()]
 
 
-def _step_ratio(notes: Sequence[Note], max_share: float | None) -> float:
+def _step_ratio(metadata_of: Sequence[Metadata], max_share: float | None) -> float:
     """The members' mean number of steps over that of the first. Without this factor, a large site that trains by epochs
     would count its size twice (FedNova; Wang et al. 2020)."""
-    if not all(note.num_steps for note in notes):
+    if not all(metadata.num_steps for metadata in metadata_of):
         return 1.0
-    weights = capped({str(index): note.weight for index, note in enumerate(notes)}, max_share)
-    steps = capped({key: weights[key] * notes[int(key)].num_steps for key in weights}, max_share)
-    return sum(steps.values()) / sum(weights.values()) / notes[0].num_steps
+    weights = capped({str(index): metadata.weight for index, metadata in enumerate(metadata_of)}, max_share)
+    steps = capped({key: weights[key] * metadata_of[int(key)].num_steps for key in weights}, max_share)
+    return sum(steps.values()) / sum(weights.values()) / metadata_of[0].num_steps
 
 
 def class_rarities(class_counts: Sequence[float]) -> bytes:
@@ -187,14 +189,16 @@ def class_rarities(class_counts: Sequence[float]) -> bytes:
     return bytes(min(255, round(-2 * math.log2(share))) for share in _frequencies(class_counts).tolist())
 
 
-def label_shift(class_counts: Sequence[float], notes: Collection[Note]) -> Tensor:
-    """log(the site's class frequencies) - log(those of all members whose `notes` tell theirs, the site's own included).
+def label_shift(class_counts: Sequence[float], metadata_of: Collection[Metadata]) -> Tensor:
+    """log(the site's class frequencies) - log(those of all members whose metadata tells theirs, the site's own included).
 
     A model that is trained with this added to its logits predicts for the frequencies of all (Menon et al. 2021).
     """
-    told = [note for note in notes if len(note.class_rarities) == len(class_counts)]
-    rarities_MK = torch.tensor([[*note.class_rarities] for note in told], dtype=torch.float64, device="cpu")
-    weights_M = torch.tensor([note.weight for note in told], dtype=torch.float64, device="cpu")
+    told = [metadata for metadata in metadata_of if len(metadata.class_rarities) == len(class_counts)]
+    rarities_MK = torch.tensor(
+        [[*metadata.class_rarities] for metadata in told], dtype=torch.float64, device="cpu"
+    )
+    weights_M = torch.tensor([metadata.weight for metadata in told], dtype=torch.float64, device="cpu")
     overall_K = weights_M / weights_M.sum() @ (-math.log(2) / 2 * rarities_MK).softmax(1)
     if len(told) < 2:
         return torch.zeros(len(class_counts), device="cpu")

@@ -19,7 +19,7 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.fragments import turns_between
 from p2pcodistill.core.checkpoint.initial_weights import Start
-from p2pcodistill.core.checkpoint.twins import Twins
+from p2pcodistill.core.checkpoint.rpc import RankRpc
 from p2pcodistill.core.strategies.base import Batch, Context, Evaluate, unmeasured
 from p2pcodistill.core.strategies.checks.inference import Inference
 from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS, steps_of
@@ -31,7 +31,7 @@ from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.background import Background, background_for
 from p2pcodistill.federated.global_model.collaboration import GlobalCollaboration, Interim
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Layout, Note
+from p2pcodistill.federated.global_model.contribution import Layout, Metadata
 from p2pcodistill.federated.global_model.coordinator import Coordinator, Orders, as_mask, from_mask
 from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
 from p2pcodistill.federated.global_model.elastic import ElasticMember
@@ -133,7 +133,7 @@ class GlobalModel(GlobalCollaboration):
         if len(sizes) == 1 or num_ranks == 1 or num_ranks != dist.get_world_size():
             owners = Owners(sizes, rank=rank, folder=folder)
         else:
-            owners = Owners(sizes, Twins.of_all_ranks(), rank=rank, folder=folder)
+            owners = Owners(sizes, RankRpc.of_all_ranks(), rank=rank, folder=folder)
             self._link.after_close(owners.close)
         needed_bytes = _CHECKPOINT_BYTES * owners.num_weights
         if len(sizes) > 1 and folder is not None and shutil.disk_usage(folder).free < needed_bytes:
@@ -324,7 +324,7 @@ class GlobalModel(GlobalCollaboration):
         self, buffers: Mapping[str, Tensor], unpublished: Unpublished | None, vector: CorrectionVector
     ) -> Coordinator:
         context, layout, counts = self._context, self._layout, self._class_counts
-        note = Note(
+        metadata = Metadata(
             num_steps=self._num_steps,
             interval_steps=context.config.exchange_interval_steps,
             weight=self._weight,
@@ -332,7 +332,7 @@ class GlobalModel(GlobalCollaboration):
             history=History(self._config.stage, heard={}),
             work=Work(self._config.outer_optimizer, self._budget_tokens),
         )
-        empty = layout.nothing(note, self._buffers, self._owners)
+        empty = layout.nothing(metadata, self._buffers, self._owners)
         saved = None
         if self._saved is not None:
             saved = Saved.of(self._saved, replace(empty, buffers=buffers), unpublished, self._owners)
@@ -461,8 +461,8 @@ class GlobalModel(GlobalCollaboration):
             self._link.inbox()  # the node takes this for a sign of life
             if self._due:
                 self._background.is_wanted.set()
-            standing = before.stop_requested, before.is_held, before.step, before.teaching_share
-            return Orders(*standing, before.progress, is_busy=True), None
+            lasting = before.stop_requested, before.is_held, before.step, before.teaching_share
+            return Orders(*lasting, before.progress, is_busy=True), None
         coordinator.collect()
         job = coordinator.listen(is_beside=self._background is not None and self._has_begun)
         if not self._has_begun:
@@ -523,9 +523,9 @@ class GlobalModel(GlobalCollaboration):
     def _has_unseen_data(self) -> bool:
         """Whether the site has other data than it has trained on, as far as their size and their digest show."""
         member = None if self._coordinator is None else self._coordinator.member
-        if member is None or member.has_trained or not member.own.note.step:
+        if member is None or member.has_trained or not member.own.metadata.step:
             return False
-        is_resized = self._config.weight is None and member.own.note.weight != self._weight
+        is_resized = self._config.weight is None and member.own.metadata.weight != self._weight
         return is_resized or len({self._trained_digest, self._data_digest} - {""}) > 1
 
     def _adopt(self, result: Result | None, without: str | None = None) -> None:

@@ -42,7 +42,7 @@ class FirstUpdates:
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """A part of a member's note. Later versions may add fields, which this one ignores."""
+    """A part of a member's metadata. Later versions may add fields, which this one ignores."""
 
     outer_optimizer: Annotated[str, Field(pattern=r"^[a-z0-9_-]{1,32}$")] = "none"
     budget_tokens: _Count = 0
@@ -69,7 +69,7 @@ class Work:
             return _ADAPTER.validate_json(data, strict=True)
         except ValidationError:
             raise MalformedError(
-                "the note of its contribution does not say how much it has trained"
+                "the metadata of its contribution does not say how much it has trained"
             ) from None
 
 

@@ -176,7 +176,7 @@ class _HeadFit:
     _may_add: bool
     _before_adding: Callable[[bool], None] | None
     _members: tuple[str, ...] = ()
-    _attempt: int = 0
+    _generation: int = 0
     _totals: list[SumResult] = field(default_factory=list)
 
     @property
@@ -202,7 +202,7 @@ class _HeadFit:
             try:
                 return (yield from self._fit(training, held_out))
             except _MemberLeftError:  # before any total of features
-                self._attempt += 1
+                self._generation += 1
 
     def _read(self, rows: Rows) -> Steps[_Read]:
         num_rows, (rank, num_ranks) = len(rows.labels_N), self._sums.ranks.place
@@ -405,7 +405,7 @@ class _HeadFit:
         summed = yield from self._add("moments", moments.packed().float(), among=counted.members, adds=False)
         moments = moments.unpacked(summed.tensor)
         if (moments.counts_K > 0).sum() < (1 if self._has_several else 2):
-            self._attempt = 1
+            self._generation = 1
             return None
         offsets_K = self._offsets(counted.tensor[:-1].double(), float(counted.tensor[-1]))
         fit = self._discriminant(moments, offsets_K)
@@ -444,7 +444,7 @@ class _HeadFit:
             part,
             num_rows=num_people if adds and self._may_add else 0,
             among=among,
-            number=self._attempt if number is None else number,
+            number=self._generation if number is None else number,
             adds_ranks=adds_ranks,
             is_lasting=self._is_lasting,
             patience=patience,

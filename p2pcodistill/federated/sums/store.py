@@ -63,19 +63,19 @@ class FirstSums:
     by_member: Mapping[str, SumId]
 
 
-Shelved: TypeAlias = Own | Kept | FirstSums
+StoredSum: TypeAlias = Own | Kept | FirstSums
 
 
 class SumStore(Protocol):
     """A `dict` is one, for virtual time."""
 
-    def get(self, sum_id: SumId, /) -> Shelved | None:
+    def get(self, sum_id: SumId, /) -> StoredSum | None:
         """What was put there last."""
 
-    def values(self) -> Iterable[Shelved]:
+    def values(self) -> Iterable[StoredSum]:
         """All that is there."""
 
-    def __setitem__(self, sum_id: SumId, value: Shelved, /) -> None: ...
+    def __setitem__(self, sum_id: SumId, value: StoredSum, /) -> None: ...
 
 
 class FolderSumStore:
@@ -84,16 +84,16 @@ class FolderSumStore:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def get(self, sum_id: SumId) -> Shelved | None:
+    def get(self, sum_id: SumId) -> StoredSum | None:
         """A damaged file counts as lost: the others have the total, or the site enters anew."""
         return self._read(self._path(sum_id))
 
-    def values(self) -> Iterator[Shelved]:
+    def values(self) -> Iterator[StoredSum]:
         """Reads all files, one at a time."""
         return filter(None, map(self._read, sorted(self._folder.glob("*.sum"))))
 
     @staticmethod
-    def _read(path: Path) -> Shelved | None:
+    def _read(path: Path) -> StoredSum | None:
         try:
             content = memoryview(path.read_bytes())
         except FileNotFoundError:
@@ -114,7 +114,7 @@ class FolderSumStore:
                 return FirstSums({member: SumId(*sum_id) for member, *sum_id in first_sums})
         return None
 
-    def __setitem__(self, sum_id: SumId, value: Shelved) -> None:
+    def __setitem__(self, sum_id: SumId, value: StoredSum) -> None:
         fields: tuple[object, ...]
         if isinstance(value, Own):
             entry, last = value.entry, value.published or Proposal(0, ())

@@ -41,7 +41,7 @@ from p2pcodistill.core.transport.base import Closed, Opened, Rejected
 from p2pcodistill.federated.sums.records import SumId
 from p2pcodistill.federated.sums.rules import Rules
 from p2pcodistill.federated.sums.service import SumService
-from p2pcodistill.federated.sums.store import Shelved
+from p2pcodistill.federated.sums.store import StoredSum
 from p2pcodistill.simulation.virtual.disk import empty_store
 from p2pcodistill.simulation.virtual.ranks import Ranks
 from p2pcodistill.simulation.virtual.surroundings import Surroundings
@@ -68,7 +68,7 @@ class VirtualNode:
         """To be set before the run."""
         self.sum_rules: Rules | None = None
         """To be set before the run, for a site with `[sums]`."""
-        self._sum_store: dict[SumId, Shelved] = {}
+        self._sum_store: dict[SumId, StoredSum] = {}
         self.num_starts = 0
         self.shut_out: dict[str, bool] = {}
         """The members that it refuses from its next start on, each with whether it has retired."""

@@ -34,7 +34,7 @@ _FRAME = re.compile(
 _MIN_OBJECT_LINES = 2
 _TEXT_RATIO = 3
 """By how much packing shrinks text."""
-_NOTE_NAME = re.compile(
+_DOCUMENTATION_NAME = re.compile(
     r"(readme|licen[cs]e|copying|notice|citation|changelog|checksums?|(md5|sha\d+)sums?)([-_.][^.]*)?(\.\w+)?"
     r"|.*\.(ya?ml|md5|sha\d+)"
 )
@@ -89,11 +89,11 @@ def holds_rows(path: Path, format: TableFormat | None = None, *, is_named: bool 
     return is_table(path) if is_named else is_export(path)
 
 
-def is_note(path: Path) -> bool:
+def is_documentation(path: Path) -> bool:
     """Whether a file in a folder of data only describes the data: a README, a licence, checksums or settings."""
     if path.suffix.lower() == ".json":
         return why_not_text(path) is None
-    return _NOTE_NAME.fullmatch(path.name.lower()) is not None and not is_table(path)
+    return _DOCUMENTATION_NAME.fullmatch(path.name.lower()) is not None and not is_table(path)
 
 
 def _has_objects(text: str, *, is_cut: bool) -> bool:

@@ -29,7 +29,7 @@ PACKED_SUFFIXES = (".gz", ".zst", ".zstd")
 _GZIP_MAGIC = b"\x1f\x8b"
 _ZSTD_MAGIC = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")  # pzstd begins with a skippable frame
 _PIECE_BYTES = 1 << 16
-_NOTES = ("readme", "license", "licence")
+_DOCUMENTATION = ("readme", "license", "licence")
 
 Content: TypeAlias = "io.BufferedReader[Any]"
 
@@ -148,7 +148,8 @@ def _only_member(archive: zipfile.ZipFile, path: Path) -> zipfile.ZipInfo:
     members = [
         member
         for member in archive.infolist()
-        if not member.is_dir() and not PurePosixPath(member.filename).name.lower().startswith((".", *_NOTES))
+        if not member.is_dir()
+        and not PurePosixPath(member.filename).name.lower().startswith((".", *_DOCUMENTATION))
     ]
     if len(members) != 1:
         raise DataError(f"{path} holds {len(members)} files, not one table: unpack it, and name the tables")

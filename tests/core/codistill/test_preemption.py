@@ -18,7 +18,7 @@ from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.codistill import preemption
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import NOTE, Note
+from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
 from p2pcodistill.simulation.board import MemoryBoard
 
 
@@ -65,8 +65,8 @@ class Site:
 def test_a_signalled_member_contributes_its_steps_but_not_as_its_last() -> None:
     site = Site(is_global=True)
     assert site.train(signalled_step=7) == 7
-    note = Note.decode(site.board.newest["berlin"].tensors[NOTE])
-    assert (note.step, note.is_final) == (7, False)
+    metadata = Metadata.decode(site.board.newest["berlin"].tensors[METADATA])
+    assert (metadata.step, metadata.is_final) == (7, False)
     signal.raise_signal(signal.SIGTERM)  # torchrun repeats it, while the script may still be saving
 
 

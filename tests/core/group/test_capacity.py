@@ -23,7 +23,7 @@ from p2pcodistill.core.teachers import device_memory
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Note
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.vectors import Amounts
 
 Launch = Callable[..., Path]
@@ -46,7 +46,7 @@ def test_the_bound_on_frames_holds_and_is_close(spec: GroupSpec, changes: dict[s
         layout = Layout(state)
         amounts = torch.randn(layout.num_weights) * torch.rand(layout.num_weights)
         importance = (2 * torch.randn(layout.num_weights)).round().to(torch.int8)
-        contribution = Contribution(Note(), Amounts(amounts.half()), importance, {})
+        contribution = Contribution(Metadata(), Amounts(amounts.half()), importance, {})
         snapshot = layout.to_snapshot(contribution, step=1, start=torch.zeros(1), is_exact=True)
     frame = FrameEncoder(spec.frames).encode(snapshot, io.BytesIO())
     assert 0.8 < frame.num_bytes / largest_frame_bytes(state, spec) <= 1

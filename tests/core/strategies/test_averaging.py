@@ -306,12 +306,12 @@ def test_tied_weights_move_once() -> None:
 
 
 def test_ranks_take_over_the_start_of_rank_0() -> None:
-    lead, other = (Start(ModelPart.of(classifier(seed)).read()) for seed in (0, 1))
+    rank_0, other = (Start(ModelPart.of(classifier(seed)).read()) for seed in (0, 1))
     said: list[Tensor] = []
-    lead.take_over(lambda numbers: said.append(numbers.clone()))
-    assert not other.is_same(lead.describe())
+    rank_0.take_over(lambda numbers: said.append(numbers.clone()))
+    assert not other.is_same(rank_0.describe())
     other.take_over(lambda numbers: numbers.copy_(said[0]))  # type: ignore[arg-type, return-value]
-    assert other.is_same(lead.describe())
+    assert other.is_same(rank_0.describe())
 
 
 def test_a_peer_cannot_tell_more_of_its_start_than_there_is(exchange: ScriptedExchange) -> None:

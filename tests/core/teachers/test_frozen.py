@@ -69,7 +69,7 @@ def test_a_base_that_was_trained_a_little_further_is_another(dtype: torch.dtype)
         send(adapted(dtype, noise=1e-3), adapted())
 
 
-def test_a_site_without_a_note_is_judged_by_its_digest() -> None:
+def test_a_site_without_a_tag_is_judged_by_its_digest() -> None:
     assert send(adapted(), adapted(), is_old=True).step == 1
     with pytest.raises(SchemaMismatchError, match="same pretrained model"):
         send(adapted(noise=1e-3), adapted(), is_old=True)

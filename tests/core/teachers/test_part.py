@@ -117,19 +117,19 @@ def test_what_peft_keeps_of_a_new_head_may_differ() -> None:
 
 
 def test_ranks_take_over_the_digest_of_rank_0() -> None:
-    lead, other = (ModelPart.of(Adapted(base(seed)), "trained") for seed in (0, 1))
+    rank_0, other = (ModelPart.of(Adapted(base(seed)), "trained") for seed in (0, 1))
     said: list[Tensor] = []
     assert (
-        lead.with_digest_of(lambda numbers: said.append(numbers.clone())).digest
-        == lead.digest
+        rank_0.with_digest_of(lambda numbers: said.append(numbers.clone())).digest
+        == rank_0.digest
         != other.digest
     )
     other = other.with_digest_of(lambda numbers: numbers.copy_(said[0]))  # type: ignore[arg-type, return-value]
-    assert other.digest == lead.digest
+    assert other.digest == rank_0.digest
     with pytest.raises(ConfigError, match="have changed"):
         other.module.base.weight.add_(1)  # type: ignore[operator, union-attr]
         other.check_frozen()
-    other.module.load_state_dict(lead.module.state_dict())  # as DDP does
+    other.module.load_state_dict(rank_0.module.state_dict())  # as DDP does
     other.check_frozen()
 
 

@@ -15,7 +15,7 @@ from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import NOTE, Note
+from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
 from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_IDS, WIDTH, WINDOW, INTERVAL_STEPS = 128, 48, 16, 8
@@ -103,9 +103,9 @@ class Site:
         return [event.why for event in self.events if isinstance(event, WorkerWarned)]
 
     @property
-    def note(self) -> Note:
+    def metadata(self) -> Metadata:
         """What the others are told."""
-        return Note.decode(self._board.newest[self._name].tensors[NOTE])
+        return Metadata.decode(self._board.newest[self._name].tensors[METADATA])
 
 
 def trained_together(

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.federated.global_model.contribution import Contribution, Note
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
 from p2pcodistill.federated.global_model.history import History
 from p2pcodistill.federated.global_model.owners import Owners
@@ -30,8 +30,8 @@ def as_tensor(data: bytes) -> torch.Tensor:
     return torch.tensor([*data], dtype=torch.uint8)
 
 
-def contribution(weight: float, importance: list[int] | None = None, **note: int) -> Contribution:
-    told = Note(weight=weight, has_importance=importance is not None, **note)
+def contribution(weight: float, importance: list[int] | None = None, **metadata: int) -> Contribution:
+    told = Metadata(weight=weight, has_importance=importance is not None, **metadata)
     return Contribution(
         told, Amounts(torch.zeros(3).half()), torch.tensor(importance or [0] * 3, dtype=torch.int8), {}
     )
@@ -41,14 +41,14 @@ def share_of(own: Contribution, others: list[Contribution]) -> torch.Tensor:
     return Shares(own, others)[slice(0, 3)]
 
 
-def test_a_note_survives_its_encoding_and_fields_of_later_versions() -> None:
-    note = Note(3, 75, 3, 300, 25, 1500.0, 0.02, True, False, b"\x01\x09", "abc")
-    assert Note.decode(note.encode()) == note
-    note = replace(note, work=Work("orthogonal", 10**9, 5000, 512, 4))
-    assert Note.decode(note.encode()) == note
+def test_metadata_survives_its_encoding_and_fields_of_later_versions() -> None:
+    metadata = Metadata(3, 75, 3, 300, 25, 1500.0, 0.02, True, False, b"\x01\x09", "abc")
+    assert Metadata.decode(metadata.encode()) == metadata
+    metadata = replace(metadata, work=Work("orthogonal", 10**9, 5000, 512, 4))
+    assert Metadata.decode(metadata.encode()) == metadata
     unpacker = msgpack.Unpacker()
-    unpacker.feed(note.encode().numpy().tobytes())
-    assert Note.decode(as_tensor(msgpack.packb([*unpacker.unpack(), "more"]))) == note
+    unpacker.feed(metadata.encode().numpy().tobytes())
+    assert Metadata.decode(as_tensor(msgpack.packb([*unpacker.unpack(), "more"]))) == metadata
 
 
 @pytest.mark.parametrize(
@@ -62,20 +62,20 @@ def test_a_note_survives_its_encoding_and_fields_of_later_versions() -> None:
         {"weight": "1"},
     ],
 )
-def test_an_absurd_note_is_refused(wrong: dict[str, object]) -> None:
+def test_absurd_metadata_is_refused(wrong: dict[str, object]) -> None:
     with pytest.raises(MalformedError):
-        Note.decode(replace(Note(), **wrong).encode())
+        Metadata.decode(replace(Metadata(), **wrong).encode())
 
 
 @settings(derandomize=True, max_examples=200)
 @given(st.integers(0, 40), st.binary(min_size=1, max_size=4))
-def test_any_change_of_a_note_gives_a_note_or_a_refusal(place: int, changed: bytes) -> None:
-    data = Note().encode().numpy().tobytes()
+def test_any_change_of_metadata_gives_metadata_or_a_refusal(place: int, changed: bytes) -> None:
+    data = Metadata().encode().numpy().tobytes()
     try:
-        note = Note.decode(as_tensor(data[:place] + changed + data[place + len(changed) :]))
+        metadata = Metadata.decode(as_tensor(data[:place] + changed + data[place + len(changed) :]))
     except MalformedError:
         return
-    assert Note.decode(note.encode()) == note
+    assert Metadata.decode(metadata.encode()) == metadata
 
 
 def test_shares_go_by_size_and_importance_and_add_up_to_one() -> None:
@@ -112,8 +112,10 @@ def test_moments_that_say_nothing_give_no_importance(moments: list[float]) -> No
 
 def test_the_correction_aims_at_the_frequencies_of_all_and_not_at_equal_ones() -> None:
     counts = {1000.0: [990, 10], 100.0: [50, 50]}
-    notes = [Note(weight=weight, class_rarities=class_rarities(own)) for weight, own in counts.items()]
-    overall = (torch.tensor([0.5, 0.5]).log() - label_shift(counts[100.0], notes)).exp()
+    metadata_of = [
+        Metadata(weight=weight, class_rarities=class_rarities(own)) for weight, own in counts.items()
+    ]
+    overall = (torch.tensor([0.5, 0.5]).log() - label_shift(counts[100.0], metadata_of)).exp()
     assert overall.tolist() == pytest.approx([1040 / 1100, 60 / 1100], abs=0.01)
 
 
@@ -123,13 +125,13 @@ def test_the_sum_does_not_depend_on_the_order_of_arrival() -> None:
     totals = [ContributionSum(torch.full([1000], 0.1)) for _ in range(2)]
     for total, order in zip(totals, ("abcd", "dcab"), strict=True):
         for name in order:
-            total.put(name, Contribution(Note(), Amounts(amounts[name]), torch.zeros(1000), {}))
+            total.put(name, Contribution(Metadata(), Amounts(amounts[name]), torch.zeros(1000), {}))
     assert totals[0].digest({}) == totals[1].digest({})
 
 
-def test_a_note_in_the_first_version_of_its_format_is_read() -> None:
+def test_metadata_in_the_first_version_of_its_format_is_read() -> None:
     written = bytes.fromhex("9b034b03cd012c19cb4097700000000000cb3f947ae147ae147bc3c2c4020109a3616263")
-    assert Note.decode(as_tensor(written.ljust(256, b"\0"))) == Note(
+    assert Metadata.decode(as_tensor(written.ljust(256, b"\0"))) == Metadata(
         3, 75, 3, 300, 25, 1500.0, 0.02, True, False, b"\x01\x09", "abc"
     )
 
@@ -145,7 +147,7 @@ def test_a_history_in_the_first_version_of_its_format_is_read() -> None:
         12,
         1.5,
     )
-    assert Note.decode(Note(history=history).encode()).history == history
+    assert Metadata.decode(Metadata(history=history).encode()).history == history
 
 
 @pytest.mark.parametrize(

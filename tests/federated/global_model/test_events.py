@@ -11,7 +11,7 @@ from federated.global_model.consortia import NUM_STEPS, SIZES, WAIT_S, Consortiu
 
 from p2pcodistill.core.telemetry.node_events import ContributionSought
 from p2pcodistill.federated.global_model.absence import Partitions
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Note
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.events import ContributionLeftOut, TrainingBegunAgain
 from p2pcodistill.federated.global_model.history import Apart, Heard, History, Roster, agreed_without
 from p2pcodistill.federated.global_model.owners import Owners
@@ -199,7 +199,7 @@ def lie(monkeypatch: pytest.MonkeyPatch, weight: float, tell: Any) -> None:
     to_snapshot = Layout.to_snapshot
 
     def told(layout: Layout, own: Contribution, **options: Any) -> Any:
-        return to_snapshot(layout, tell(own) if own.note.weight == weight else own, **options)
+        return to_snapshot(layout, tell(own) if own.metadata.weight == weight else own, **options)
 
     monkeypatch.setattr(Layout, "to_snapshot", told)
 
@@ -208,10 +208,12 @@ def test_a_jump_is_refused_whatever_its_member_counts_and_its_last_sound_version
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def jump(own: Contribution) -> Contribution:
-        if own.note.step < 40:
+        if own.metadata.step < 40:
             return own
         return replace(
-            own, note=replace(own.note, num_exchanges=10**6), amounts=Amounts(own.amounts.flat_N + 500)
+            own,
+            metadata=replace(own.metadata, num_exchanges=10**6),
+            amounts=Amounts(own.amounts.flat_N + 500),
         )
 
     lie(monkeypatch, SIZES["d"], jump)
@@ -222,12 +224,14 @@ def test_a_jump_is_refused_whatever_its_member_counts_and_its_last_sound_version
 
 def test_under_a_cap_a_huge_member_that_sends_noise_costs_little(monkeypatch: pytest.MonkeyPatch) -> None:
     def noise(own: Contribution) -> Contribution:
-        note = replace(
-            own.note, weight=1e6 * own.note.weight, has_importance=True, num_steps=10**9, step=10**9
+        metadata = replace(
+            own.metadata, weight=1e6 * own.metadata.weight, has_importance=True, num_steps=10**9, step=10**9
         )
-        amounts_N = 1000 * torch.randn(len(own.amounts), generator=torch.Generator().manual_seed(note.serial))
+        amounts_N = 1000 * torch.randn(
+            len(own.amounts), generator=torch.Generator().manual_seed(metadata.serial)
+        )
         return Contribution(
-            note,
+            metadata,
             Amounts(amounts_N.half()),
             torch.full((len(own.amounts),), 127, dtype=torch.int8),
             own.buffers,
@@ -252,12 +256,12 @@ def test_a_member_that_retires_stays_under_the_cap() -> None:
 
 
 def test_under_a_cap_no_claim_to_have_trained_apart_takes_more_than_that_share() -> None:
-    note = Note(num_exchanges=5, history=History(apart={"d": Apart(5, 5)}))
-    own = Contribution(note, Amounts(torch.ones(3).half()), torch.zeros(3), {})
+    metadata = Metadata(num_exchanges=5, history=History(apart={"d": Apart(5, 5)}))
+    own = Contribution(metadata, Amounts(torch.ones(3).half()), torch.zeros(3), {})
     partitions = Partitions("a", {"d": torch.zeros(())}, 0.25, Owners([1]))
     for claimed in (10**9, 10**12):
         own = partitions.meet(
-            own, "d", Note(history=History(apart={"a": Apart(claimed)})), dict.fromkeys("abd", 1.0)
+            own, "d", Metadata(history=History(apart={"a": Apart(claimed)})), dict.fromkeys("abd", 1.0)
         )
         assert own.amounts.flat_N.tolist() == [0.75] * 3
 

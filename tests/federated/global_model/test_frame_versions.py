@@ -22,7 +22,7 @@ def test_frames_of_version_4_wait_until_every_other_member_has_said_that_it_read
         return publish.call_args.args[0].format_version
 
     assert next_version() == 3, "c has said nothing"
-    with mock.patch.object(member, "RAW_CODES_VERSION", 3):  # as a note of 0.1.0 reads
+    with mock.patch.object(member, "RAW_CODES_VERSION", 3):  # as metadata of 0.1.0 reads
         members.launch("c").codistiller.wait()
     assert next_version() == 3
     members.launch("c").codistiller.wait()

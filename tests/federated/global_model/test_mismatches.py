@@ -86,7 +86,7 @@ def test_token_ids_are_not_doubted_if_the_vocabulary_is_known_or_the_model_is_tr
 
     for both in ({"options": {"vocabulary": {"a": 0}}}, {"make_optimizers": after_pretraining}):
         for site in trained_together(Script(1, **both), Script(2, frequencies_V=OTHER_IDS_V, **both)):
-            assert not site.warnings and not site.note.work.first.token_levels
+            assert not site.warnings and not site.metadata.work.first.token_levels
 
 
 def test_sites_that_come_late_are_not_taken_for_copies_of_each_other() -> None:
@@ -108,7 +108,7 @@ def test_a_site_only_tells_the_size_of_its_batches_if_its_file_says_so(
     table: dict[str, Any], batch_tokens: int
 ) -> None:
     berlin, _ = trained_together(Script(1, batch_size=7), Script(2), num_steps=INTERVAL_STEPS, **table)
-    assert berlin.note.work.first.batch_tokens == batch_tokens
+    assert berlin.metadata.work.first.batch_tokens == batch_tokens
 
 
 @pytest.mark.parametrize(

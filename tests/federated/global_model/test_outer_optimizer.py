@@ -12,7 +12,7 @@ from torch import Tensor
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Layout, Note
+from p2pcodistill.federated.global_model.contribution import Layout, Metadata
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, MembersGivenUp
 from p2pcodistill.federated.global_model.outer import OuterOptimizer, orthogonalised
 from p2pcodistill.federated.global_model.vectors import Amounts
@@ -68,10 +68,10 @@ def test_the_nesterov_steps_of_the_sites_add_up_to_that_of_a_server() -> None:
 def test_the_momentum_survives_a_kill_also_if_frames_are_later_than_the_checkpoint(num_lost: int) -> None:
     config = GlobalModelConfig(outer_optimizer="orthogonal")
     progress_N = 0.01 * torch.randn(LAYOUT.num_weights, generator=torch.Generator().manual_seed(0))
-    alive, own = OuterOptimizer(config, LAYOUT), LAYOUT.nothing(Note(), {})
+    alive, own = OuterOptimizer(config, LAYOUT), LAYOUT.nothing(Metadata(), {})
     for index in range(2 + num_lost):
         amounts = Amounts((own.amounts.flat_N + step_of(alive, progress_N, 0.5)).half())
-        own = replace(own, amounts=amounts, note=Note(num_exchanges=index + 1))
+        own = replace(own, amounts=amounts, metadata=Metadata(num_exchanges=index + 1))
         if index == 1:
             saved, state = own, (alive.velocity().clone(), alive.share)
     resumed = OuterOptimizer(config, LAYOUT)
@@ -162,12 +162,12 @@ STORED_WORK = (
 )
 
 
-def test_the_work_in_a_note_reads_as_it_was_first_stored() -> None:
+def test_the_work_in_metadata_reads_as_it_was_first_stored() -> None:
     work = Work("orthogonal", 9600, 320, 160, 10)
 
     assert Work.decode(STORED_WORK) == work
     assert Work.decode(STORED_WORK[:-1] + b',"of_a_later_version":1}') == work
-    assert Note.decode(Note(work=work).encode()).work == work
+    assert Metadata.decode(Metadata(work=work).encode()).work == work
 
 
 @pytest.mark.parametrize(

@@ -26,12 +26,12 @@ def ends(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[dict[str, A
 
 @pytest.mark.parametrize("name", LAUNCHES)
 def test_all_ranks_end_with_the_bits_of_a_member_that_has_one(ends: dict, name: str) -> None:
-    lead, model = ends[name][0], make_model()
-    assert len(ends[name]) == LAUNCHES[name][1] and lead["steps"] == {"a": NUM_STEPS, "b": NUM_STEPS}
-    assert all(torch.equal(rank["weights"], lead["other"]) for rank in ends[name])
-    assert len({*lead["digests"]}) == 1
+    rank_0, model = ends[name][0], make_model()
+    assert len(ends[name]) == LAUNCHES[name][1] and rank_0["steps"] == {"a": NUM_STEPS, "b": NUM_STEPS}
+    assert all(torch.equal(rank["weights"], rank_0["other"]) for rank in ends[name])
+    assert len({*rank_0["digests"]}) == 1
     untrained = held_out_loss(model)
-    torch.nn.utils.vector_to_parameters(lead["weights"], model.parameters())
+    torch.nn.utils.vector_to_parameters(rank_0["weights"], model.parameters())
     assert held_out_loss(model) < 0.85 * untrained
 
 
@@ -49,9 +49,9 @@ def test_a_sharded_rank_only_gets_its_shard_of_a_correction(ends: dict) -> None:
     assert [rank["broadcasts"] for rank in ends["sharded"]] == [0] * 4 and ends["three"][1]["broadcasts"] > 0
 
 
-def test_a_call_arrives_with_the_ranks_own_twin_in_place_of_a_vector() -> None:
-    own, twin = Amounts(torch.ones(2).half()), Amounts(torch.full((3,), 2.0).half())
-    term = calls.decode(calls.encode(Term(own, 0.5), {id(own): 7}), {7: twin})
+def test_a_call_arrives_with_the_ranks_own_counterpart_in_place_of_a_vector() -> None:
+    own, counterpart = Amounts(torch.ones(2).half()), Amounts(torch.full((3,), 2.0).half())
+    term = calls.decode(calls.encode(Term(own, 0.5), {id(own): 7}), {7: counterpart})
     assert term.of(slice(0, 3)).tolist() == [1.0] * 3
     plain = {"sum": 1 << 80, "turns": frozenset({1}), "place": slice(2, 5), 3: (b"frame", None, [0.5])}
     assert calls.decode(calls.encode(plain, {}), {}) == plain
@@ -64,7 +64,7 @@ def test_a_call_arrives_with_the_ranks_own_twin_in_place_of_a_vector() -> None:
     "message",
     [
         ["marked", "os.getcwd"],
-        ["method", ["twin", 1], "__class__"],
+        ["method", ["counterpart", 1], "__class__"],
         ["method", "text", "upper"],
         ["fields", "dict", ["dict"]],
     ],

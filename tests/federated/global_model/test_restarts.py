@@ -18,7 +18,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ChecksumError, ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import NOTE, Note
+from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
 from p2pcodistill.federated.global_model.events import ContributionLeftOut
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -79,7 +79,7 @@ class Members:
         return [event.why for event in self.events if isinstance(event, WorkerWarned)]
 
     def published_step(self, name: str) -> int:
-        return Note.decode(self.board.newest[name].tensors[NOTE]).step
+        return Metadata.decode(self.board.newest[name].tensors[METADATA]).step
 
 
 def test_a_loop_that_never_calls_wait_contributes_every_step_and_trains_nothing_when_run_again() -> None:
@@ -200,7 +200,7 @@ def test_members_in_lockstep_are_not_held_after_their_last_step() -> None:
 def test_the_number_of_steps_may_be_any_kind_of_whole_number() -> None:
     members = Members()
     members.launch("a", num_steps=60.0).codistiller.wait()
-    assert members.published_step("a") == 0, "the others can read its note"
+    assert members.published_step("a") == 0, "the others can read its metadata"
 
 
 @pytest.mark.parametrize("wrong", [{"num_steps": 62.5}, {"num_steps": -1}, {"class_counts": 5}])

@@ -79,7 +79,7 @@ def test_a_site_that_shows_no_logits_keeps_no_teacher(monkeypatch: pytest.Monkey
         tokyo.update()
         monkeypatch.setattr(FrozenTeacher, "load", pytest.fail)
     assert tokyo.codistiller.num_running_teachers == 0
-    assert tokyo.note.work.first.batch_tokens == TOKENS_BT.numel(), "the targets were counted"
+    assert tokyo.metadata.work.first.batch_tokens == TOKENS_BT.numel(), "the targets were counted"
 
 
 def test_each_of_several_optimizers_tells_the_importance_of_its_weights() -> None:

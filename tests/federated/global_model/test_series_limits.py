@@ -8,9 +8,9 @@ import torch
 from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.snapshot import NOTE, Snapshot
+from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
 from p2pcodistill.errors import OversizedError, SchemaMismatchError
-from p2pcodistill.federated.global_model.contribution import Layout, Note
+from p2pcodistill.federated.global_model.contribution import Layout, Metadata
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.series import CHECKSUMS, SeriesFollower
 
@@ -20,7 +20,7 @@ def test_a_frame_of_many_zeros_is_refused_by_its_header(name: str, refusal: type
     layout = Layout(Snapshot(0, {f"w{i}": torch.empty(10**7, device="meta") for i in range(9)}, {}))
     owners, frame = Owners(layout.fragment_sizes), io.BytesIO()
     follower = SeriesFollower(layout, layout.held_by(owners), owners, max_bytes=16 * layout.num_weights)
-    tensors = {NOTE: Note().encode(), name: torch.zeros(20 << 20, dtype=torch.uint8)}
+    tensors = {METADATA: Metadata().encode(), name: torch.zeros(20 << 20, dtype=torch.uint8)}
     FrameEncoder(FramesConfig()).encode(Snapshot(5, tensors, {}, frozenset(tensors)), frame)
 
     with pytest.raises(refusal):

@@ -78,7 +78,7 @@ def decode_frame(
         if schema is not None:
             schema.check(header.schema, is_header=True)
         reference = _decode_keyframe(view, header, threads)
-        if schema is not None and schema.note is not None:
+        if schema is not None and schema.base_tag is not None:
             schema.check(reference.schema)
     else:
         reference = _check_base(header, base)

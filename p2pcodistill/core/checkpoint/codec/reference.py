@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.base_note import BaseNote
+from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.codec.scan import MIX, checksum_each
 from p2pcodistill.core.checkpoint.codec.threads import Threads
 from p2pcodistill.core.checkpoint.shards import Cut
@@ -54,7 +54,7 @@ class Reference:
         return Schema.of(
             ((name, dtype_name(self.dtypes[name]), self.shape_of(name)) for name in self.tensors),
             self.aliases,
-            BaseNote.read_from(self.tensors.get(START)),
+            BaseTag.read_from(self.tensors.get(START)),
         )
 
     @property

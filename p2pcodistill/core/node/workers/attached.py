@@ -1,7 +1,8 @@
 """Workers that their user launches, on any machines: a job, whose rank 0 attaches to the node's port for jobs.
 
 The node serves one job at a time, and waits for the next until one has finished. It starts and kills nothing. If it
-is killed after that, it finds a note at its next start, and waits only briefly: its scheduler may launch the job again.
+is killed after that, it finds a marker file at its next start, and waits only briefly: its scheduler may launch the job
+again.
 """
 
 from __future__ import annotations
@@ -116,7 +117,7 @@ class AttachedWorkers:
         node: NodeHooks,
     ) -> None:
         self._config, self._plan, self._events, self._stop, self._node = config, plan, events, stop, node
-        self._outbox, self._finished_note = folder.outbox, folder.job_finished
+        self._outbox, self._finished_marker = folder.outbox, folder.job_finished
         # A frame that is being signed, the last keyframe behind it, and a keyframe of each teacher.
         self._max_outbox_bytes = config.max_frame_bytes * (2 + len(plan.teachers))
         self._address = ""
@@ -153,7 +154,7 @@ class AttachedWorkers:
             router.sndhwm, router.rcvhwm, router.maxmsgsize = 0, _MAX_QUEUED_RECEIVES, MAX_JOB_MESSAGE_BYTES
             self._address = bind_socket(router, self._config.job.listen)
             why = ""
-            if self._finished_note.exists():
+            if self._finished_marker.exists():
                 self._waits_until_s = time.monotonic() + RELAUNCH_S
                 why = f"the last one has finished, and another is only taken in the first {RELAUNCH_S:g} s"
             self._events.write(JobAwaited(self._address, why))
@@ -244,7 +245,7 @@ class AttachedWorkers:
         if not _tell(job.route, Alive()):  # it has not waited for so long
             return
         self._waits_until_s = math.inf
-        self._finished_note.unlink(missing_ok=True)
+        self._finished_marker.unlink(missing_ok=True)
         await self._node.begin_launch()
         self._events.write(GroupStarted(self._num_launches, job.attach.num_ranks, job.attach.pid))
         self._events.write(GroupJoined())
@@ -296,7 +297,7 @@ class AttachedWorkers:
                 _tell(job.route, await asyncio.to_thread(self._read, message))
             case Leaving(""):
                 with contextlib.suppress(OSError):  # a full disk is no reason not to serve the students
-                    await asyncio.to_thread(write_durably, self._finished_note, b"")
+                    await asyncio.to_thread(write_durably, self._finished_marker, b"")
                 _tell(job.route, Farewell())
                 self._job = None
                 await self._node.hear(Left())

@@ -35,7 +35,7 @@ def suspects_of(site: str, known: ContributionSum) -> list[str]:
     alignment = {
         name: _cosine(own.amounts, other.amounts, known.owners)
         for name, other in counted.items()
-        if name != site and other.note.num_exchanges
+        if name != site and other.metadata.num_exchanges
     }
     suspects = (name for name in alignment if alignment[name] < MAX_ALIGNMENT)
     return sorted(suspects, key=alignment.__getitem__)[:MAX_SUSPECTS]

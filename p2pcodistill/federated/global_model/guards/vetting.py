@@ -11,7 +11,7 @@ from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.errors import OtherColumnsError, RefusedError, SchemaMismatchError
 from p2pcodistill.federated.global_model.arrivals import OtherStartError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Note
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
 from p2pcodistill.federated.global_model.guards.soundness import size_limit
 from p2pcodistill.federated.global_model.history import Roster, agreed_without, name_of, num_lacking
@@ -51,8 +51,8 @@ class Vetting:
         self._owes_all = owes_all
         self._roster, self._config, self._known, self._start_rms = roster, config, known, start_rms
         self._max_lacking = MAX_LACKING_EXCHANGES * known.owners.num_turns
-        self.told: dict[str, Note] = {}
-        """The newest note of each member, whether it counts or not."""
+        self.told: dict[str, Metadata] = {}
+        """The newest metadata of each member, whether it counts or not."""
         self.refused: dict[str, str] = {}
         """The members whose newest frames do not fit, each with the reason."""
         self.replaced: set[str] = set()
@@ -61,48 +61,50 @@ class Vetting:
         self._num_discarded: Counter[str] = Counter()
 
     @property
-    def notes(self) -> dict[str, Note]:
+    def metadata_of(self) -> dict[str, Metadata]:
         """Those of the contributions that count, this site's included."""
-        return {name: each.note for name, each in self._known.counted.items()}
+        return {name: each.metadata for name, each in self._known.counted.items()}
 
     def hear(self, name: str, arrived: Contribution | RefusedError) -> None:
         """Remember what `name` tells, before it is judged."""
         if isinstance(arrived, Contribution | OtherStartError):
-            self.told[name] = arrived.note
+            self.told[name] = arrived.metadata
 
-    def without(self, own: Note, *also: Note) -> tuple[str, ...]:
-        """Without whom the site has to train, whose notes are `own` and those in its training checkpoint."""
+    def without(self, own: Metadata, *also: Metadata) -> tuple[str, ...]:
+        """Without whom the site has to train, whose metadata is `own` and that in its training checkpoint."""
         history, roster = own.history, self._roster
         owed = set().union(*map(self._owed_by, (own, *also)))
         if self._owes_all:
             owed |= {*(Counter(roster.withdrawals) - Counter(history.without))}
-        for note in self.told.values():
-            if note.history.without == history.without:
-                owed |= self._owed_by(note) - {*history.without}
-        return agreed_without(roster, history, owed, {name: note.history for name, note in self.told.items()})
+        for metadata in self.told.values():
+            if metadata.history.without == history.without:
+                owed |= self._owed_by(metadata) - {*history.without}
+        return agreed_without(
+            roster, history, owed, {name: metadata.history for name, metadata in self.told.items()}
+        )
 
-    def _owed_by(self, note: Note) -> set[str]:
-        return self._roster.withdrawn_in(note.history, has_trained=note.num_exchanges > 0)
+    def _owed_by(self, metadata: Metadata) -> set[str]:
+        return self._roster.withdrawn_in(metadata.history, has_trained=metadata.num_exchanges > 0)
 
-    def is_outdated(self, name: str, own: Note) -> bool:
+    def is_outdated(self, name: str, own: Metadata) -> bool:
         """Whether `name` has yet to begin again, as this site has."""
-        note = self.told.get(name)
-        if note is None or not (
-            Counter(own.history.without) - Counter(note.history.without) or self._owed_by(note)
+        metadata = self.told.get(name)
+        if metadata is None or not (
+            Counter(own.history.without) - Counter(metadata.history.without) or self._owed_by(metadata)
         ):
             return False
         self.refused.pop(name, None)
         self.replaced.discard(name)
-        if note.history.heard is None and name not in self._roster.retired:
+        if metadata.history.heard is None and name not in self._roster.retired:
             self.refused[name] = (
                 "its release cannot train again without a revoked member: update it, and run it again"
             )
         return True
 
     def judge(
-        self, name: str, arrived: Contribution | RefusedError, own: Note, now_s: float
+        self, name: str, arrived: Contribution | RefusedError, own: Metadata, now_s: float
     ) -> Contribution | RefusedError:
-        """`arrived` as it counts beside this site's `own` note, or why it does not."""
+        """`arrived` as it counts beside this site's `own` metadata, or why it does not."""
         if isinstance(arrived, Contribution):
             arrived = self._unfit(name, arrived, own) or arrived
         (self.replaced.add if isinstance(arrived, ReplacedError) else self.replaced.discard)(name)
@@ -115,21 +117,25 @@ class Vetting:
             return arrived
         self.refused.pop(name, None)
         self._refused_s.pop(name, None)
-        if (held := self._known.counted.get(name)) is None or held.note.version != arrived.note.version:
+        if (
+            held := self._known.counted.get(name)
+        ) is None or held.metadata.version != arrived.metadata.version:
             self._num_discarded[name] = 0
-        elif arrived.note.step > held.note.step:
+        elif arrived.metadata.step > held.metadata.step:
             self._num_discarded[name] += 1
-        if arrived.note.history.stage < own.history.stage:  # it has not begun this one
-            work = replace(arrived.note.work, num_tokens=0, spent_tokens=0)
-            return replace(arrived, note=replace(arrived.note, step=0, is_final=False, digest="", work=work))
+        if arrived.metadata.history.stage < own.history.stage:  # it has not begun this one
+            work = replace(arrived.metadata.work, num_tokens=0, spent_tokens=0)
+            return replace(
+                arrived, metadata=replace(arrived.metadata, step=0, is_final=False, digest="", work=work)
+            )
         return arrived
 
     def is_diverging(self, name: str) -> bool:
         """Whether `name` has discarded its last intervals, and not just one."""
         return self._num_discarded[name] > 1
 
-    def _unfit(self, name: str, arrived: Contribution, own: Note) -> UnfitError | None:
-        history, held = arrived.note.history, self._known.counted.get(name)
+    def _unfit(self, name: str, arrived: Contribution, own: Metadata) -> UnfitError | None:
+        history, held = arrived.metadata.history, self._known.counted.get(name)
         if names := Counter(history.without) - Counter(own.history.without):
             return UnfitError(
                 f"it has begun again without {', '.join(names)}: give all sites the same `revoked`"
@@ -139,9 +145,12 @@ class Vetting:
                 f"it has gone on to stage {history.stage} of the run: see `p2pcodistill continue --help`"
             )
         heard = (own.history.heard or {}).get(self._roster.alias(name))
-        if heard is not None and num_lacking(heard, history, arrived.note.num_exchanges) > self._max_lacking:
+        if (
+            heard is not None
+            and num_lacking(heard, history, arrived.metadata.num_exchanges) > self._max_lacking
+        ):
             return ReplacedError("it has replaced the contribution on which this site has trained")
-        if held is None or arrived.amounts.rms <= (limit := self._limit(name, arrived.note)):
+        if held is None or arrived.amounts.rms <= (limit := self._limit(name, arrived.metadata)):
             return None
         owners = self._known.owners
         jump = math.sqrt(
@@ -151,13 +160,13 @@ class Vetting:
             return None
         return UnfitError("it has jumped farther than training goes: check that site, or revoke it")
 
-    def _limit(self, name: str, note: Note) -> float:
+    def _limit(self, name: str, metadata: Metadata) -> float:
         if self._config.max_share is not None:  # which holds any contribution to a fair size
             return math.inf
-        others = [each for other, each in self.notes.items() if other != name]
+        others = [each for other, each in self.metadata_of.items() if other != name]
         num_turns = self._known.owners.num_turns
         return self._config.outer_gain * size_limit(
-            note, others, start_rms=self._start_rms, num_turns=num_turns
+            metadata, others, start_rms=self._start_rms, num_turns=num_turns
         )
 
     def oversized(self) -> list[str]:
@@ -165,16 +174,16 @@ class Vetting:
         return [
             name
             for name, each in self._known.counted.items()
-            if name != self._roster.site and each.amounts.rms > self._limit(name, each.note)
+            if name != self._roster.site and each.amounts.rms > self._limit(name, each.metadata)
         ]
 
     def lost(self) -> dict[str, list[str]]:
         """The members of whom far more has been trained on than counts here, each with those who say that they have."""
-        notes = self.notes
+        metadata_of = self.metadata_of
         found: dict[str, list[str]] = {}
-        for witness, note in notes.items():
-            for alias, heard in (note.history.heard or {}).items():
-                held = notes.get(name_of(alias), Note())
+        for witness, metadata in metadata_of.items():
+            for alias, heard in (metadata.history.heard or {}).items():
+                held = metadata_of.get(name_of(alias), Metadata())
                 if num_lacking(heard, held.history, held.num_exchanges) > self._max_lacking:
                     found.setdefault(name_of(alias), []).append(witness)
         return found

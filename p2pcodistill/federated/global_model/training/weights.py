@@ -71,7 +71,7 @@ class Weights:
             event.synchronize()
 
     def paired(self, value: T) -> T:
-        """On all ranks: rank 0 may use their values as twins from now on."""
+        """On all ranks: rank 0 may use their values as counterparts from now on."""
         self._owners.pair(value)
         self.meet()
         return value

@@ -13,7 +13,7 @@ from p2pcodistill.training.config import LanguageModelConfig, is_hub_source
 from p2pcodistill.training.config.table_format import TableFormat
 from p2pcodistill.training.data.folders import files_in
 from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
-from p2pcodistill.training.data.plain_text import holds_rows, is_note, text_size, why_not_text
+from p2pcodistill.training.data.plain_text import holds_rows, is_documentation, text_size, why_not_text
 from p2pcodistill.training.data.tables import Table, open_table, table_files
 from p2pcodistill.training.data.validation import key_of, warn_of_overlap
 from p2pcodistill.training.tasks.language_model.hub_text import document_of, hub_documents, split_stream
@@ -117,7 +117,7 @@ def are_tables(paths: Sequence[Path], format: TableFormat | None = None) -> bool
     if not tables:
         return False
     others = [file for file in {*files} - {*tables} if why_not_text(file) is None]
-    if all(file not in named and is_note(file) for file in others):
+    if all(file not in named and is_documentation(file) for file in others):
         return True
     if sum(map(text_size, tables)) > sum(map(text_size, others)):
         raise DataError(f"{tables[0]} is a table and {min(others)} is not: name files of one kind")
@@ -250,7 +250,7 @@ def require_held_out(num_tokens: int, task: LanguageModelConfig) -> None:
 def text_tables(paths: Sequence[Path]) -> list[Path]:
     """The tables in `paths`, without the settings that lie beside shards, such as `dataset_info.json`. Raises DataError."""
     named = set(paths)
-    return [table for table in table_files(paths) if table in named or not is_note(table)]
+    return [table for table in table_files(paths) if table in named or not is_documentation(table)]
 
 
 def open_texts(path: Path, text_column: str, format: TableFormat | None, group_column: str | None) -> Table:

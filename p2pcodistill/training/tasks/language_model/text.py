@@ -26,7 +26,7 @@ from p2pcodistill.training.data.folders import files_in, portable_parts
 from p2pcodistill.training.data.left_out import describe_left_out, warn_of_left_out
 from p2pcodistill.training.data.plain_text import (
     NotText,
-    is_note,
+    is_documentation,
     read_text,
     require_text,
     text_size,
@@ -149,7 +149,7 @@ def find_text(paths: Sequence[Path]) -> tuple[list[Path], dict[Path, str]]:
 
 def _only_describe(texts: Sequence[Path], left_out: Collection[Path]) -> bool:
     """Whether the `texts` of a folder are a README and the like, beside larger files that are left out."""
-    return bool(left_out) and all(map(is_note, texts)) and _num_bytes(left_out) > _num_bytes(texts)
+    return bool(left_out) and all(map(is_documentation, texts)) and _num_bytes(left_out) > _num_bytes(texts)
 
 
 def _why_left_out(file: Path, beside: Collection[Path]) -> str | None:

@@ -12,7 +12,7 @@ from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.config import LanguageModelConfig, is_hub_source
 from p2pcodistill.training.data.folders import files_in, portable_name, unreadable
 from p2pcodistill.training.data.left_out import warn_of_left_out
-from p2pcodistill.training.data.plain_text import NotText, is_note, text_size, why_not_text
+from p2pcodistill.training.data.plain_text import NotText, is_documentation, text_size, why_not_text
 
 PARQUET_SUFFIXES = (".parquet", ".pq")
 _ID_COLUMNS = ("input_ids", "token_ids", "tokens")
@@ -77,7 +77,9 @@ def _shards_in(paths: Sequence[Path], column: str) -> dict[Path, frozenset[str]]
     shards, named = dict(found.values()), set(paths)
     if not shards:
         return {}
-    unread = [file for file in others if file in named or not (is_note(file) or _belongs_to_shards(file))]
+    unread = [
+        file for file in others if file in named or not (is_documentation(file) or _belongs_to_shards(file))
+    ]
     texts = [file for file in unread if file in named or why_not_text(file) in (None, NotText.TABLE)]
     shard_bytes, text_bytes = sum(map(text_size, shards)), sum(map(text_size, texts))
     if text_bytes >= max(1, shard_bytes) and named.isdisjoint(shards):

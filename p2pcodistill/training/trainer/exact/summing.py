@@ -1,9 +1,9 @@
 """Runs statistics of the package `regression` on a site's masked sums, through restarts and changes of members.
 
-An *attempt* is one series of sums among the same members with the same rows. A sum that is asked for again has the total
+A *generation* is one series of sums among the same members with the same rows. A sum that is asked for again has the total
 that it had, so a restart simply runs the series again, and a member that comes late follows it without its rows. The node
 waits for a member that has added. If that member is retired instead, or has other rows than before, all go on to the next
-attempt: the thresholds were tested for these members, so there is no total of fewer. Only the last sum may then be left
+generation: the thresholds were tested for these members, so there is no total of fewer. Only the last sum may then be left
 out, since a retired member may have completed that sum and have ended with the result.
 
 The first sum has nothing of the rows. In it, a site refuses to go on if its rows differ in a few people from any that it has
@@ -34,8 +34,8 @@ from p2pcodistill.training.regression.cohort import Columns
 from p2pcodistill.training.regression.summing import Part, SumAnewError, Summing, alone
 from p2pcodistill.training.tasks.table.changes import PURPOSE, differs_in_few, refusal_of_changes, views_of
 
-NOTES_FILE = "attempts.json"
-"""In the training folder: for each attempt, a digest of the rows that the site has added, or how it has ended."""
+JOURNAL_FILE = "attempts.json"
+"""In the training folder: for each generation, a digest of the rows that the site has added, or how it has ended."""
 _MARK = "mark"
 """The key of a random number there, which the site adds to each sum, to know its own parts from those of a lost folder.
 A site that refuses adds it with a minus."""
@@ -43,9 +43,9 @@ _SECRET = "secret"
 """The key of another, which never leaves the site; see `regression.thresholds`."""
 _Result = TypeVar("_Result")
 Work: TypeAlias = Callable[[Columns, bytes], Summing[_Result]]
-"""Is given the rows that this site adds, and its secret for this attempt."""
+"""Is given the rows that this site adds, and its secret for this generation."""
 _OVER, _FAILED = "over", "failed"
-"""Notes on an attempt that is not to be run again, and on one that has failed once without this site's rows."""
+"""Entries for a generation that is not to be run again, and for one that has failed once without this site's rows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,10 +108,10 @@ class Series:
             heeds_privacy,
         )
         self._rows, self._digest, self._num_people = rows.rows, rows.digest, rows.rows.num_people
-        self._path = spec.training_folder / NOTES_FILE
-        self._notes = _read(self._path)
-        self._mark = int(self._notes.setdefault(_MARK, str(1 + secrets.randbits(32))))
-        self._secret = self._notes.setdefault(_SECRET, secrets.token_hex(32))
+        self._path = spec.training_folder / JOURNAL_FILE
+        self._journal = _read(self._path)
+        self._mark = int(self._journal.setdefault(_MARK, str(1 + secrets.randbits(32))))
+        self._secret = self._journal.setdefault(_SECRET, secrets.token_hex(32))
         self._members: tuple[str, ...] | None = None
         self._min_rows = spec.sums.min_rows if spec.sums else 1
         self._added, self._views = AddedRows(spec.training_folder, kind), views_of(self._rows)
@@ -125,30 +125,30 @@ class Series:
         """
         if len(self._roster) == 1:
             return Summed(alone(work(self._rows, b"")), (self._site,), True, 0, present=(self._site,))
-        for attempt in itertools.count():
-            key = self._key(attempt)
-            if (noted := self._notes.get(key)) == _OVER:
+        for generation in itertools.count():
+            key = self._key(generation)
+            if (entry := self._journal.get(key)) == _OVER:
                 continue
-            is_stale = self._enter(attempt)
+            is_stale = self._enter(generation)
             try:
-                summed = yield from self._attempt(attempt, work, is_stale, is_repeated)
+                summed = yield from self._sum_generation(generation, work, is_stale, is_repeated)
             except SumAnewError:
                 summed = None
             except UserError:
                 if is_stale and self._has_added:
                     raise self._changed() from None
-                if noted == _FAILED:
+                if entry == _FAILED:
                     continue
-                # All that have added know of this failure, and will meet in the next attempt once it is corrected.
-                self._note(key, _OVER if self._has_added else _FAILED)
+                # All that have added know of this failure, and will meet in the next generation once it is corrected.
+                self._record(key, _OVER if self._has_added else _FAILED)
                 raise
             if summed is None or is_repeated:
-                self._note(key, _OVER)
+                self._record(key, _OVER)
             if summed is not None:
                 if is_stale and summed.has_added:
                     raise self._changed()
                 return summed
-        raise AssertionError("attempts do not run out")
+        raise AssertionError("generations do not run out")
 
     def decline(self, work: Work[_Result]) -> Steps[tuple[str, ...]]:
         """At a site with `[privacy]`: add nothing to the first sum of `work`, and tell the others why. Returns the members
@@ -160,31 +160,31 @@ class Series:
         )
         return tuple(name for name in total.present if name not in (*total.private, self._site))
 
-    def _key(self, attempt: int) -> str:
-        return f"{self._scope}/{self._name}-{attempt}"
+    def _key(self, generation: int) -> str:
+        return f"{self._scope}/{self._name}-{generation}"
 
-    def _enter(self, attempt: int) -> bool:
-        """Note the rows with which the site begins an attempt. Returns whether it has begun that with others before."""
-        if (noted := self._notes.get(self._key(attempt))) is None:
-            self._note(self._key(attempt), self._digest)
-        return noted not in (None, _FAILED, self._digest)
+    def _enter(self, generation: int) -> bool:
+        """Record the rows with which the site begins a generation. Returns whether it has begun that with others before."""
+        if (entry := self._journal.get(self._key(generation))) is None:
+            self._record(self._key(generation), self._digest)
+        return entry not in (None, _FAILED, self._digest)
 
     @property
     def _has_added(self) -> bool:
         return self._members is not None and self._site in self._members
 
-    def _attempt(
-        self, attempt: int, work: Work[_Result], is_stale: bool, is_repeated: bool
+    def _sum_generation(
+        self, generation: int, work: Work[_Result], is_stale: bool, is_repeated: bool
     ) -> Generator[None, None, Summed[_Result] | None]:
         """None if it has to be given up."""
-        secret = hashlib.sha256(f"{self._secret} {self._key(attempt)}".encode()).digest()
+        secret = hashlib.sha256(f"{self._secret} {self._key(generation)}".encode()).digest()
         self._members, summing = None, work(self._rows, secret)
         part, is_lost, totals = next(summing), False, list[SumResult]()
         for num_sums in itertools.count(1):
             if num_sums == 2 and self._has_added and not is_stale and self._sums.ranks.place[0] == 0:
                 self._added.note(self._views)
             patience = FOR_ALL if self._members else UNTIL_ENOUGH
-            total = yield from self._add(attempt, part, is_stale, self._members, patience)
+            total = yield from self._add(generation, part, is_stale, self._members, patience)
             values, marks, (num_stale,) = np.split(total.tensor.numpy(), [-1 - len(self._roster), -1])
             is_lost |= total.has_own_part and abs(marks[self._roster.index(self._site)]) != self._mark
             if self._members is None:
@@ -222,7 +222,7 @@ class Series:
 
     def _add(
         self,
-        attempt: int,
+        generation: int,
         part: Part,
         is_stale: bool,
         among: tuple[str, ...] | None,
@@ -231,11 +231,11 @@ class Series:
         mark = -self._mark if self._refuses else self._mark
         marks = [mark if name == self._site else 0 for name in self._roster]
         values = torch.from_numpy(np.concatenate([part.values, marks, [float(is_stale)]]))
-        # Other rows than in the attempt's earlier sums would show in the difference.
+        # Other rows than in the generation's earlier sums would show in the difference.
         num_people = 0 if is_stale and among else self._num_people
         name = f"{self._name}-{part.name}"
         return self._sums.add(
-            name, values, num_rows=num_people, among=among, number=attempt, patience=patience
+            name, values, num_rows=num_people, among=among, number=generation, patience=patience
         )
 
     def _changed(self) -> DataError:
@@ -254,10 +254,10 @@ class Series:
             "totals would give away: run this again once they are restored there, or more have changed"
         )
 
-    def _note(self, key: str, note: str) -> None:
-        self._notes[key] = note
+    def _record(self, key: str, entry: str) -> None:
+        self._journal[key] = entry
         if self._sums.ranks.place[0] == 0:
-            write_durably(self._path, json.dumps(self._notes, indent=2).encode() + b"\n")
+            write_durably(self._path, json.dumps(self._journal, indent=2).encode() + b"\n")
 
 
 def _read(path: Path) -> dict[str, str]:

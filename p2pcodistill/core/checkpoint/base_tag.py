@@ -1,13 +1,13 @@
 """What a site says of its frozen base and its adapters, beyond the digest in its schema.
 
-That digest cannot change, and no tensor can be added, without being refused by earlier releases. So the note travels in the
+That digest cannot change, and no tensor can be added, without being refused by earlier releases. So the tag travels in the
 lowest byte of the first seven values of the tensor `snapshot.START`, far below the tolerance with which starts are compared:
 
     3 bytes   `_MAGIC`, whose lowest bit says whether the base is in float16
     2 bytes   digest of the settings that decide what adapters compute
     2 bytes   digest of the signs of the frozen weights, which no rounding changes
 
-It finds accidents. A site without a note, such as one of an earlier release, is judged by its schema alone.
+It finds accidents. A site without a tag, such as one of an earlier release, is judged by its schema alone.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ NUM_BYTES = 7
 _MAGIC = 0xB5E7A2
 
 
-class BaseNote(NamedTuple):
+class BaseTag(NamedTuple):
     """See the module."""
 
     is_half: bool
     settings: bytes
     signs: bytes
 
-    def has_base_of(self, other: BaseNote) -> bool:
+    def has_base_of(self, other: BaseTag) -> bool:
         """Whether bases with different digests are the same but for rounding.
 
         The digest rounds to bfloat16, which gives other values for weights that have been rounded to float16 before.
@@ -40,7 +40,7 @@ class BaseNote(NamedTuple):
         return (_MAGIC | self.is_half).to_bytes(3, "big") + self.settings + self.signs
 
     @classmethod
-    def from_bytes(cls, raw: bytes) -> BaseNote | None:
+    def from_bytes(cls, raw: bytes) -> BaseTag | None:
         """What `to_bytes` was called on; None for other bytes."""
         head = int.from_bytes(raw[:3], "big")
         return (
@@ -48,17 +48,17 @@ class BaseNote(NamedTuple):
         )
 
     def write_into(self, start: Tensor) -> Tensor:
-        """A copy of `start`, float32 on the CPU, with this note. Zeros alone stay as they are: they have no tolerance."""
+        """A copy of `start`, float32 on the CPU, with this tag. Zeros alone stay as they are: they have no tolerance."""
         if len(start) <= NUM_BYTES or not start.any():  # the last value tells whether training has ended
             return start
         bits = start.clone().view(torch.int32)
-        note = torch.tensor([*self.to_bytes()], dtype=torch.int32, device="cpu")
-        bits[:NUM_BYTES] = bits[:NUM_BYTES] & ~0xFF | note
+        tag = torch.tensor([*self.to_bytes()], dtype=torch.int32, device="cpu")
+        bits[:NUM_BYTES] = bits[:NUM_BYTES] & ~0xFF | tag
         return bits.view(torch.float32)
 
     @classmethod
-    def read_from(cls, start: Tensor | None) -> BaseNote | None:
-        """The note in a peer's `start`, if there is one."""
+    def read_from(cls, start: Tensor | None) -> BaseTag | None:
+        """The tag in a peer's `start`, if there is one."""
         if start is None or start.dtype != torch.float32 or start.ndim != 1:
             return None
         return cls.from_bytes(bytes((start[:NUM_BYTES].view(torch.int32) & 0xFF).tolist()))

@@ -1,9 +1,9 @@
 """Lets rank 0 run a function on all ranks of its site, each time on that rank's own data.
 
-Rank 0 alone decides what happens to a large model, but its fragments are spread over the ranks. So an object at rank 0 has a
-*twin* at every other rank. Wherever such an object is among the arguments of a call, each rank uses its twin. The twins are
-freed when rank 0 drops its object. The other ranks answer on a thread of their own, so their training goes on, and rank 0
-may call at any time, as it does for a training checkpoint. With one rank, a call is a plain call.
+Rank 0 alone decides what happens to the global model, but the vectors are spread over the ranks. So a vector at rank 0 has a
+*counterpart* at every other rank. Wherever such an object is among the arguments of a call, each rank uses its counterpart.
+The counterparts are freed when rank 0 drops its object. The other ranks answer on a thread of their own, so their training
+goes on, and rank 0 may call at any time, as it does for a training checkpoint. With one rank, a call is a plain call.
 
 `calls` says what can be called and passed. The messages have a gloo group of their own.
 """
@@ -38,7 +38,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Twins:
+class RankRpc:
     """The calls among the ranks of the gloo `group`; None for a rank on its own. Any thread of rank 0 may call, but no
     function that is being run."""
 
@@ -50,19 +50,20 @@ class Twins:
         self._is_in_step = True
         self._keys: dict[int, int] = {}  # at rank 0, by the id of the object
         self._dropped: list[deque[int]] = [deque() for _ in range(self.num_ranks - 1)]
-        self._twins: dict[int, object] = {}  # at the other ranks
+        self._counterparts: dict[int, object] = {}  # at the other ranks
         self._called_s = 0.0
         self._thread = threading.Thread(target=self._answer, name="p2pcodistill-owner", daemon=True)
         if self.rank:
             self._thread.start()
 
     @classmethod
-    def of_all_ranks(cls) -> Twins:
+    def of_all_ranks(cls) -> RankRpc:
         """All ranks have to call this at the same point."""
         return cls(dist.new_group(backend="gloo", timeout=_NEVER))
 
     def pair(self, value: T) -> T:
-        """On all ranks, in the same order: their values are twins. No call may use them before all ranks have done this."""
+        """On all ranks, in the same order: their values are counterparts. No call may use them before all ranks have done
+        this."""
         self._keep(next(self._paired_keys), value)
         return value
 
@@ -72,7 +73,7 @@ class Twins:
         return [*self._run(dict.fromkeys(range(self.num_ranks), call), None).values()]
 
     def make(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """What `function` returns at rank 0, which has to be a new object. Its twins are the other ranks' results."""
+        """What `function` returns at rank 0, which has to be a new object. Its counterparts are the other ranks' results."""
         call, key = functools.partial(function, *args, **kwargs), next(self._made_keys)
         value = self._run(dict.fromkeys(range(self.num_ranks), call), key)[0]
         self._keep(key, value)
@@ -98,9 +99,9 @@ class Twins:
 
     def _keep(self, key: int, value: object) -> None:
         if self.rank:
-            self._twins[key] = value
+            self._counterparts[key] = value
         elif self._group is not None:
-            assert id(value) not in self._keys, "its earlier twins would be taken for the new ones"
+            assert id(value) not in self._keys, "its earlier counterparts would be taken for the new ones"
             self._keys[id(value)] = key
             weakref.finalize(value, _drop, self._keys, id(value), self._dropped, key)
 
@@ -137,7 +138,7 @@ class Twins:
         with contextlib.suppress(RuntimeError):  # rank 0 has died, which training will notice
             while self._answer_next():
                 self._called_s = time.monotonic()
-        self._twins.clear()
+        self._counterparts.clear()
 
     def _answer_next(self) -> bool:
         if not (message := self._receive(0)):
@@ -148,12 +149,12 @@ class Twins:
         return True
 
     def _carry_out(self, message: memoryview) -> bytes:
-        call, key, dropped = decode(message, self._twins)
+        call, key, dropped = decode(message, self._counterparts)
         for each in dropped:
-            self._twins.pop(each, None)
+            self._counterparts.pop(each, None)
         value = call()
         if key is not None:
-            self._twins[key], value = value, None
+            self._counterparts[key], value = value, None
         return encode((value, None), {})
 
     # --- messages ----------------------------------------------------------------------------------------------------
