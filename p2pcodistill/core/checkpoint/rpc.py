@@ -1,6 +1,6 @@
 """Lets rank 0 run a function on all ranks of its site, each time on that rank's own data.
 
-Rank 0 alone decides what happens to the global model, but the vectors are spread over the ranks. So a vector at rank 0 has a
+Rank 0 alone decides what happens to a large model, but its fragments are spread over the ranks. So an object at rank 0 has a
 *counterpart* at every other rank. Wherever such an object is among the arguments of a call, each rank uses its counterpart.
 The counterparts are freed when rank 0 drops its object. The other ranks answer on a thread of their own, so their training
 goes on, and rank 0 may call at any time, as it does for a training checkpoint. With one rank, a call is a plain call.
