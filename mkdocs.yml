@@ -56,14 +56,12 @@ nav:
       - how-to/language-models.md
       - how-to/fine-tuning.md
       - how-to/tables.md
-      - how-to/regression.md
       - how-to/evaluate-and-predict.md
   - Train with your own code:
       - how-to/training-loop.md
       - how-to/outputs.md
   - Choose how sites learn:
       - how-to/global-model.md
-      - how-to/own-model.md
       - how-to/sums.md
       - how-to/shared-examples.md
       - how-to/differential-privacy.md
@@ -94,6 +92,7 @@ nav:
       - reference/commands.md
       - reference/python.md
       - reference/data-files.md
+      - reference/thresholds.md
       - reference/run-folder.md
       - reference/scenarios.md
       - reference/protocol.md
