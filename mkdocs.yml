@@ -59,7 +59,6 @@ nav:
       - how-to/evaluate-and-predict.md
   - Train with your own code:
       - how-to/training-loop.md
-      - how-to/outputs.md
   - Choose how sites learn:
       - how-to/global-model.md
       - how-to/sums.md
