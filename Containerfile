@@ -1,4 +1,4 @@
-# Three images, none of which runs as root. See docs/how-to/containers.md.
+# Three images, none of which runs as root. See docs/how-to/deploying.md.
 #
 #   podman build --target cpu -t p2pcodistill:cpu .      or: docker build -f Containerfile ...
 #   podman build --target cuda -t p2pcodistill:cuda .

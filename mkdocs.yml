@@ -69,7 +69,6 @@ nav:
       - how-to/manage-members.md
       - how-to/watch-the-federation.md
       - how-to/firewalls.md
-      - how-to/containers.md
       - how-to/jobs.md
       - how-to/troubleshooting.md
   - Experiment and extend:
@@ -79,7 +78,6 @@ nav:
   - Explanations:
       - explanations/choosing.md
       - explanations/codistillation.md
-      - explanations/topologies.md
       - explanations/global-model.md
       - explanations/frames.md
       - explanations/what-leaves-a-site.md

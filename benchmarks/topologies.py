@@ -2,7 +2,7 @@
 
 The runs are in virtual time, without training: each site publishes checkpoints of the size of a real model's, and passes on
 what it has learnt. A site's upload is shared evenly by its students, its download by its teachers.
-`python -m benchmarks.topologies docs/images/topologies.png` draws the figure for `docs/explanations/topologies.md`
+`python -m benchmarks.topologies docs/images/topologies.png` draws the figure for `simulations/RESULTS.md`
 (takes a while, and 10 GB of memory).
 """
 

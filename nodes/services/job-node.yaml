@@ -12,7 +12,7 @@
 # volume.yaml is the node's. The ranks need a claim "berlin-training" that all of them can write to (ReadWriteMany), for the
 # checkpoints from which the script resumes. If peers should connect to this site, add the Service at the end of site.yaml.
 #
-# The node's image is the target `cpu` of the Containerfile; see docs/how-to/containers.md. The ranks' image is your own. If it
+# The node's image is the target `cpu` of the Containerfile; see docs/how-to/deploying.md. The ranks' image is your own. If it
 # does not run as root, copy the job key as the init container below copies the site's.
 apiVersion: batch/v1
 kind: Job

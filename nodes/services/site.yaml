@@ -11,7 +11,7 @@
 # To stop it, run `kubectl delete job berlin`. To change this file, do the same and then apply it again. Never delete
 # volume.yaml before the run is over: it holds the checkpoints.
 #
-# The image is the target `cuda` of the Containerfile; see docs/how-to/containers.md. In berlin.toml, paths of data and scripts
+# The image is the target `cuda` of the Containerfile; see docs/how-to/deploying.md. In berlin.toml, paths of data and scripts
 # are those in the container, such as /data/text (but not /data, where the run folder is).
 apiVersion: batch/v1
 kind: Job
