@@ -31,6 +31,7 @@ MAX_IDENTITY_FILE_BYTES = 4096
 _PUBLIC_PREFIX = "p2p1-"
 _CHECKSUM_BYTES = 4
 _MAX_SHOWN_CHARS = 40
+_EXCERPT_CHARS = 12
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 # Mail programs wrap and quote lines; word processors change hyphens, and add characters that nobody sees.
 _WRAPPING = re.compile("[\\s>\u00ad\u200b-\u200f\u2060\ufeff]+")
@@ -100,6 +101,14 @@ def _unpack(prefix: str, text: str, what: str) -> bytes:
     return payload
 
 
+def excerpt_with(curve_key: bytes) -> str:
+    """Some characters of every public identity with this connection key, which is all that a connection shows."""
+    aligned = curve_key[
+        -KEY_BYTES % 3 :
+    ]  # Base64 spells three bytes at a time, and the signing key comes first
+    return base64.urlsafe_b64encode(aligned).decode()[:_EXCERPT_CHARS]
+
+
 @dataclass(frozen=True, slots=True)
 class PublicIdentity:
     """A site's public keys: `signing_key` (Ed25519) and `curve_key` (X25519), 32 bytes each."""
@@ -109,6 +118,11 @@ class PublicIdentity:
 
     def __str__(self) -> str:
         return _pack(_PUBLIC_PREFIX, self.signing_key + self.curve_key)
+
+    @property
+    def abridged(self) -> str:
+        """The beginning of the text, which is enough to notice a mix-up."""
+        return f"{str(self)[: len(_PUBLIC_PREFIX) + _EXCERPT_CHARS]}…"
 
     @classmethod
     def parse(cls, text: str) -> PublicIdentity:

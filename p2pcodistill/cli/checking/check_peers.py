@@ -140,10 +140,7 @@ def try_peers(config: NodeConfig, plan: SitePlan, stream: TextIO) -> int:
         print(f"  {number}. {fault.what}", file=stream)
     if check.strangers and any(fault.stage is Stage.RECOGNISING or fault.may_pass for fault in faults):
         for told in check.strangers:
-            print(
-                f"meanwhile, {told} (if that was one of them, compare the public identities)",
-                file=stream,
-            )
+            print(f"meanwhile, {told}", file=stream)
     return 1 if all(fault.may_pass for fault in faults) else 2
 
 

@@ -16,10 +16,11 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Protocol, TypeAlias
 
+from p2pcodistill.core.identity import excerpt_with
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.errors import AddressError, MalformedError, OversizedError, RefusedError
 
@@ -40,10 +41,11 @@ class Opened:
 
 @dataclass(frozen=True, slots=True)
 class Closed:
-    """The session with `peer` is over; the transport keeps trying to open another."""
+    """The session with `peer` is over; the transport keeps trying to open another. `is_orderly`: the peer said goodbye."""
 
     peer: str
     why: str
+    is_orderly: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +75,8 @@ class Stranger:
 
     def in_words(self, key: str | None = None) -> str:
         """The sentence for the user. Whoever knows whose key it was can describe the `key`."""
-        key = key or f"the key {self.curve_key.hex()[:8]}…, which is not on this site's list of peers"
+        excerpt = excerpt_with(self.curve_key)
+        key = key or f"a public identity that contains {excerpt}, which is not on this site's list of peers"
         return f"{self.address} tried to connect with {key}"
 
 
@@ -99,8 +102,9 @@ TransportEvent: TypeAlias = Opened | Closed | Received | Rejected
 class Traffic:
     """Bytes handed to and received from one peer's connections since the transport was made, envelopes included.
 
-    `num_bytes_under_way` of bulk payloads were sent in this session and have not been received yet. The last two fields are
-    what that shows of the link, where it is measured: the best recent rate at which the peer takes bulk, and the round trip.
+    `num_bytes_under_way` of bulk payloads were sent in this session and have not been received yet. The other fields are
+    what that shows of the link, where it is measured: the best recent rate at which the peer takes bulk, the round trip, and
+    the mean rate while any bulk was under way.
     """
 
     num_bytes_sent: int
@@ -108,6 +112,7 @@ class Traffic:
     num_bytes_under_way: int = 0
     rate_bytes_per_s: float | None = None
     round_trip_s: float | None = None
+    goodput_bytes_per_s: float | None = None
 
 
 class Transport(Protocol):

@@ -288,7 +288,10 @@ class Dialler:
                     channel.routes[lane] = Route(dial.dealers[lane])
                     self._lanes.greet(channel, lane)
                 case zmq.EVENT_HANDSHAKE_FAILED_AUTH:
-                    why = f"{peer} at {dial.address} does not know our key: add this site's public identity to its list"
+                    why = (
+                        f"{peer} at {dial.address} does not know our key: compare the public identity listed there "
+                        f"with this site's, {self._identity.public.abridged}"
+                    )
                     self._lanes.lose(channel, dial.note_refusal(why, Cause.OWN_KEY_UNKNOWN))
                 case zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
                     others = (
@@ -297,8 +300,9 @@ class Dialler:
                         else ""
                     )
                     why = (
-                        f"{dial.address} hangs up at once: is {peer} running there, and is the public identity listed here "
-                        f"for {peer} the one that it uses? (A node that is frozen seems to hang up, too{others}.)"
+                        f"{dial.address} hangs up at once: compare the public identity listed here for {peer}, "
+                        f"{self._endpoints[peer].public.abridged}, with what `p2pcodistill keygen {peer}` prints "
+                        f"there (a frozen node seems to hang up, too{others})"
                     )
                     self._lanes.lose(channel, dial.note_refusal(why))
                 case zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 import zmq
 import zmq.asyncio
 from zmq.utils import z85
+from zmq.utils.monitor import parse_monitor_message
 
 from p2pcodistill.core.config.proxy import Proxy
 from p2pcodistill.core.identity import Identity, PublicIdentity
@@ -266,7 +267,11 @@ class ZeroMQTransport:
             is_admitted = False
             if name is None:
                 stranger = Stranger(address.decode(), key)
-                self._lanes.refuse(None, UnknownPeerError.reason, stranger.in_words(), stranger)
+                why = (
+                    f"{stranger.in_words()}: if that is a peer, compare the identity listed here with what "
+                    "`p2pcodistill keygen NAME` prints there"
+                )
+                self._lanes.refuse(None, UnknownPeerError.reason, why, stranger)
             elif name in self._lanes.denied:
                 self._lanes.refuse(name, RevokedError.reason, revoked(name))
             elif not self._admissions[name].take(asyncio.get_running_loop().time()):
@@ -279,9 +284,17 @@ class ZeroMQTransport:
 
     async def _watch_router(self, monitor: zmq.asyncio.Socket) -> None:
         while True:
-            await monitor.recv_multipart()
-            why = "somebody tried to connect without encryption, or expecting a key other than ours"
-            self._lanes.refuse(None, MalformedError.reason, why)
+            failure = parse_monitor_message(await monitor.recv_multipart())["value"]
+            if failure == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
+                why = (
+                    "somebody tried to connect, expecting a key other than ours: if that is a peer, compare the "
+                    f"public identity listed there with this site's, {self._identity.public.abridged}"
+                )
+                self._lanes.refuse(None, UnknownPeerError.reason, why)
+            else:
+                self._lanes.refuse(
+                    None, MalformedError.reason, "somebody tried to connect without encryption"
+                )
             await asyncio.sleep(0)  # as in `_admit`
 
     async def _keep_alive(self) -> None:

@@ -24,7 +24,7 @@ from core.transport.zeromq_sites import (
 from patience import GENEROUS_S
 from zmq.utils import z85
 
-from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.identity import Identity, excerpt_with
 from p2pcodistill.core.transport import lanes, wire
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import (
@@ -55,7 +55,8 @@ async def test_an_unknown_key_gets_no_message_through(transports: list[ZeroMQTra
             await stranger.say(lane, wire.DATA, b"let me in")
         rejected = await expect(server, Rejected)
         assert (rejected.peer, rejected.reason) == (None, "unknown-peer")
-        assert unknown.public.curve_key.hex()[:8] in rejected.why
+        excerpt = excerpt_with(unknown.public.curve_key)
+        assert excerpt in rejected.why and excerpt in str(unknown.public) and excerpt not in str(HIGH.public)
         friend = await open_site(transports, HIGH, server=reached_at(LOW, server))
         await expect(friend, Opened)
         assert friend.send("server", Lane.CONTROL, [b"hello"])
@@ -252,7 +253,7 @@ async def test_a_peer_that_does_not_know_us_is_named_once(transports: list[ZeroM
     dialler = await open_site(transports, HIGH, server=reached_at(LOW, server))
     rejected = await expect(dialler, Rejected)
     assert (rejected.peer, rejected.reason) == ("server", "unknown-peer")
-    assert rejected.cause is Cause.OWN_KEY_UNKNOWN
+    assert rejected.cause is Cause.OWN_KEY_UNKNOWN and HIGH.public.abridged in rejected.why
     refused = 0
     while refused < 6:  # at least three dials, a lane each
         at_the_door = await expect(server, Rejected)
@@ -268,8 +269,9 @@ async def test_a_server_with_another_key_is_named(transports: list[ZeroMQTranspo
     dialler = await open_site(transports, HIGH, wanted=PeerEndpoint(expected.public, server.listen_address))
     rejected = await expect(dialler, Rejected)
     assert (rejected.peer, rejected.reason) == ("wanted", "unknown-peer")
-    assert "hangs up at once" in rejected.why and "identity listed here for wanted" in rejected.why
-    assert "a key other than ours" in (await expect(server, Rejected)).why
+    assert expected.public.abridged in rejected.why and "keygen wanted" in rejected.why
+    at_the_door = await expect(server, Rejected)
+    assert at_the_door.reason == "unknown-peer" and LOW.public.abridged in at_the_door.why
 
 
 async def test_nobody_speaks_for_another_member(transports: list[ZeroMQTransport]) -> None:
