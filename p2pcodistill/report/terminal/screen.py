@@ -229,7 +229,7 @@ def _line(cells: Mapping[str, Text], widths: Mapping[str, int], gap: int) -> Tex
 
 def _cells(site: str, progress: SiteState) -> dict[str, Text]:
     is_cut_off = progress.state not in ENDED and not progress.relays.keys() >= {*progress.missing_neighbours}
-    name = Text("  " + site, style="bold red" if progress.refusals.open else "")
+    name = Text("  " + site, style="bold red" if progress.refusals.last_open else "")
     name.truncate(MAX_SITE_CHARACTERS, overflow="ellipsis")
     peers = connected_in_words(progress) if progress.neighbours else ABSENT
     is_training = progress.state == "training"
