@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -89,8 +90,8 @@ def test_plain_lines_come_with_changes_of_state_and_at_evaluations(clock, stream
         view.update("alone", "berlin", to_record(NodeStopped("berlin", "finished")))
     lines = stream.getvalue().splitlines()
     assert lines[0] == "title"
-    assert lines[1] == "alone berlin: training, step 0/2000"
-    assert [line.split("step ")[1].split("/")[0] for line in lines[2:-1]] == ["150", "300", "450"]
+    assert lines[1] == "alone berlin: starting, step 0/2000"
+    assert [line.split("step ")[1].split("/")[0] for line in lines[2:-1]] == ["50", "200", "350", "500"]
     assert lines[-1] == "alone berlin: finished, step 500/2000, loss 1.250, held-out 2.000"
 
 
@@ -136,7 +137,7 @@ def test_a_site_that_rarely_evaluates_is_heard_of_too(clock, stream):
     for step in (10, 20, 30):
         clock.now_s += 20
         view.update("alone", "berlin", to_record(measured(step)))
-    assert [line.count("step 20") for line in stream.getvalue().splitlines()] == [0, 1]
+    assert re.findall(r"step (\d+)", stream.getvalue()) == ["0", "10", "30"]
 
 
 def test_a_flood_of_refusals_is_told_but_does_not_flood_the_log(clock, stream):

@@ -10,6 +10,7 @@ from p2pcodistill.assembly.simulation_events import LinkCarried
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import (
+    FramePublished,
     FrameRelayed,
     LinkMeasured,
     MemberTrustChanged,
@@ -271,3 +272,10 @@ def test_nobody_misses_a_peer_that_has_finished_until_it_is_back_and_lost() -> N
 
     lost = (*left, PeerConnected("tokyo"), PeerDisconnected("tokyo", "reset"))
     assert "1/2 peers (without tokyo)" in describe(progress_of(*connected, *lost))
+
+
+def test_a_site_is_not_said_to_train_before_its_first_step() -> None:
+    assert describe(progress_of(STARTED, TRAINING)).startswith("starting")
+    assert describe(progress_of(STARTED, TRAINING, FramePublished(1, 5, "keyframe", 1, 2))).startswith(
+        "training"
+    )

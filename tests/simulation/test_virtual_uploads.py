@@ -13,7 +13,7 @@ from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.node.link_meter import LEAST_CHUNK_BYTES
 from p2pcodistill.core.node.plan import upload_caps_of
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.node_events import FrameFetched
+from p2pcodistill.core.telemetry.node_events import FrameFetched, LinkMeasured
 from p2pcodistill.core.topology.build import build_topology, default_members
 from p2pcodistill.core.transport.shaper import UploadCaps
 from p2pcodistill.simulation.data import prepare_data
@@ -64,6 +64,25 @@ def test_what_a_site_sends_keeps_to_its_caps(caps: UploadCaps) -> None:
     assert took_s["1", "0", "keyframe"] < 0.1, "the other site has no cap"
     num_bytes = run.network.links["0", "1"].wire_from("0").num_bytes_sent
     assert num_bytes == pytest.approx(5e6, rel=0.05)
+
+
+@pytest.mark.parametrize(("spec", "rate_mbit"), [("pair", 4), ("star:3", 2)])
+def test_the_rates_shown_are_those_that_frames_achieve_under_a_cap(spec: str, rate_mbit: float) -> None:
+    links: dict[tuple[str, str], LinkMeasured] = {}
+
+    def note(_time_s: float, site: str, event: Event) -> None:
+        if isinstance(event, LinkMeasured):
+            links[site, event.peer] = event
+
+    topology = build_topology(spec, default_members(spec) or ())
+    fast = LinkShape(bandwidth_mbit=1000, latency_ms=1)
+    shapes = dict.fromkeys(neighbour_pairs(topology), (fast, fast))
+    settings = VirtualSettings(caps={"0": UploadCaps(4 * MBIT)}, traffic_interval_s=5.0)
+    SyntheticRun(topology, MODEL, SCHEDULE, settings=settings, shapes=shapes, on_event=note).run()
+
+    assert links["0", "1"].upload_mbit == pytest.approx(rate_mbit, rel=0.3)
+    assert links["1", "0"].download_mbit == pytest.approx(rate_mbit, rel=0.3)
+    assert links["0", "1"].download_mbit > 100, "the other site has no cap"
 
 
 def test_a_cap_of_the_site_is_shared_by_those_who_ask_and_one_of_a_link_is_not() -> None:

@@ -1,8 +1,8 @@
 """What the links to the neighbours can carry, in both directions, and what this means for this site's own frames.
 
-Downloads are measured by gossip's windows, uploads by the transport's receipts. The best rate within the last seconds of
-traffic counts, because an idle link has not become slower. Configured caps are treated like links. `Measurements` writes
-the results to the event log.
+Downloads are measured by gossip's windows, uploads by the transport's receipts. Frames are made for the best rate within the
+last seconds of traffic, because an idle link has not become slower. Configured caps are treated like links. `Measurements`
+writes to the event log what transfers have really achieved.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class LinkMeter:
     """Measures this site's links. Those to `students` carry its own frames; `caps` limit its uploads.
 
     `traffic` comes from the transport, `downloads` and `is_connected` from gossip. `num_waiting_bytes` tells how much a peer
-    is waiting for, and `through` which relay it is reached through.
+    is waiting for, `served_bytes_per_s` how fast its chunks have left, and `through` which relay it is reached through.
     """
 
     def __init__(
@@ -74,7 +74,9 @@ class LinkMeter:
         num_waiting_bytes: Callable[[str], int],
         is_connected: Callable[[str], bool],
         through: Mapping[str, str] | None = None,
+        served_bytes_per_s: Callable[[str], float | None] = lambda _peer: None,
     ) -> None:
+        self._served_bytes_per_s = served_bytes_per_s
         self._through = {} if through is None else through
         self._students, self._caps = tuple(students), caps
         self._is_connected = is_connected
@@ -82,9 +84,15 @@ class LinkMeter:
         self._num_losses: Counter[str] = Counter()
         self._reported: dict[str, tuple[int, int]] = {}
 
-    def lose(self, peer: str) -> None:
-        """Note that a session with `peer` has ended."""
-        self._num_losses[peer] += 1
+    def lose(self, peer: str, *, is_orderly: bool = False) -> None:
+        """Note that a session with `peer` has ended. A peer that says goodbye before any frame has moved is not lost, but
+        still starting: a site restarts, for example, when it has been admitted."""
+        if not is_orderly or self._has_carried_frames(peer):
+            self._num_losses[peer] += 1
+
+    def _has_carried_frames(self, peer: str) -> bool:
+        download = self._downloads().get(peer) or LinkEstimate()
+        return self._served_bytes_per_s(peer) is not None or download.goodput.bytes_per_s is not None
 
     def measure(self) -> list[LinkMeasured]:
         """Measurements of the links over which something has moved, or which were lost, since the last call."""
@@ -101,14 +109,28 @@ class LinkMeter:
             measured.append(
                 LinkMeasured(
                     peer=peer,
-                    upload_mbit=_mbit(traffic.rate_bytes_per_s),
-                    download_mbit=_mbit(download.rate_bytes_per_s),
+                    upload_mbit=_mbit(self._upload_bytes_per_s(peer, traffic)),
+                    download_mbit=_mbit(download.goodput.bytes_per_s),
                     round_trip_ms=None if round_trip_s is None else round(1000 * round_trip_s, 3),
                     num_connection_losses=num_losses,
                     queued_bytes=traffic.num_bytes_under_way + self._num_waiting_bytes(peer),
                 )
             )
         return measured
+
+    def _upload_bytes_per_s(self, peer: str, traffic: Traffic) -> float | None:
+        """What uploads achieve: either the link holds them up, or the wait for their turn. A cap lets a short burst pass
+        at once, which does not count as a higher rate."""
+        if traffic.goodput_bytes_per_s is None:
+            return None
+        limits = (
+            traffic.goodput_bytes_per_s,
+            self._served_bytes_per_s(peer),
+            self._caps.site_bytes_per_s,
+            self._caps.link_bytes_per_s.get(peer),
+            self._caps.link_bytes_per_s.get(self._through.get(peer, "")),
+        )
+        return min(limit for limit in limits if limit is not None)
 
     def student_rates_bytes_per_s(self) -> dict[str, float]:
         """What the links to the students carry, slowest first; links that are neither measured nor capped are left out.

@@ -54,7 +54,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import PeerConnected, PeerDisconnected, Refused, VersionAnnounced
 from p2pcodistill.core.transport.base import Cause, Closed, Opened, Received, Rejected, TransportEvent
 from p2pcodistill.core.transport.refusals import RefusalLog
-from p2pcodistill.errors import MalformedError, NoRoomError, RefusedError, UnaskedError
+from p2pcodistill.errors import MalformedError, NoRoomError, RefusedError, UnaskedError, UnknownPeerError
 
 TICK_S = 1.0
 REFUSAL_INTERVAL_S = 1.0
@@ -116,6 +116,7 @@ class Site:
             self.uploads.num_waiting_bytes,
             lambda peer: peer in self.gossip.peers_ready,
             self._through,
+            self.uploads.served_bytes_per_s,
         )
         self.measurements = Measurements(world, self._links)
         self._copies = Copies(world, self.feed)
@@ -151,13 +152,15 @@ class Site:
                 if relay is not None:
                     self._through[peer] = relay
                 await self.feed(gossip.PeerOpened(peer))
-            case Closed(peer, why):
+            case Closed(peer, why, is_orderly):
                 self.uploads.forget(peer)
                 # Not a check of the link, nor a spare connection that follows the first as the peer leaves.
                 if peer in self.gossip.peers_ready:
-                    self._links.lose(peer)
+                    self._links.lose(peer, is_orderly=is_orderly)
                 await self.feed(gossip.PeerClosed(peer, why))
             case Rejected(peer, reason, _, num_times):  # the transport limits the rate of these
+                if reason == UnknownPeerError.reason:
+                    event = replace(event, why=f"{event.why}; --check-peers tries each link")
                 self._report_refusal(event)
                 if peer is not None:
                     await self.feed(gossip.TransportRefused(peer, reason, num_times))

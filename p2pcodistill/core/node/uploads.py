@@ -16,6 +16,7 @@ from p2pcodistill.core.files import limits as open_files
 from p2pcodistill.core.gossip.codec import encode_message, lane_of
 from p2pcodistill.core.gossip.messages import Chunk, Gone, ServicePiece
 from p2pcodistill.core.node.world import World
+from p2pcodistill.core.transport.bandwidth import Goodput
 from p2pcodistill.core.transport.refusals import RefusalLog
 from p2pcodistill.core.transport.shaper import Shaper, UploadCaps
 from p2pcodistill.errors import OversizedError
@@ -94,6 +95,8 @@ class Uploads:
         self._charged_s = -math.inf
         self._num_bytes_charged: dict[str, int] = {}
         self._last_chunk_bytes: dict[str, int] = {}
+        self._waiting_since_s: dict[str, float] = {}
+        self._served: dict[str, Goodput] = {}
         self._sent = SentChunks(world.transport.num_bytes_under_way)
         self.read_piece: Callable[[str, int], bytes] = lambda _body_id, _index: b""
         """Gives the data for a request of `serve_piece`. The service that serves pieces sets it."""
@@ -103,6 +106,8 @@ class Uploads:
         request = (frame_id, index)
         if self._sent.is_under_way(peer, request):
             return
+        if not self._shaper.num_waiting(peer):
+            self._waiting_since_s[peer] = self._clock()
         if not self._shaper.add(peer, request):
             why = f"{peer} asked for more than {MAX_REQUESTS} chunks at once"
             self._refusals.note(peer, OversizedError.reason, why, self._clock())
@@ -125,6 +130,10 @@ class Uploads:
     def num_waiting_bytes(self, peer: str) -> int:
         """About how much `peer` is waiting for, estimated from the size of its last chunk."""
         return self._shaper.num_waiting(peer) * self._last_chunk_bytes.get(peer, 0)
+
+    def served_bytes_per_s(self, peer: str) -> float | None:
+        """How fast the chunks for `peer` have recently left, with their wait for caps and other peers; None: none has."""
+        return self._served[peer].bytes_per_s if peer in self._served else None
 
     def delivered(self, origin: str) -> list[tuple[str, str, int]]:
         """The last chunks of `origin` that connected peers have received: (peer, frame id, chunk index)."""
@@ -193,6 +202,8 @@ class Uploads:
         num_bytes = len(payload[0]) + self._last_chunk_bytes[peer]
         self._sent.add(peer, request, num_bytes)
         self._spend(peer, num_bytes, now_s)
+        self._served.setdefault(peer, Goodput()).add(num_bytes, now_s - self._waiting_since_s[peer], now_s)
+        self._waiting_since_s[peer] = now_s
         return len(data)
 
     def _spend(self, peer: str, num_bytes: int, now_s: float) -> None:

@@ -300,10 +300,10 @@ class TrafficMeasured(Event):
 
 @dataclass(frozen=True, slots=True)
 class LinkMeasured(Event):
-    """What the link with a neighbour carried recently, at best, each way, and its round trip; None: not measured yet.
+    """The rates that recent frames have achieved to and from a neighbour, and the round trip; None: not measured yet.
 
-    `num_connection_losses` counts sessions that have ended since the node started. `queued_bytes` of chunks have been asked
-    of this site and have not reached the peer.
+    `num_connection_losses` counts sessions that have ended since the node started, except for goodbyes before the first
+    frame. `queued_bytes` of chunks have been asked of this site and have not reached the peer.
     """
 
     name: ClassVar[str] = "link-measured"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from enum import IntEnum
 
@@ -47,9 +48,35 @@ class _Extreme:
 
 
 @dataclass(slots=True)
-class LinkEstimate:
-    """What traffic shows of a link: the rate at which it delivers, and its round trip without a queue."""
+class Goodput:
+    """The rate that recent transfers have achieved: their bytes, divided by the time in which any were due.
 
+    Older transfers fade. A long pause counts like a short one, so that the first chunk after it does not decide alone.
+    """
+
+    _num_bytes: float = 0.0
+    _busy_s: float = 0.0
+    _added_s: float = -math.inf
+
+    def add(self, num_bytes: int, busy_s: float, now_s: float) -> None:
+        """`num_bytes` have moved, `busy_s` after the bytes before them, or after they were asked for if that was later."""
+        kept = math.exp(-min((now_s - self._added_s) / _RATE_MEMORY_S, 1.0))
+        self._num_bytes = kept * self._num_bytes + num_bytes
+        self._busy_s = kept * self._busy_s + busy_s
+        self._added_s = now_s
+
+    @property
+    def bytes_per_s(self) -> float | None:
+        """None if nothing has moved yet."""
+        return self._num_bytes / max(self._busy_s, _MIN_TIME_S) if self._num_bytes else None
+
+
+@dataclass(slots=True)
+class LinkEstimate:
+    """What traffic shows of a link: the rate at which it can deliver, and its round trip without a queue."""
+
+    goodput: Goodput = field(default_factory=Goodput)
+    """What people are shown. Flow control needs the best rate instead, which a single chunk may reach."""
     _transfer_s: _Extreme = field(default_factory=lambda: _Extreme(is_greatest=False))
     _answer_s: _Extreme = field(default_factory=lambda: _Extreme(is_greatest=False))
     _rate_bytes_per_s: _Extreme = field(default_factory=lambda: _Extreme(is_greatest=True))

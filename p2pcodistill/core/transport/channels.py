@@ -37,7 +37,8 @@ class Channel:
     the peer was last heard on either lane: a large payload may keep one busy for longer than a peer may be silent. `broken`
     says why nothing can be sent any more; what is still on its way in, perhaps a peer's last words, has until the next
     `expire` but one to arrive. `deliveries` and `receipts` count bulk, out and in. While `receipt_is_due`, a timer runs for
-    the next receipt. `was_turned_away` tells that the peer said goodbye before it greeted.
+    the next receipt. `has_heard_goodbye` tells that the peer said goodbye, and `was_turned_away` that it did so before it
+    greeted.
     """
 
     peer: str
@@ -52,6 +53,7 @@ class Channel:
     deliveries: Deliveries = field(default_factory=lambda: Deliveries(LinkEstimate()))
     receipts: Receipts = field(default_factory=Receipts)
     receipt_is_due: bool = False
+    has_heard_goodbye: bool = False
     was_turned_away: bool = False
 
     @property
@@ -153,7 +155,7 @@ class PeerChannels:
         steps: list[Step] = [Drop(channel, why)]
         if channel is self.in_use:
             self.in_use = None
-            steps += [Closed(self.peer, why), *self._pick()]
+            steps += [Closed(self.peer, why, channel.has_heard_goodbye), *self._pick()]
         return steps
 
     def expire(self, now_s: float, silence_timeout_s: float) -> list[Step]:

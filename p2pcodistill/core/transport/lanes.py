@@ -124,6 +124,7 @@ class Lanes:
             num_under_way,
             link.rate_bytes_per_s,
             link.round_trip_s,
+            link.goodput.bytes_per_s,
         )
 
     def _is_check(self, session: bytes | None) -> bool:
@@ -227,6 +228,7 @@ class Lanes:
         header = self._decode_header(channel.peer, frames)
         if header not in (None, wire.Kind.DATA, wire.Kind.CELL) and not isinstance(header, wire.Receipt):
             self._count_header(channel.peer)
+        channel.has_heard_goodbye |= header is wire.Kind.BYE
         channel.was_turned_away |= header is wire.Kind.BYE and not channel.greeted
         match header:
             case wire.Kind.DATA:

@@ -71,6 +71,8 @@ class Deliveries:
             raise MalformedError(
                 f"a receipt for {num_received_bytes} bytes, of {self._num_sent_bytes} that were sent"
             )
+        if num_new_bytes := num_received_bytes - self._num_received_bytes:
+            self._link.goodput.add(num_new_bytes, now_s - self._received_s, now_s)
         self._num_received_bytes = num_received_bytes
         last = None
         while self._sent and self._sent[0].num_sent_bytes <= num_received_bytes:

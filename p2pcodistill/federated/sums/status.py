@@ -71,7 +71,12 @@ class SumsStatus(CoreState):
     @property
     def state_in_words(self) -> str:
         """`state` for people."""
-        return "fitting" if self.is_exact and self.state == "training" else super().state_in_words
+        if self.state == "training" and self.is_exact:
+            return "fitting"
+        has_sums = self.has_summed or self.awaited_sum is not None
+        if self.state == "training" and has_sums and not (self.step or self.num_steps):
+            return "summing"
+        return super().state_in_words
 
     @property
     def lacking_in_words(self) -> str:

@@ -127,7 +127,8 @@ class PlainView:
     def update(self, group: str, site: str, record: Record) -> None:
         """See `View.update`."""
         shown = self._sites.setdefault((group, site), _PlainSite())
-        state_before, unpublished_before = shown.progress.state, shown.progress.unpublished
+        state_before = shown.progress.state, shown.progress.state_in_words
+        unpublished_before = shown.progress.unpublished
         event = shown.progress.update(record)
         now_s = self._clock()
         if unpublished_before is None and shown.progress.unpublished is not None:
@@ -145,7 +146,7 @@ class PlainView:
             self._print(f"{group} {site}: {advice_in_words(shown.progress)}")
         silent_s = now_s - shown.line_s
         if (
-            shown.progress.state != state_before
+            (shown.progress.state, shown.progress.state_in_words) != state_before
             or (
                 isinstance(event, Evaluated | OwnModelAdvanced | BaselineAdvanced | SyntheticMeasured)
                 and silent_s >= self._interval_s

@@ -309,4 +309,8 @@ def _scaled(event: Event, scale: int) -> Event:
         )
     if isinstance(event, FramePublished):
         return replace(event, num_bytes=event.num_bytes * scale, num_fp16_bytes=event.num_fp16_bytes * scale)
+    if (
+        isinstance(event, LinkMeasured) and event.download_mbit is not None
+    ):  # uploads are measured on the wire
+        return replace(event, download_mbit=event.download_mbit * scale)
     return event

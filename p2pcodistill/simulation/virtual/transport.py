@@ -52,6 +52,7 @@ class VirtualTransport(Mapping[str, Traffic]):
             receipts.num_under_way_bytes,
             receipts.link.rate_bytes_per_s,
             receipts.link.round_trip_s,
+            receipts.link.goodput.bytes_per_s,
         )
 
     def __contains__(self, peer: object) -> bool:

@@ -39,6 +39,7 @@ class Site:
             num_under_way,
             rate_mbit and rate_mbit * MBIT,
             round_trip_s,
+            rate_mbit and rate_mbit * MBIT,
         )
 
 
@@ -48,6 +49,7 @@ def test_a_link_is_reported_when_something_moved_over_it_or_it_was_lost():
     site.move("oslo", 1 << 20, rate_mbit=20, round_trip_s=0.3, num_under_way=1000)
     site.downloads["oslo"] = LinkEstimate()
     site.downloads["oslo"].observe(0.2, 100_000, 0.2, 1.0)
+    site.downloads["oslo"].goodput.add(100_000, 0.2, 1.0)
     site.waiting["oslo"] = 500
     measured = LinkMeasured("oslo", 20.0, 4.0, 200.0, num_connection_losses=0, queued_bytes=1500)
     assert site.meter.measure() == [measured]
@@ -56,6 +58,23 @@ def test_a_link_is_reported_when_something_moved_over_it_or_it_was_lost():
     assert site.meter.measure() == [], "heartbeats do not count"
     site.meter.lose("lima")
     assert site.meter.measure() == [LinkMeasured("lima", None, None, None, 1, 0)]
+
+
+def test_a_burst_within_a_cap_is_not_shown_as_the_rate_of_the_link():
+    site = Site(caps=UploadCaps(10 * MBIT, {"lima": 3 * MBIT}))
+    for peer in ("oslo", "lima"):
+        site.move(peer, 1 << 20, rate_mbit=3000)
+    assert {link.peer: link.upload_mbit for link in site.meter.measure()} == {"oslo": 10, "lima": 3}
+
+
+def test_a_goodbye_only_counts_as_a_loss_once_frames_have_moved():
+    site = Site()
+    site.meter.lose("lima", is_orderly=True)
+    assert site.meter.measure() == []
+    site.downloads["lima"] = LinkEstimate()
+    site.downloads["lima"].goodput.add(100_000, 0.2, 1.0)
+    site.meter.lose("lima", is_orderly=True)
+    assert [link.num_connection_losses for link in site.meter.measure()] == [1]
 
 
 def test_the_slowest_students_come_first_and_caps_are_links_of_their_own():

@@ -128,7 +128,8 @@ async def test_last_words_arrive_though_another_channel_stands_by(
     )
     heard = [await expect(other, Received) for _ in words]
     assert [received.payload for received in heard] == [(word,) for word in words]
-    assert await expect(other, Closed) == Closed(name, f"{name} closed the connection")
+    closed = await expect(other, Closed)
+    assert (closed.peer, closed.is_orderly) == (name, True)
 
 
 async def test_a_process_that_was_replaced_does_not_come_back_before_the_new_one_has_gone(

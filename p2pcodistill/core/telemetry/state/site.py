@@ -367,7 +367,7 @@ class CoreState:
         return self.recent_waiting_s / self.recent_s if self.recent_s and self.neighbours else None
 
     def _measure_speed(self, steps_per_s: float | None) -> None:
-        self.steps_per_s = steps_per_s
+        self.steps_per_s = steps_per_s or None
         if steps_per_s:
             # Not speeds: an interval with a slow evaluation hardly lowers their mean.
             step_s = 1 / steps_per_s
@@ -383,8 +383,8 @@ class CoreState:
 
     @property
     def state_in_words(self) -> str:
-        """`state` for people."""
-        return self.state
+        """`state` for people. To them, a site only trains once it has told of a step."""
+        return "starting" if self.state == "training" and not self.step else self.state
 
     @property
     def numbers_frames_by_steps(self) -> bool:
