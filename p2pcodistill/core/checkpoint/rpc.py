@@ -160,18 +160,19 @@ class RankRpc:
     # --- messages ----------------------------------------------------------------------------------------------------
 
     def _send(self, message: bytes, rank: int) -> None:
-        dist.send(torch.tensor([len(message)], device="cpu"), group=self._group, group_dst=rank)
+        # Not `dist.send`, which refuses the group once a script has called `destroy_process_group`.
+        assert self._group is not None
+        self._group.send([torch.tensor([len(message)], device="cpu")], rank, 0).wait()
         if message:
-            dist.send(
-                torch.frombuffer(bytearray(message), dtype=torch.uint8), group=self._group, group_dst=rank
-            )
+            self._group.send([torch.frombuffer(bytearray(message), dtype=torch.uint8)], rank, 0).wait()
 
     def _receive(self, rank: int) -> memoryview:
+        assert self._group is not None
         size = torch.zeros(1, dtype=torch.int64, device="cpu")
-        dist.recv(size, group=self._group, group_src=rank)
+        self._group.recv([size], rank, 0).wait()
         message = torch.empty(int(size), dtype=torch.uint8, device="cpu")
         if len(message):
-            dist.recv(message, group=self._group, group_src=rank)
+            self._group.recv([message], rank, 0).wait()
         return message.numpy().data
 
 

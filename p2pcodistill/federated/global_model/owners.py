@@ -45,7 +45,7 @@ class Owners:
     ) -> None:
         rpc = rpc or RankRpc()
         self.each, self.make, self.at, self.pair = rpc.each, rpc.make, rpc.at, rpc.pair
-        self.close, self.folder = rpc.close, folder
+        self.rpc, self.close, self.folder = rpc, rpc.close, folder
         self.is_spread = rpc.num_ranks > 1
         """Whether other ranks than 0 take part."""
         self.num_weights = sum(sizes)

@@ -1,34 +1,40 @@
-"""The frames of a model with many fragments. Each fragment's owner encodes and decodes it, and rank 0 passes the bytes on.
+"""The frames of a contribution with many fragments: see `checkpoint.series`.
 
-A version of a contribution travels as a series: a frame for each fragment that has changed, and then the *record*, which has
-the metadata, the buffers and the checksums of all fragments. A version counts once its record is there, so a member that
-dies between two fragments leaves its last version whole. checkpoint/FORMAT.md specifies the frames and their steps.
+A version travels as a frame for each fragment that has changed, and then the record, which also has the metadata and the
+buffers.
 """
 
 from __future__ import annotations
 
 import functools
-import io
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import BinaryIO, TypeAlias
 
 import torch
 from torch import Tensor
 
 from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.calls import at_owners
-from p2pcodistill.core.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
-from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder, encode_reference_keyframe
-from p2pcodistill.core.checkpoint.codec.frames import read_header
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.codec.frames import FrameHeader
 from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.manifest import Part, Version, codec_words
-from p2pcodistill.core.checkpoint.offer import ChainFile
-from p2pcodistill.core.checkpoint.snapshot import METADATA, START, Snapshot
-from p2pcodistill.errors import ChecksumError, MalformedError, SchemaMismatchError
+from p2pcodistill.core.checkpoint.series import (
+    CHECKSUMS,
+    RECORD_SLACK_BYTES,
+    DecodedFragments,
+    Encoded,
+    FragmentFollower,
+    SeriesChain,
+    as_whole,
+    copy_of,
+    into_bytes,
+    record_of,
+    stride_of,
+)
+from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
 from p2pcodistill.federated.global_model.contribution import (
     IMPORTANCE,
     Contribution,
@@ -39,25 +45,13 @@ from p2pcodistill.federated.global_model.contribution import (
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts, Joined, empty, pieces, sum_of_squares, zeros
 
-CHECKSUMS = "p2pcodistill.fragments"
-"""Name of the tensor by which a record names the versions of its fragments."""
-_RECORD_START = "p2pcodistill.fragments.start"
-"""The name of `START` in a record, whose few tensors would not allow one of that size."""
 MAX_CHAIN_SIZE_RATIO = 6.0
 """A chain begins anew once its delta frames are this many times as large as the model in fp16."""
-_RECORD_SLACK_BYTES = 16 << 20
-"""More than the metadata, the start and the checksums of a record take."""
-_MAX_AT_ONCE = 8
-"""So many owners work at the same time at most, since rank 0 holds all their frames."""
-
-_Encoded: TypeAlias = tuple[EncodedFrame, bytes]
-at_owners(EncodedFrame)
-at_owners(FramesConfig)
 
 
 def steps_per_version(layout: Layout) -> int:
-    """The frames of the version with number n have steps from n times this on: a series, and then room for its copy."""
-    return 1 if len(layout.fragments) == 1 else 2 * (len(layout.fragments) + 1)
+    """See `stride_of`."""
+    return stride_of(len(layout.fragments))
 
 
 # --- sending ---------------------------------------------------------------------------------------------------------
@@ -78,11 +72,16 @@ class Publication:
     @property
     def step(self) -> int:
         """That of its record."""
-        return self.number * self.encoder.num_steps + self.encoder.num_steps // 2 - 1
+        return self.encoder.chain.record_step(self.number)
+
+    @property
+    def stride(self) -> int:
+        """See `Series`."""
+        return self.encoder.chain.stride
 
     def frames(
         self, config: FramesConfig, *, limit_bytes: int | None, begins_chain: bool
-    ) -> Iterator[_Encoded]:
+    ) -> Iterator[Encoded]:
         """See `Series`."""
         return self.encoder.frames(self, config, limit_bytes, begins_chain=begins_chain)
 
@@ -94,11 +93,12 @@ class SeriesEncoder:
     def __init__(self, layout: Layout, held: Layout, owners: Owners, *, tells_importance: bool) -> None:
         self._layout, self._held, self._owners = layout, held, owners
         self._tells_importance = tells_importance
-        self.num_steps = steps_per_version(layout)
+        max_delta_bytes = MAX_CHAIN_SIZE_RATIO * 2 * layout.num_weights
+        self.chain = SeriesChain(
+            owners.rpc, owners.rank_of, layout.schema.hash, max_delta_bytes=max_delta_bytes
+        )
         self._encoders: tuple[_FragmentEncoders, FrameEncoder] | None = None
-        self._last_step: int | None = None
         self._sent_number: int | None = None
-        self._num_frames = self._num_delta_bytes = 0
 
     def sent(self, number: int) -> Amounts | None:
         """What the receivers of the version with this `number` hold; None unless that is the last one encoded."""
@@ -108,15 +108,16 @@ class SeriesEncoder:
 
     def frames(
         self, series: Publication, config: FramesConfig, limit_bytes: int | None, *, begins_chain: bool
-    ) -> Iterator[_Encoded]:
+    ) -> Iterator[Encoded]:
         """On the sending thread: see `Series.frames`."""
-        owners, own, num_fragments = self._owners, series.contribution, len(self._layout.fragments)
+        owners, own, chain = self._owners, series.contribution, self.chain
         self._sent_number = None
         if begins_chain or self._encoders is None:
-            self._encoders = self._last_step = None  # frees the references before there are new ones
+            self._encoders = None  # frees the references before there are new ones
+            chain.restart()
             self._encoders = owners.make(_FragmentEncoders, self._held, owners, config), FrameEncoder(config)
-        elif self._is_long:
-            yield from self._copy(*self._encoders)
+        elif chain.is_long:
+            yield from chain.copy(self._encoders[0].copy, self._encoders[1])
         fragments, record = self._encoders
         amounts, importance_N = own.amounts, own.importance_N if self._tells_importance else None
         changed = sorted(
@@ -125,63 +126,18 @@ class SeriesEncoder:
         # The link's budget is for the fragments of one turn.
         bytes_per_weight = (limit_bytes or math.inf) * owners.num_turns / owners.num_weights
         options = series.is_exact, series.tolerances, series.format_version, bytes_per_weight
-        first_step = series.number * self.num_steps
-        for frame, data in self._of_owners(
+        first_step = series.number * chain.stride
+        yield from chain.fragments(
             {
                 i: functools.partial(fragments.encode, i, first_step + i, amounts, importance_N, *options)
                 for i in changed
             }
-        ):
-            yield self._linked(frame, Part.FRAGMENT), data
-        tensors = self._layout.record_of(own, series.start)
-        tensors[_RECORD_START] = tensors.pop(START)
-        tensors[CHECKSUMS] = _as_tensor(owners.each(fragments.checksums), num_fragments)
-        snapshot = Snapshot(series.step, tensors, {}, frozenset(tensors))
-        frame, data = _into_bytes(functools.partial(record.encode, snapshot))
-        self._sent_number = series.number
-        # Views compare what a version has cost with this.
-        frame = replace(
-            frame, num_fp16_bytes=frame.num_fp16_bytes + 2 * owners.num_weights // owners.num_turns
         )
-        yield self._linked(frame, Part.RECORD), data
-
-    @property
-    def _is_long(self) -> bool:
-        is_large = self._num_delta_bytes > MAX_CHAIN_SIZE_RATIO * 2 * self._layout.num_weights
-        return is_large or self._num_frames + self.num_steps // 2 > MAX_SERIES_CHAIN_FRAMES
-
-    def _copy(self, fragments: _FragmentEncoders, record: FrameEncoder) -> Iterator[_Encoded]:
-        """Begin a new chain with a copy of what the last one leads to. Members that have that make the copy themselves."""
-        copied_step, self._last_step, num_fragments = self._last_step, None, len(self._layout.fragments)
-        assert copied_step is not None
-        for frame, data in self._of_owners(
-            {i: functools.partial(fragments.copy, i, copied_step + 1 + i) for i in range(num_fragments)}
-        ):
-            yield self._linked(frame, Part.FRAGMENT, copied_step), data
-        frame, data = _copy_of(record, copied_step + 1 + num_fragments)
-        yield self._linked(frame, Part.RECORD, copied_step), data
-
-    def _of_owners(self, calls: Mapping[int, Callable[[], _Encoded]]) -> Iterator[_Encoded]:
-        """Make each fragment's call at its owner, as many at a time as have different owners."""
-        wave: dict[int, Callable[[], _Encoded]] = {}
-        for index, call in [*calls.items(), (None, None)]:
-            if index is None or self._owners.rank_of[index] in wave or len(wave) == _MAX_AT_ONCE:
-                encoded = self._owners.at(wave)
-                yield from (encoded.pop(rank) for rank in wave)
-                wave = {}
-            if index is not None and call is not None:
-                wave[self._owners.rank_of[index]] = call
-
-    def _linked(self, frame: EncodedFrame, part: Part, copied_step: int | None = None) -> EncodedFrame:
-        """The frame as its manifest describes it: it follows the frame before it, whichever fragment that had."""
-        base_step, self._last_step = self._last_step, frame.step
-        if base_step is None:
-            self._num_frames = self._num_delta_bytes = 0
-        self._num_frames += 1
-        if frame.base_step is not None:
-            self._num_delta_bytes += frame.num_bytes
-        codec = codec_words(frame.codec, part, stride=self.num_steps, copied_step=copied_step)
-        return replace(frame, base_step=base_step, codec=codec, schema_hash=self._layout.schema.hash)
+        tensors = self._layout.record_of(own, series.start)
+        snapshot = record_of(series.step, tensors, owners.each(fragments.checksums))
+        encoded = into_bytes(functools.partial(record.encode, snapshot))
+        self._sent_number = series.number
+        yield chain.record(encoded, 2 * owners.num_weights // owners.num_turns)
 
 
 @at_owners
@@ -218,7 +174,7 @@ class _FragmentEncoders:
         tolerances: Mapping[str, float],
         format_version: int,
         bytes_per_weight: float,
-    ) -> _Encoded:
+    ) -> Encoded:
         tensors, place = self._tensors(index, amounts, importance_N), self._places[index]
         snapshot = Snapshot(step, tensors, {}, frozenset(tensors), format_version=format_version)
         if not is_exact:
@@ -228,10 +184,10 @@ class _FragmentEncoders:
             snapshot = replace(snapshot, buffers=exact, tolerances=told or tolerances_of(weights))
         if bytes_per_weight < math.inf:
             self._encoders[index].limit(math.ceil(bytes_per_weight * (place.stop - place.start)))
-        return _into_bytes(functools.partial(self._encoders[index].encode, snapshot))
+        return into_bytes(functools.partial(self._encoders[index].encode, snapshot))
 
-    def copy(self, index: int, step: int) -> _Encoded:
-        return _copy_of(self._encoders[index], step)
+    def copy(self, index: int, step: int) -> Encoded:
+        return copy_of(self._encoders[index], step)
 
     def checksums(self) -> dict[int, int]:
         return {index: reference.checksum for index, reference in self._references().items()}
@@ -254,24 +210,6 @@ class _FragmentEncoders:
         return tensors if importance_N is None else tensors | {IMPORTANCE: importance_N[self._places[index]]}
 
 
-def _into_bytes(write: Callable[[BinaryIO], EncodedFrame | None]) -> _Encoded:
-    file = io.BytesIO()
-    frame = write(file)
-    assert frame is not None, "a chain that is long has references"
-    return frame, file.getvalue()
-
-
-def _copy_of(encoder: FrameEncoder, step: int) -> _Encoded:
-    return _into_bytes(functools.partial(encoder.encode_keyframe_of_reference, step=step))
-
-
-def _as_tensor(checksums: Sequence[Mapping[int, int]], num_fragments: int) -> Tensor:
-    """Those of all ranks, by fragment; 0 for a fragment that is missing."""
-    of_fragment = {index: checksum for of_rank in checksums for index, checksum in of_rank.items()}
-    data = b"".join(of_fragment.get(index, 0).to_bytes(8, "little") for index in range(num_fragments))
-    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
-
-
 def _amounts_of(held: Layout, references: Mapping[int, Reference]) -> Amounts:
     return Amounts(
         *(references[i].tensors[name].view(-1) for i in sorted(references) for name in held.fragments[i])
@@ -281,7 +219,7 @@ def _amounts_of(held: Layout, references: Mapping[int, Reference]) -> Amounts:
 # --- receiving -------------------------------------------------------------------------------------------------------
 
 
-class SeriesFollower:
+class SeriesFollower(FragmentFollower["_FragmentDecoders"]):
     """The `checkpoint.series.Follower` of one member. Arguments as for `SeriesEncoder`. No frame changes what an earlier
     `reference` holds.
 
@@ -290,90 +228,39 @@ class SeriesFollower:
     """
 
     def __init__(self, layout: Layout, held: Layout, owners: Owners, *, max_bytes: int) -> None:
-        self._layout, self._held, self._owners, self._max_bytes = layout, held, owners, max_bytes
-        self._fragment_of = {name: index for index, names in enumerate(layout.fragments) for name in names}
-        self._drop()
+        super().__init__(layout.fragments, owners.rpc, owners.rank_of, max_bytes=max_bytes)
+        self._layout, self._held, self._owners = layout, held, owners
 
-    def _drop(self) -> None:
-        self.version: Version | None = None
-        self._fragments: _FragmentDecoders | None = None
-        self._record: Reference | None = None  # or a whole frame
-        self._wave: dict[int, Callable[[], None]] = {}
+    def _is_record(self, names: Sequence[str]) -> bool:
+        return METADATA in names
 
-    def remaining(self, chain: Sequence[ChainFile]) -> Sequence[ChainFile]:
-        """See `ChainFollower`."""
-        versions = [frame.version for frame in chain]
-        if self.version in versions:
-            return chain[versions.index(self.version) + 1 :]
-        self._drop()
-        return chain
-
-    def apply(self, version: Version, frame: bytes | memoryview) -> None:
-        """See `ChainFollower`. A fragment may only be decoded, and be refused, when a later frame is applied."""
-        self.version = None
-        try:
-            header = read_header(memoryview(frame).cast("B"), max_bytes=self._max_bytes)
-            if header.step != version.step:
-                raise MalformedError(
-                    f"a frame that was signed as step {version.step} is of step {header.step}"
-                )
-            names = [entry.name for entry in header.entries]
-            if METADATA in names or not names:
-                self._decode_wave()
-                self._record = self._decode_record(frame, is_whole=CHECKSUMS not in names)
-                self.version = version
-            else:
-                self._add_to_wave(names, frame, is_delta=header.base is not None)
-        except BaseException:
-            self._drop()
-            raise
-
-    def _decode_record(self, frame: bytes | memoryview, *, is_whole: bool) -> Reference:
-        """A few bytes can decode to any number of zeros, and rank 0 only has room for its own fragments."""
-        if is_whole:
+    def _decode_record(self, header: FrameHeader, frame: bytes | memoryview) -> Reference:
+        """Or a whole frame. A few bytes can decode to any number of zeros, and rank 0 only has room for its fragments."""
+        if all(entry.name != CHECKSUMS for entry in header.entries):
             return decode_frame(frame, self._record, max_bytes=self._max_bytes, schema=self._layout.schema)
-        max_bytes = min(self._max_bytes, 2 * self._layout.num_buffer_bytes + _RECORD_SLACK_BYTES)
+        max_bytes = min(self._max_bytes, 2 * self._layout.num_buffer_bytes + RECORD_SLACK_BYTES)
         return decode_frame(frame, self._record, max_bytes=max_bytes)
 
-    def _add_to_wave(self, names: Sequence[str], frame: bytes | memoryview, *, is_delta: bool) -> None:
-        if (index := self._fragment_of.get(names[0])) is None:
-            raise SchemaMismatchError(
-                f"the tensor {names[0]!r} is missing here: all sites must train the same architecture"
-            )
-        if self._fragments is None:
-            self._fragments = self._owners.make(_FragmentDecoders, self._held, self._owners, self._max_bytes)
-        owner = self._owners.rank_of[index]
-        if owner in self._wave or len(self._wave) == _MAX_AT_ONCE:
-            self._decode_wave()
-        self._wave[owner] = functools.partial(
-            self._fragments.apply, index, bytes(frame) if owner else frame, IMPORTANCE in names, is_delta
-        )
+    def _make_fragments(self) -> _FragmentDecoders:
+        return self._owners.make(_FragmentDecoders, self._held, self._owners, self._max_bytes)
 
-    def _decode_wave(self) -> None:
-        wave, self._wave = self._wave, {}
-        self._owners.at(wave)
+    def _decoding(
+        self, fragments: _FragmentDecoders, index: int, header: FrameHeader, frame: bytes | memoryview
+    ) -> Callable[[], None]:
+        has_importance = any(entry.name == IMPORTANCE for entry in header.entries)
+        return functools.partial(fragments.apply, index, frame, has_importance, header.base is not None)
 
     @property
     def reference(self) -> SpreadReference:
         """See `ChainFollower`. Raises RefusedError if the fragments are not those that the record names."""
-        record, fragments, owners = self._record, self._fragments, self._owners
-        if record is None or self.version is None:
-            raise MalformedError("its frames end without a record")
+        record, owners = self._last_record(), self._owners
         if CHECKSUMS not in record.tensors:
             self._drop()
             return self._dealt(record)
-        found = [] if fragments is None else owners.each(fragments.checksums)
-        named, num_fragments = record.tensors[CHECKSUMS], len(self._layout.fragments)
-        if fragments is None or sum(map(len, found)) < num_fragments:
-            raise SchemaMismatchError(
-                "some tensors are missing there: all sites must train the same architecture"
-            )
-        if named.dtype != torch.uint8 or not torch.equal(named, _as_tensor(found, num_fragments)):
-            self._drop()
-            raise ChecksumError("its fragments are not those that its record names")
+        fragments = self._named_fragments()
         amounts = owners.make(fragments.amounts)
         amounts.rms = math.sqrt(sum(owners.each(fragments.squares)) / owners.num_weights)
-        return self._layout.spread_reference(_as_whole(record), amounts, owners.make(fragments.importance))
+        return self._layout.spread_reference(as_whole(record), amounts, owners.make(fragments.importance))
 
     def _dealt(self, whole: Reference) -> SpreadReference:
         layout, owners = self._layout, self._owners
@@ -382,24 +269,6 @@ class SeriesFollower:
         amounts = owners.make(Amounts, owners.dealt(parts.flat_N))
         amounts.rms = parts.rms
         return layout.spread_reference(whole, amounts, owners.dealt(whole.tensors[IMPORTANCE]))
-
-    def write_copy(self, step: int, sink: BinaryIO) -> EncodedFrame:
-        """See `ChainFollower`. Raises KeyError if no frame of a copy has this `step`."""
-        assert self.version is not None and self._record is not None
-        index = step - self.version.step - 1
-        if index == len(self._layout.fragments) or self._fragments is None:
-            return encode_reference_keyframe(replace(self._record, step=step), sink)
-        owner = dict(enumerate(self._owners.rank_of))[index]
-        frame, data = self._owners.at({owner: functools.partial(self._fragments.copy, index, step)})[owner]
-        sink.write(data)
-        return frame
-
-
-def _as_whole(record: Reference) -> Reference:
-    """The tensors of a record under the names that they have in a whole frame."""
-    names = {START if name == _RECORD_START else name: name for name in record.tensors if name != CHECKSUMS}
-    tensors = {new: record.tensors[old] for new, old in names.items()}
-    return replace(record, tensors=tensors, dtypes={new: record.dtypes[old] for new, old in names.items()})
 
 
 def _copied(reference: Reference, names: Sequence[str]) -> Reference:
@@ -412,12 +281,12 @@ def _copied(reference: Reference, names: Sequence[str]) -> Reference:
 
 
 @at_owners
-class _FragmentDecoders:
+class _FragmentDecoders(DecodedFragments):
     """At one rank: what the frames of one member's fragments have decoded to."""
 
     def __init__(self, held: Layout, owners: Owners, max_bytes: int) -> None:
+        super().__init__()
         self._held, self._places, self._max_bytes = held, owners.places, max_bytes
-        self._references: dict[int, Reference] = {}
         self._squares: dict[int, float] = {}
 
     def apply(self, index: int, frame: bytes | memoryview, has_importance: bool, is_delta: bool) -> None:
@@ -432,14 +301,6 @@ class _FragmentDecoders:
         self._references[index] = reference
         flat = (reference.tensors[name].view(-1) for name in names)
         self._squares[index] = sum_of_squares(each[piece] for each in flat for piece in pieces(len(each)))
-
-    def copy(self, index: int, step: int) -> _Encoded:
-        return _into_bytes(
-            functools.partial(encode_reference_keyframe, replace(self._references[index], step=step))
-        )
-
-    def checksums(self) -> dict[int, int]:
-        return {index: reference.checksum for index, reference in self._references.items()}
 
     def squares(self) -> float:
         return sum(self._squares.values())

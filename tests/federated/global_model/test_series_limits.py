@@ -8,11 +8,12 @@ import torch
 from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.series import CHECKSUMS
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
 from p2pcodistill.errors import OversizedError, SchemaMismatchError
 from p2pcodistill.federated.global_model.contribution import Layout, Metadata
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.series import CHECKSUMS, SeriesFollower
+from p2pcodistill.federated.global_model.series import SeriesFollower
 
 
 @pytest.mark.parametrize(("name", "refusal"), [("other", SchemaMismatchError), (CHECKSUMS, OversizedError)])
