@@ -20,6 +20,7 @@ FORKING = {
     "tests/integration/test_fine_tuning.py",
     "tests/integration/test_global_model.py",
     "tests/integration/test_head_or_steps.py",
+    "tests/integration/test_other_ranks.py",
     "tests/integration/test_pretraining_tutorial.py",
     "tests/integration/test_stored_site.py",
     "tests/integration/test_sums.py",

@@ -177,8 +177,9 @@ class SitePlan(CorePlan[NodeConfig]):
             "head_from_sums": False,
         }
         tolerance["may_change"] += [f"training.{key}" for key in _INTERVALS]
-        if self._config.global_model is not None and self._config.has_own_training:
-            tolerance["may_change"].append("group.num_ranks")  # the state of a global model fits any number
+        if config.global_model is not None or not config.has_own_training:
+            # The reference loop deals its data anew, and the state of a global model fits any number.
+            tolerance["may_change"].append("group.num_ranks")
         if self.stage > stage_of(self.run_folder):
             tolerance["may_change"] += ["stage", "members", "topology", "training", "frames", "group"]
             tolerance["may_change"] += [f"task.{key}" for key in self.task.not_of_the_model]

@@ -134,8 +134,7 @@ class ExampleOrder:
             )
         self._num_examples, self._batch_size, self._seed = num_examples, batch_size, seed
         self._rank, self._num_ranks = rank, num_ranks
-        self._num_batches = num_examples // (batch_size * num_ranks)
-        self._epoch, self._batch = 0, 0
+        self._epoch, self._num_read = 0, 0
         self._order = self._shuffle(0)
 
     def next_indices(self) -> Tensor:
@@ -144,20 +143,20 @@ class ExampleOrder:
         Returns:
             The indices of its examples, as int64.
         """
-        if self._batch >= self._num_batches:  # more, if there was more data before a restart
-            self._epoch, self._batch = self._epoch + 1, 0
+        if self._num_read + self._batch_size * self._num_ranks > self._num_examples:
+            self._epoch, self._num_read = self._epoch + 1, 0
             self._order = self._shuffle(self._epoch)
-        start = (self._batch * self._num_ranks + self._rank) * self._batch_size
-        self._batch += 1
+        start = self._num_read + self._rank * self._batch_size
+        self._num_read += self._batch_size * self._num_ranks
         return self._order[start : start + self._batch_size]
 
     def state_dict(self) -> dict[str, int]:
         """The position in the data, for restarts.
 
         Returns:
-            The epoch, and the batch in it.
+            The epoch, and how many of its examples all ranks have read.
         """
-        return {"epoch": self._epoch, "batch": self._batch}
+        return {"epoch": self._epoch, "num_read": self._num_read}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         """Go on from an earlier position in the data.
@@ -165,7 +164,19 @@ class ExampleOrder:
         Args:
             state: What `state_dict` has returned there.
         """
-        self._epoch, self._batch = state["epoch"], state["batch"]
+        self.resume_from_ranks([state] * self._num_ranks)
+
+    def resume_from_ranks(self, states: Sequence[dict[str, int]]) -> None:
+        """Go on with the first example that another number of ranks has not read.
+
+        Args:
+            states: What `state_dict` has returned at each of those ranks.
+        """
+        self._epoch = states[0]["epoch"]
+        if "num_read" in states[0]:
+            self._num_read = states[0]["num_read"]
+        else:  # earlier releases counted batches
+            self._num_read = states[0]["batch"] * self._batch_size * len(states)
         self._order = self._shuffle(self._epoch)
 
     def _shuffle(self, epoch: int) -> Tensor:

@@ -70,6 +70,9 @@ class Offers:
     """The loss of a model in eval mode on each validation example, if that does not follow from `predict`."""
     doubt_convergence: Callable[[nn.Module], str | None] | None = None
     """A warning if the final model shows that training has not converged."""
+    resume_from_ranks: Callable[[Sequence[dict[str, Any]]], None] | None = None
+    """In place of `load_state_dict` if the number of ranks has changed: it gets the `state_dict` of each earlier rank, and
+    goes on with data that none of them has read. Without it, the number of ranks cannot change."""
 
     @classmethod
     def of(cls, task: Task) -> Offers:
@@ -101,6 +104,7 @@ class Offers:
             origins=getattr(task, "origins", None),
             row_losses=function("row_losses"),
             doubt_convergence=function("doubt_convergence"),
+            resume_from_ranks=function("resume_from_ranks"),
         )
 
     def by_length(self, num_examples: int) -> Tensor:

@@ -20,7 +20,7 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -50,11 +50,13 @@ SavedState: TypeAlias = dict[str, Any]
 
 @dataclass(frozen=True)
 class TrainingCheckpoint:
-    """What was saved after `step` updates."""
+    """What was saved after `step` updates. If another number of ranks has saved it, `earlier_ranks` has the state of each,
+    and a rank that is new has that of the last as its `own`."""
 
     step: int
     shared: SavedState
     own: SavedState
+    earlier_ranks: Sequence[SavedState] = ()
 
 
 class TrainingCheckpoints:
@@ -150,8 +152,7 @@ class TrainingCheckpoints:
     def load(self) -> TrainingCheckpoint | None:
         """Load the newest checkpoint that every rank can read; None if there are no checkpoints.
 
-        Raises GroupError if it is from another number of ranks, and MachineError if there are checkpoints but none can be
-        read.
+        Raises MachineError if there are checkpoints but none can be read.
         """
         steps = self._agreed_steps()
         for step in steps:
@@ -208,14 +209,11 @@ class TrainingCheckpoints:
         folder = self._folder / _folder_name(step)
         shared = _read(folder / "shared.pt", maps_file=self._maps_files)
         if shared["num_ranks"] != self._num_ranks:
-            raise GroupError(
-                f"{folder} was written by {shared['num_ranks']} rank(s), but there are {self._num_ranks} now: "
-                'restore group.num_ranks, or start in a new run folder with codistillation.start = "teacher"'
+            earlier = [_read_of_rank(folder, rank) for rank in range(shared["num_ranks"])]
+            return TrainingCheckpoint(
+                step, shared["state"], earlier[min(self._rank, len(earlier) - 1)], earlier
             )
-        own = folder / f"rank-{self._rank}.pt"
-        return TrainingCheckpoint(
-            step, shared["state"], _read(own, maps_file=own.stat().st_size > _MAX_READ_BYTES)
-        )
+        return TrainingCheckpoint(step, shared["state"], _read_of_rank(folder, self._rank))
 
     def _steps(self) -> list[int]:
         """The steps of the checkpoints on disk, newest first."""
@@ -298,6 +296,11 @@ def _is_readable(part: Any) -> bool:
     except Exception:
         return False
     return True
+
+
+def _read_of_rank(folder: Path, rank: int) -> SavedState:
+    path = folder / f"rank-{rank}.pt"
+    return _read(path, maps_file=path.stat().st_size > _MAX_READ_BYTES)
 
 
 def _read(path: Path, *, maps_file: bool) -> SavedState:

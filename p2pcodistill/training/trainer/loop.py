@@ -35,6 +35,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingCheckpointed,
     TrainingEnded,
     TrainingStarted,
+    WorkerWarned,
 )
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.sums.config import takes_head
@@ -481,6 +482,12 @@ class Training:
         checkpoint = load_fitting(self._checkpoints, self._model)
         if checkpoint is not None and self.spec.group.device == "auto":
             require_same_device(checkpoint.shared["device"], self._device)
+        if checkpoint is not None and checkpoint.earlier_ranks and self._offers.resume_from_ranks is None:
+            num_earlier = len(checkpoint.earlier_ranks)
+            raise GroupError(
+                f"the training checkpoint of step {checkpoint.step} is of {num_earlier} rank(s), and this task cannot "
+                f"deal its data anew: set group.num_ranks = {num_earlier}, or give the task a method resume_from_ranks"
+            )
         if checkpoint is not None and self._config.num_passes:
             self.take_length(checkpoint.shared.get("num_steps", self._config.num_steps))
         return checkpoint
@@ -541,8 +548,28 @@ class Training:
         self._earlier_s = checkpoint.shared["duration_s"]
         if self._average is not None and checkpoint.shared["average"] is not None:
             self._average.load_state_dict(checkpoint.shared["average"])
+        self._smoothing.load_state_dict(checkpoint.own["smoothing"], self._device)
+        if checkpoint.earlier_ranks:
+            self._resume_from_other_ranks(checkpoint)
+            return
         self._task.load_state_dict(checkpoint.own["task"])
         self._state = map_tensors(lambda tensor: tensor.to(self._device), checkpoint.own["state"])
-        self._smoothing.load_state_dict(checkpoint.own["smoothing"], self._device)
         self._codistiller.load_state_dict(checkpoint.own["codistiller"])
         restore_random_states(checkpoint.own["random"], self._device)
+
+    def _resume_from_other_ranks(self, checkpoint: TrainingCheckpoint) -> None:
+        """The data are dealt anew, so carried states are dropped. A new rank draws random numbers from its own seed."""
+        num_earlier = len(checkpoint.earlier_ranks)
+        assert self._offers.resume_from_ranks is not None, "the checkpoint would have been refused"
+        self._offers.resume_from_ranks([each["task"] for each in checkpoint.earlier_ranks])
+        self._codistiller.load_state_dict(checkpoint.own["codistiller"])
+        self._codistiller.reset_state()
+        if self._rank < num_earlier:
+            restore_random_states(checkpoint.own["random"], self._device)
+        before, now = (self._config.step_batch_size * each for each in (num_earlier, self.num_workers))
+        self.report(
+            WorkerWarned(
+                f"step {checkpoint.step} was saved by {num_earlier} rank(s), and there are {self.num_workers} now: the "
+                f"site's batch changes from {before} to {now}"
+            )
+        )

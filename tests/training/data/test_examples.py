@@ -147,4 +147,4 @@ def test_a_position_beyond_the_end_is_the_start_of_the_next_epoch() -> None:
     shrunk = order()
     shrunk.load_state_dict({"epoch": 0, "batch": 90})
     assert len(shrunk.next_indices()) == 4
-    assert shrunk.state_dict() == {"epoch": 1, "batch": 1}
+    assert shrunk.state_dict() == {"epoch": 1, "num_read": 4}

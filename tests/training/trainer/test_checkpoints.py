@@ -326,8 +326,8 @@ def test_ranks_save_and_load_the_same_step(tmp_path: Path) -> None:
     for rank in range(2):
         results = json.loads((tmp_path / f"rank-{rank}.json").read_text())
         assert results == [None, [2, {"rank": rank, "step": 2}], [1, {"rank": rank, "step": 1}]]
-    with pytest.raises(GroupError, match=r"written by 2 rank\(s\), but there are 1"):
-        TrainingCheckpoints(tmp_path / "training", None).load()
+    alone = TrainingCheckpoints(tmp_path / "training", None).load()  # needs the files of both ranks
+    assert alone is not None and alone.earlier_ranks == [{"rank": rank, "step": 1} for rank in range(2)]
 
 
 if __name__ == "__main__":

@@ -520,7 +520,7 @@ def test_a_crash_after_the_model_was_written_is_repaired(
 
 
 def test_two_ranks_train_as_one_group_and_resume(
-    spec: GroupSpec, launch: Launch, stub_node, tmp_path: Path
+    spec: GroupSpec, launch: Launch, run: Any, stub_node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def run_group() -> tuple[TrainingStarted, dict[str, Tensor]]:
         launch(spec)
@@ -536,6 +536,15 @@ def test_two_ranks_train_as_one_group_and_resume(
     started, resumed = run_group()
     assert (started.start_step, started.num_ranks) == (6, 2)
     assert_same_model(resumed, straight)
+
+    shutil.rmtree(spec.training_folder / "step-00000012")
+    with monkeypatch.context() as patch, pytest.raises(GroupError, match="num_ranks = 2"):
+        patch.delattr(LanguageModelTask, "resume_from_ranks")
+        run(spec)
+    run(spec)
+    (started,) = (event for event in stub_node.events if isinstance(event, TrainingStarted))
+    (warned,) = (event for event in stub_node.events if isinstance(event, WorkerWarned))
+    assert (started.start_step, started.num_ranks) == (6, 1) and "8 to 4" in warned.why
 
 
 def test_main_reports_what_the_user_has_to_fix_in_one_line(

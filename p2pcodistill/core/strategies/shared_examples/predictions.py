@@ -247,8 +247,10 @@ class SharedPredictions:
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Continue from what `state_dict` returned, unless the examples are others."""
-        self._generator.set_state(saved["generator"])
+        """Continue from what `state_dict` returned, unless the examples are others. Given the state of another rank, this
+        one keeps its own random numbers, or both would draw the same examples."""
+        if torch.Generator().set_state(saved["generator"]).initial_seed() == self._generator.initial_seed():
+            self._generator.set_state(saved["generator"])
         logits_NC, is_same = saved["logits"], saved.get("examples") == self.examples.digest
         if logits_NC is not None and is_same and logits_NC.shape == self.table.logits_NC.shape:
             self.table.logits_NC.copy_(logits_NC)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -232,6 +233,10 @@ class ClicksTask:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a position that `state_dict` returned."""
         self._order.load_state_dict(state)
+
+    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
+        """See `tasks.offers.Offers`."""
+        self._order.resume_from_ranks(states)
 
     @torch.no_grad()
     def _log_probabilities(self, model: nn.Module, clicks: Clicks) -> Tensor:

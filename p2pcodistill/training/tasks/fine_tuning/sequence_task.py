@@ -107,6 +107,10 @@ class SequenceTask:
         """Continue from a position that `state_dict` returned."""
         self._order.load_state_dict(state)
 
+    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
+        """See `tasks.offers.Offers`."""
+        self._order.resume_from_ranks(states)
+
     def save_folder(self, model: nn.Module, folder: Path) -> None:
         """See `tasks.offers.Offers`."""
         save_network(model.network, self._tokenizer, folder, ("tokenizer", "classes"), self._task_config.name)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import weakref
 from collections import deque
+from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeAlias
 
@@ -41,7 +42,7 @@ class ImageBatches:
 
         Raises DataError if there are too few images.
         """
-        self._images = images
+        self._images, self._rank = images, rank
         self._order = ExampleOrder(
             len(images.labels_N), batch_size=batch_size, seed=seed, rank=rank, num_ranks=num_ranks
         )
@@ -69,6 +70,12 @@ class ImageBatches:
         """Continue from a position that `state_dict` returned."""
         self._order.load_state_dict(state["order"])
         self._generator.set_state(state["generator"])
+
+    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
+        """Continue from the `states` of another number of ranks. A new rank begins its augmentations from its seed."""
+        self._order.resume_from_ranks([state["order"] for state in states])
+        if self._rank < len(states):
+            self._generator.set_state(states[self._rank]["generator"])
 
 
 class BatchesAhead:
@@ -103,6 +110,12 @@ class BatchesAhead:
         # On the background thread, so that it follows the batches that are still being prepared.
         self._thread.submit(self._batches.load_state_dict, state).result()
         self._state = state
+
+    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
+        """See `ImageBatches`."""
+        self._ahead.clear()
+        self._thread.submit(self._batches.resume_from_ranks, states).result()
+        self._state = self._batches.state_dict()
 
 
 def _make_next(batches: ImageBatches) -> _Made:

@@ -193,6 +193,10 @@ class ImagesTask:
         """Continue from a position that `state_dict` returned."""
         self._batches.load_state_dict(state)
 
+    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
+        """See `tasks.offers.Offers`."""
+        self._batches.resume_from_ranks(states)
+
     def _held_out_digest(self) -> str:
         """Of one batch of images, after their format, which has to be the same for digests to be compared.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import tempfile
 import weakref
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -120,10 +121,19 @@ class LanguageData:
                 self.unlabelled = self._cut(tokens, config.unlabelled, batch_size, seed)
 
     def resume(self, state: dict[str, Any]) -> None:
-        """Continue from a position of `streams`. A run that 0.2.0 has begun goes on in its order."""
+        """Continue from a position of `streams`."""
+        self._keep_order_of(state)
+        self.streams.load_state_dict(state)
+
+    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
+        """Continue from the positions of `streams` at another number of ranks."""
+        self._keep_order_of(states[0])
+        self.streams.resume_from_ranks(states)
+
+    def _keep_order_of(self, state: dict[str, Any]) -> None:
+        """A run that 0.2.0 has begun goes on in its order."""
         if self._earlier_streams is not None and "epoch" in state:
             self.streams = self._earlier_streams
-        self.streams.load_state_dict(state)
 
     def _unpacked_folder(self) -> Path:
         """Where the ids of Parquet files are kept: in the run folder, or in a temporary one if a check has none yet."""

@@ -152,6 +152,12 @@ class PassageStreams:
         self._window = min(state["window"], self._passage_windows - 1)  # there may be less data than before
         self._member, self._num_members = state["member"], state["num_members"]
 
+    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
+        """See `Streams`. Within a passage, a stream that has gone leaves its rest unread, and a new stream its beginning."""
+        self.load_state_dict(states[0])
+        if self._window:
+            self._num_begun += max(0, len(self._own_streams) * len(states) - self._num_streams)
+
 
 def shuffled(index: int, size: int, key: str) -> int:
     """The entry `index` of a random permutation of `range(size)`, which `key` decides.

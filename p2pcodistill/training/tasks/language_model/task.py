@@ -10,7 +10,7 @@ Axes of tensors: B documents (streams), T tokens of a window, V tokens of the vo
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -197,6 +197,12 @@ class LanguageModelTask:
         self._data.resume(state)
         if self._data.unlabelled is not None:
             self._data.unlabelled.load_state_dict(state["unlabelled"])
+
+    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
+        """See `tasks.offers.Offers`."""
+        self._data.resume_from_ranks(states)
+        if self._data.unlabelled is not None:
+            self._data.unlabelled.resume_from_ranks([state["unlabelled"] for state in states])
 
 
 make_task = LanguageModelTask

@@ -8,7 +8,7 @@ Axes of tensors: B documents (streams), T tokens of a window.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -35,6 +35,9 @@ class Streams(Protocol):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a position that `state_dict` returned."""
 
+    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
+        """Continue from the positions of another number of ranks, without reading again what they have read."""
+
 
 def as_tensor(tokens: array[int]) -> Tensor:
     """Tokens as a tensor that shares their memory."""
@@ -46,6 +49,7 @@ class TokenStreams:
 
     In every epoch, the text is treated as a ring, cut into equal parts from a random origin, and dealt to the streams in
     random order. Both depend on the seed alone. Tokens after the last whole window of a part are left out of that epoch.
+    If the number of ranks changes, the windows that are left of the epoch are cut into equal parts for the new streams.
     """
 
     def __init__(
@@ -61,48 +65,77 @@ class TokenStreams:
         """`tokens` is one-dimensional and has at least `window_tokens` + 1 entries for each stream."""
         self._tokens = tokens
         self._num_streams = batch_size * num_ranks
-        self._own_streams = slice(rank * batch_size, (rank + 1) * batch_size)
-        self._part_tokens = len(tokens) // self._num_streams
-        self._num_windows = (self._part_tokens - 1) // window_tokens
-        self._offsets = torch.arange(window_tokens + 1)
+        self._streams_B = torch.arange(rank * batch_size, (rank + 1) * batch_size)
+        self._window_tokens, self._offsets = window_tokens, torch.arange(window_tokens + 1)
         self._seed = seed
-        self._epoch, self._window = 0, 0
-        self._starts_B = self._deal(0)
+        self._num_read = 0  # windows, by all streams in all epochs
+        self._begin(0, 0, [])
 
     def next_batch(self) -> tuple[Tensor, Tensor]:
         """See `Streams`."""
         if self._window >= self._num_windows:  # more, if there was more data before a restart
-            self._epoch, self._window = self._epoch + 1, 0
-            self._starts_B = self._deal(self._epoch)
-        position = self._window * (len(self._offsets) - 1)
-        self._window += 1
-        windows = self._tokens[
-            (self._starts_B[:, None] + position + self._offsets) % len(self._tokens)
-        ].long()
+            self._begin(self._epoch + 1, 0, [])
+        parts_B, windows_B = self._streams_B, torch.full_like(self._streams_B, self._window)
+        part_windows = self._num_windows
+        for earlier_part_windows, num_read in reversed(self._earlier_parts):
+            unread_B, num_left = parts_B * part_windows + windows_B, earlier_part_windows - num_read
+            parts_B, windows_B = unread_B // num_left, num_read + unread_B % num_left
+            part_windows = earlier_part_windows
+        starts_B = self._starts[parts_B] + windows_B * self._window_tokens
+        self._window, self._num_read = self._window + 1, self._num_read + self._num_streams
+        windows = self._tokens[(starts_B[:, None] + self._offsets) % len(self._tokens)].long()
         return windows[:, :-1], windows[:, 1:]
 
     def progress(self) -> dict[str, float]:
         """`data_passes`: how often the data has been read (0.023: 2.3 % of it)."""
         # Not the number of epochs: each leaves out the ends of the parts.
-        num_windows = self._epoch * self._num_windows + self._window
-        window_tokens = len(self._offsets) - 1
-        return {"data_passes": num_windows * window_tokens * self._num_streams / len(self._tokens)}
+        return {"data_passes": self._num_read * self._window_tokens / len(self._tokens)}
 
     def state_dict(self) -> dict[str, Any]:
         """See `Streams`."""
-        return {"epoch": self._epoch, "window": self._window}
+        return {
+            "epoch": self._epoch,
+            "window": self._window,
+            "earlier": self._earlier,
+            "num_read": self._num_read,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See `Streams`."""
-        self._epoch, self._window = state["epoch"], state["window"]
-        self._starts_B = self._deal(self._epoch)
+        self._begin(state["epoch"], state["window"], state.get("earlier", []))
+        self._num_read = self._num_read_in(state, self._num_streams)
 
-    def _deal(self, epoch: int) -> Tensor:
-        """Where each of this rank's streams starts in the text."""
+    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
+        """See `Streams`."""
+        state, num_streams = states[0], len(self._streams_B) * len(states)
+        self._begin(state["epoch"], 0, [*state.get("earlier", []), (num_streams, state["window"])])
+        self._num_read = self._num_read_in(state, num_streams)
+
+    def _num_read_in(self, state: dict[str, Any], num_streams: int) -> int:
+        """Earlier releases did not save this count, and had the same `num_streams` in all epochs."""
+        num_batches = state["epoch"] * self._windows_of_part(num_streams) + state["window"]
+        return int(state.get("num_read", num_batches * num_streams))
+
+    def _windows_of_part(self, num_streams: int) -> int:
+        return (len(self._tokens) // num_streams - 1) // self._window_tokens
+
+    def _begin(self, epoch: int, window: int, earlier: list[tuple[int, int]]) -> None:
+        """Go to a `window` of an `epoch`. `earlier` has, for each number of ranks that has read of this epoch before, its
+        streams and the windows that each of them has read."""
+        self._epoch, self._window, self._earlier = epoch, window, earlier
+        counts = [*(num_streams for num_streams, _ in earlier), self._num_streams]
+        self._starts, self._num_windows = self._deal(epoch, counts[0]), self._windows_of_part(counts[0])
+        self._earlier_parts: list[tuple[int, int]] = []
+        for (num_streams, num_read), next_num_streams in zip(earlier, counts[1:], strict=True):
+            self._earlier_parts.append((self._num_windows, num_read))
+            self._num_windows = max(0, self._num_windows - num_read) * num_streams // next_num_streams
+
+    def _deal(self, epoch: int, num_streams: int) -> Tensor:
+        """Where each of so many streams starts in the text."""
         generator = torch.Generator().manual_seed((self._seed * 1_000_003 + epoch) % 2**63)
         origin = torch.randint(len(self._tokens), (1,), generator=generator)
-        parts = torch.randperm(self._num_streams, generator=generator)[self._own_streams]
-        return (origin + parts * self._part_tokens) % len(self._tokens)
+        parts = torch.randperm(num_streams, generator=generator)
+        return (origin + parts * (len(self._tokens) // num_streams)) % len(self._tokens)
 
 
 class DocumentReader(Protocol):
@@ -175,6 +208,18 @@ class DocumentStreams:
         self._epoch, self._num_read = state["epoch"], state["num_read"]
         self._num_visited, self._waiting = state["num_visited"], list(state["waiting"])
         self._documents = self._documents_of(self._epoch, state["position"])
+
+    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
+        """See `Streams`. Reading goes on after the rank that was farthest, and the streams share the documents that were
+        begun."""
+        begun = [waiting for state in states for waiting in state["waiting"]]
+        batch_size = len(self._waiting)
+        own = [
+            torch.cat([begun[0][:0], *begun[stream :: batch_size * self._num_ranks]])
+            for stream in range(self._rank * batch_size, (self._rank + 1) * batch_size)
+        ]
+        farthest = max(states, key=lambda state: (state["epoch"], state["num_read"]))
+        self.load_state_dict(farthest | {"waiting": own})
 
     def _encode_next(self) -> Tensor:
         while True:

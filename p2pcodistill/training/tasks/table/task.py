@@ -7,7 +7,7 @@ number).
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -176,6 +176,11 @@ class TableTask:
         """Continue from a position that `state_dict` returned."""
         self._spell(state.get("spelling", 1))
         self._order.load_state_dict(state)
+
+    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
+        """See `tasks.offers.Offers`."""
+        self._spell(states[0].get("spelling", 1))
+        self._order.resume_from_ranks(states)
 
     def _spell(self, spelling: int) -> None:
         """Read the categories as weights that were trained with this `spelling` know them."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -227,6 +228,10 @@ class TextClassificationTask:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a position that `state_dict` returned."""
         self._order.load_state_dict(state)
+
+    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
+        """See `tasks.offers.Offers`."""
+        self._order.resume_from_ranks(states)
 
     def save_folder(self, model: nn.Module, folder: Path) -> None:
         """See `tasks.offers.Offers`."""
