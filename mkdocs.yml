@@ -42,47 +42,46 @@ validation:
 
 nav:
   - Home: index.md
-  - Tutorials:
-      - tutorials/pretraining.md
-      - tutorials/codistillation.md
-      - tutorials/consortium.md
   - Before you begin:
+      - explanations/choosing.md
       - how-to/from-flower.md
-      - how-to/compare.md
-      - how-to/notebooks.md
       - how-to/sizing.md
-  - Train without code:
-      - how-to/tasks.md
+  - Pre-training:
+      - tutorials/pretraining.md
       - how-to/language-models.md
-      - how-to/fine-tuning.md
-      - how-to/tables.md
-      - how-to/evaluate-and-predict.md
-  - Train with your own code:
+      - how-to/jobs.md
+      - explanations/global-model.md
+  - Codistillation:
+      - tutorials/codistillation.md
+      - explanations/codistillation.md
       - how-to/training-loop.md
-  - Choose how sites learn:
+      - how-to/shared-examples.md
+      - explanations/frames.md
+  - Tables and texts:
+      - tutorials/consortium.md
+      - how-to/compare.md
+      - how-to/tasks.md
+      - how-to/tables.md
+      - how-to/fine-tuning.md
       - how-to/global-model.md
       - how-to/sums.md
-      - how-to/shared-examples.md
-      - how-to/differential-privacy.md
-  - Run real sites:
+      - how-to/evaluate-and-predict.md
+      - how-to/notebooks.md
+  - Real sites:
       - how-to/deploying.md
       - how-to/manage-members.md
-      - how-to/watch-the-federation.md
       - how-to/firewalls.md
-      - how-to/jobs.md
+      - how-to/watch-the-federation.md
       - how-to/troubleshooting.md
+  - Data protection:
+      - explanations/what-leaves-a-site.md
+      - explanations/security.md
+      - how-to/differential-privacy.md
   - Experiment and extend:
+      - explanations/architecture.md
       - how-to/simulating.md
       - how-to/add-a-strategy.md
       - how-to/add-a-task.md
-  - Explanations:
-      - explanations/choosing.md
-      - explanations/codistillation.md
-      - explanations/global-model.md
-      - explanations/frames.md
-      - explanations/what-leaves-a-site.md
-      - explanations/security.md
-      - explanations/architecture.md
   - Reference:
       - reference/glossary.md
       - reference/configuration.md

@@ -128,7 +128,7 @@ def run_as_a_user_does(folder: Path) -> tuple[int, str]:
     ("page", "code"),
     [
         *(example for example in examples("python") if example.values[0].stem not in TESTED_ELSEWHERE),
-        *scripts("ddp.py", "fsdp.py", "restarts.py", "next_token.py"),
+        *scripts("ddp.py", "fsdp.py", "restarts.py", "next_token.py", "shared_examples.py", "evaluator.py"),
     ],
 )
 def test_python_examples_run_as_printed(page: Path, code: str, tmp_path: Path, run_in_fork: Run) -> None:

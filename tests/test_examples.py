@@ -133,10 +133,12 @@ def test_a_script_in_the_style_of_nanogpt_trains_until_the_sites_budget_is_spent
 def test_every_example_is_tested() -> None:
     elsewhere = {
         "ddp",
+        "evaluator",
         "fsdp",
         "next_token",
         "restarts",
         "rings",
+        "shared_examples",
     }  # in test_docs.py and trainer/test_custom_task.py
     pages = [EXAMPLES.parent / "README.md", *EXAMPLES.parent.glob("docs/**/*.md")]
     # test_docs.py runs what pages include.
