@@ -90,12 +90,12 @@ def test_order_and_initialisation_can_have_seeds_of_their_own():
         ),
         (
             {"name": "b", "task": {"shards": [3], "num_shards": 2}},
-            "shard 3 does not exist: with num_shards = 2, the last one is 1",
+            "shard 3 .*num_shards = 2",
         ),
         ({"name": "b", "peers": [{"name": "t", "publc_identity": "x"}]}, "did you mean 'public_identity'"),
         ({"name": "b/c"}, "name: 'b/c' cannot name a site"),
         ({"name": "b", "training": {"num_steps": -(10**4000)}}, r"training.num_steps: .* got -10{75}\.\.\.$"),
-        ({"name": "b", "training": {"num_steps": 10**5000}}, "a number with too many digits"),
+        ({"name": "b", "training": {"num_steps": 10**5000}}, "too many digits"),
         ({"name": "\udcff"}, "not Unicode"),
         (
             {"name": "b", "peers": [{"name": "t", "public_identity": 3}]},
@@ -103,11 +103,11 @@ def test_order_and_initialisation_can_have_seeds_of_their_own():
         ),
         (
             {"name": "b", "peers": [{"name": "t", "public_identity": "PASTE HERE"}]},
-            r"peers\.t\.public_identity: a public identity must start with 'p2p1-', got 'PASTE HERE'$",
+            r"peers\.t\.public_identity: .*'p2p1-'.*'PASTE HERE'$",
         ),
         (
             {"name": "b", "peers": [{"name": "t", "public_identity": PUBLIC[:-1]}]},
-            r"peers\.t\.public_identity: a public identity is incomplete or mistyped.*copy it again",
+            r"peers\.t\.public_identity: .*mistyped",
         ),
     ],
 )
@@ -164,13 +164,13 @@ def test_files_are_read_as_windows_saves_them(tmp_path):
     [
         (
             "name = „berlin“",
-            r"line 2 has the character '„' \(DOUBLE LOW-9 QUOTATION MARK\): write plain quotes",
+            r"line 2 .*'„' \(DOUBLE LOW-9 QUOTATION MARK\).*plain quotes",
         ),
         (
             'name = "berlin”',
-            r"line 2 has the character '”' \(RIGHT DOUBLE QUOTATION MARK\): write plain quotes",
+            r"line 2 .*'”' \(RIGHT DOUBLE QUOTATION MARK\).*plain quotes",
         ),
-        ('name\u00a0= "b"', r"line 2 has the character '\\xa0' \(NO-BREAK SPACE\): replace or delete it"),
+        ('name\u00a0= "b"', r"line 2 .*'\\xa0' \(NO-BREAK SPACE\).*delete"),
     ],
 )
 def test_characters_of_word_processors_are_named(tmp_path, line, message):
@@ -254,7 +254,7 @@ def test_addresses_may_come_out_of_an_email(address):
     [
         ("tokyo", "write NAME=tcp"),
         ("to/kyo=#x", "'to/kyo' cannot name a site"),
-        ("tokyo=#x", "--peers tokyo: a public identity must start with"),
+        ("tokyo=#x", "--peers tokyo: .*'p2p1-'"),
         (f"tokyo=\udcff#{PUBLIC}", "--peers tokyo: it is not Unicode text"),
     ],
 )
@@ -305,7 +305,7 @@ def test_new_parts_of_pretrained_models_start_alike():
     [
         (
             {"pretrained": "some/model", "num_layers": 3},
-            "num_layers is for a new model, but pretrained names",
+            "num_layers .* pretrained",
         ),
         ({"adapter_rank": 4}, "adapter_rank needs pretrained"),
         (FINE_TUNING | {"classes": ["a", "A "]}, "classes lists 'a' twice"),

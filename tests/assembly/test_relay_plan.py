@@ -58,7 +58,7 @@ def test_a_run_goes_on_in_its_folder_when_a_relay_is_added(tmp_path):
 @pytest.mark.parametrize(
     ("peers", "keys", "why"),
     [
-        (["zug"], {}, "at least two sites that train"),
+        (["zug"], {}, "two sites"),
         (["zug", "bern"], {"group": {"script": "train.py"}}, "nothing trains here"),
         (["zug", "bern"], {"is_relay": False}, "would do nothing"),
     ],

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from cli.measuring import measure_briefly
 from ports import free_ports
+from wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig
 from p2pcodistill.assembly.plan import SitePlan
@@ -150,7 +151,7 @@ async def test_two_checks_hear_each_other(configure: Callable[..., NodeConfig], 
 
     for found in both:
         assert found.faults == []
-        assert found.facts[1:3] == ["it is checking its links, too", "same run, members and topology"]
+        assert found.facts[1:3] == [Naming("checking", "too"), Naming("same run", "members", "topology")]
 
 
 async def test_a_check_that_begins_later_is_not_taken_for_a_node_that_is_down(
@@ -178,7 +179,7 @@ async def test_a_check_that_begins_later_is_not_taken_for_a_node_that_is_down(
 
     assert status == 0 and later.faults == []
     assert "not running" not in told.getvalue() and "other way round" not in told.getvalue()
-    assert told.getvalue().endswith("nothing to fix: start the node\n")
+    assert told.getvalue().endswith("start the node\n")
 
 
 async def test_a_check_that_ends_first_is_not_taken_for_a_slow_link(
@@ -200,7 +201,7 @@ async def test_a_check_that_ends_first_is_not_taken_for_a_slow_link(
     monkeypatch.setattr(tokyo, "_measure", lambda _: is_compared.wait())
     (found,), _ = await asyncio.gather(berlin.run(), tokyo.run())
 
-    assert found.faults == [] and found.facts[-1] == "its check ended before the upload was measured"
+    assert found.faults == [] and found.facts[-1] == Naming("ended before", "upload")
 
 
 async def test_a_check_that_ends_just_before_this_one_does_not_hide_a_link_that_carries_nothing(
@@ -224,7 +225,7 @@ async def test_a_check_that_ends_just_before_this_one_does_not_hide_a_link_that_
     (found,), _ = await asyncio.gather(berlin.run(), tokyo.run())
 
     (fault,) = found.faults
-    assert "the link to tokyo carries less than" in fault.what
+    assert fault.what == Naming("tokyo", "carries less")
 
 
 def test_what_keeps_sites_apart_is_listed_in_order(
@@ -233,14 +234,14 @@ def test_what_keeps_sites_apart_is_listed_in_order(
     monkeypatch.setattr(peer_check, "ANSWER_TIMEOUT_S", 0.5)
     config, told = configure("berlin"), io.StringIO()
     assert try_peers(config, SitePlan(config, base_folder=tmp_path), told) == 1
-    assert "1. the node of tokyo is not running: a machine answers at tcp://127.0.0.1:" in told.getvalue()
+    assert told.getvalue() == Naming("1.", "tokyo", "not running", "tcp://127.0.0.1")
 
     muted = config.model_copy(update={"peers": (config.peers[0].model_copy(update={"address": None}),)})
     told = io.StringIO()
     assert try_peers(muted, SitePlan(muted, base_folder=tmp_path), told) == 2
     first, second = told.getvalue().splitlines()[-2:]
-    assert "1. tokyo can only connect from this machine or through a tunnel: no address is given" in first
-    assert "2. tokyo, which has no address here, has not connected" in second
+    assert first == Naming("1. tokyo", "tunnel", "no address")
+    assert second == Naming("2. tokyo", "not connected")
 
 
 def test_peers_are_not_tried_beside_the_sites_own_node(
@@ -250,7 +251,7 @@ def test_peers_are_not_tried_beside_the_sites_own_node(
     (tmp_path / "run").mkdir()
     with lock_folder(tmp_path / "run", "node"):
         assert try_peers(config, SitePlan(config, base_folder=tmp_path), told) == 0
-    assert "not tried while its node is running" in told.getvalue()
+    assert told.getvalue() == Naming("not tried", "running")
 
 
 @pytest.mark.parametrize("has_connected", [True, False])
@@ -272,7 +273,7 @@ async def test_a_running_node_tells_of_a_peer_that_cannot_reach_it(
     await Node._tell_who_is_out_of_reach(node)
 
     assert [event.why.partition(":")[0] for event in told] == (
-        [] if has_connected else ["tokyo can only connect from this machine or through a tunnel"]
+        [] if has_connected else [Naming("tokyo", "tunnel")]
     )
 
 

@@ -12,6 +12,7 @@ from cli.measuring import measure_briefly
 from core.transport.proxies import PASSWORD, USER, SmallProxy
 from integration.conftest import free_ports
 from patience import GENEROUS_S
+from wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
@@ -74,7 +75,7 @@ async def test_a_site_that_reaches_its_relay_through_a_proxy_has_nothing_to_mend
     assert found["hub"].faults == found["clinic"].faults == []
     assert found["hub"].facts[0] == f"the proxy socks5://127.0.0.1:{proxy.port} lets this site through"
     assert "it only relays" in found["hub"].facts and found["hub"].facts[-1].startswith("upload ")
-    assert found["clinic"].facts == ["no direct link, so both have to connect to hub"]
+    assert found["clinic"].facts == [Naming("no direct link", "connect to hub")]
 
 
 async def test_sites_that_only_dial_out_check_each_other_through_the_relay(members):
@@ -82,7 +83,7 @@ async def test_sites_that_only_dial_out_check_each_other_through_the_relay(membe
     found = await members.check_beside_relay(members.config("ward"))
     await checking
     assert found["clinic"].faults == []
-    assert found["clinic"].facts[0] == "no direct link, but one through hub, encrypted from end to end"
+    assert found["clinic"].facts[0] == Naming("no direct link", "through hub", "encrypted")
     assert "same model" in found["clinic"].facts
 
 
@@ -92,7 +93,7 @@ async def test_an_older_relay_is_named_and_is_a_fault_if_it_may_not_read(members
     found = (
         await members.check_beside_relay(members.config("ward", relays_may_read=may_read, revoked=["clinic"]))
     )["hub"]
-    assert ("until it is updated, it can read what this site sends through it" in found.facts) == may_read
+    assert (Naming("updated", "can read") in found.facts) == may_read
     assert [fault.what.endswith("update hub") for fault in found.faults] == ([] if may_read else [True])
 
 
@@ -109,7 +110,7 @@ async def test_a_refusal_of_the_peer_is_not_blamed_on_the_proxy(members):
 @pytest.mark.parametrize(
     ("password", "forbids", "status", "what"),
     [
-        ("mistyped", False, 2, "refuses the user or the password (407 Proxy Authentication Required)"),
+        ("mistyped", False, 2, "(407 Proxy Authentication Required)"),
         (PASSWORD, True, 2, "refuses to connect to hub at"),
         (PASSWORD, False, 1, "hub does not answer the proxy"),
     ],

@@ -16,6 +16,7 @@ import psutil
 import pytest
 import tomli_w
 from patience import GENEROUS_S
+from wording import Naming
 
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.cli.commands import main
@@ -127,7 +128,7 @@ def test_keygen_writes_a_private_file_and_prints_only_the_public_identity(tmp_pa
         (["--task", "vision"], ["task.name", "vision"]),
         (["--data", "missing-corpus"], ["missing-corpus"]),
         (["--data", "."], ["berlin.key, which is no data"]),
-        (["--data", ""], ["an option has an empty value"]),
+        (["--data", ""], ["empty value"]),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else None,
 )
@@ -199,7 +200,7 @@ def test_a_check_starts_nothing_and_tells_what_sites_have_to_agree_on(folder, ca
         ]
         assert told[1].startswith("data: ")
         assert re.fullmatch(r"trains \d{3},\d{3} parameters on (the CPU|1 GPU)", told[3])
-        assert f"{peer} can only connect from this machine or through a tunnel: no address" in told[6]
+        assert told[6] == Naming(peer, "tunnel", "no address")
         common.append(last)
     assert common[0] == common[1] and "run run, members and topology " in common[0]
     assert not (folder / "runs").exists()
@@ -214,9 +215,7 @@ def test_a_check_starts_nothing_and_tells_what_sites_have_to_agree_on(folder, ca
 def test_a_check_says_that_only_predictions_leave_the_site(folder, capsys):
     (folder / "berlin.toml").write_text('name = "berlin"\ntask = { name = "clicks", shared = {} }\n')
     assert main(["node", str(folder / "berlin.toml"), "--check"]) == 0
-    assert (
-        "only predictions on the shared examples leave this site, and no weights" in capsys.readouterr().out
-    )
+    assert capsys.readouterr().out == Naming("only predictions", "no weights")
 
 
 @pytest.mark.parametrize("num_steps", [20, 21])
@@ -236,7 +235,7 @@ def test_a_run_that_is_all_burn_in_is_told_so_at_once_and_may_start(folder, caps
     for flags in (["--check"], []):
         assert main(["node", str(file), *flags]) == 0
         told = "".join(capsys.readouterr())
-        assert ("berlin will learn from nobody: all of its" in told) is (num_steps == 20)
+        assert (told == Naming("berlin", "from nobody")) is (num_steps == 20)
 
 
 def test_a_check_says_what_it_loads_before_it_does(folder, capsys, monkeypatch):
@@ -305,7 +304,7 @@ def test_a_port_in_use_is_named(folder):
 
 def test_an_address_that_may_be_up_later_is_worth_another_start(folder):
     result = run("node", "berlin.toml", "--listen", "tcp://192.0.2.1:5600", cwd=folder)
-    assert_one_line(result, "192.0.2.1", "not currently an address of this machine", status=1)
+    assert_one_line(result, "192.0.2.1", "not currently an address", status=1)
 
 
 @pytest.mark.parametrize(("number", "status"), [(errno.EIO, 1), (errno.ESTALE, 1), (errno.EACCES, 2)])

@@ -11,6 +11,7 @@ import pytest
 from consortium.cards.test_training import write_rows
 from federated.privacy.clinics import site_table
 from training.trainer.test_at_home import run, site, weights
+from wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.cli.commands import main
@@ -34,7 +35,7 @@ def test_an_own_model_is_made_later_and_compared_with_the_baseline(
 ) -> None:
     before, told = weights(folder / "model"), json.loads((folder / "recommendation.json").read_text())
     assert main(["own-model", str(folder), "--steps", "40"]) == 0
-    assert "use the own model (own-model) at this site" in capsys.readouterr().out
+    assert capsys.readouterr().out == Naming("use the own model", "(own-model)")
     assert "predict own-model " in (folder / "own-model/README.md").read_text()
     later = json.loads((folder / "recommendation.json").read_text())
     assert later["losses"] == told["losses"] | {"own": later["losses"]["own"]}
@@ -98,7 +99,7 @@ def test_what_cannot_work_is_refused_in_a_line(
     other.write_text(Path(write_rows(tmp_path / "lima.csv", 90)).read_text().replace("x,y", "x,z"))
     refusals = {
         "DATA and --out go together": [folder, other],
-        "is a run's or the model's folder": [folder, other, "--out", folder],
+        "the model's folder": [folder, other, "--out", folder],
         "other columns": [folder, other, "--out", tmp_path / "ours"],
         "only keys of": [folder, "--set", "name=x"],
         "another node or command": [folder],

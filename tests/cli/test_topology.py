@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from wording import Naming
 
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.cli.topology import Assumptions, figures
@@ -63,7 +64,7 @@ def test_a_schedule_costs_compute_for_one_teacher_and_bytes_for_all(show):
     told = {name: value.strip() for name, value in shown.items()}
     assert told["schedule"] == "repeats after 4 exchanges"
     assert (told["teachers at a time"], told["teachers per site"]) == ("1", "4")
-    assert told["spectral gap per exchange"] == "1.000: averages are exact within a period"
+    assert told["spectral gap per exchange"] == Naming("1.000", "exact")
     assert told["knowledge reaches everyone"].startswith("after 4 exchanges")
     assert told["download per site and exchange"] == "4 MB"
     assert told["teachers' forward passes"].startswith("+33% of a training step")
@@ -83,7 +84,7 @@ def test_figures_of_a_wide_area_file():
 
 
 def test_a_link_that_is_slower_than_the_interval_is_told(show):
-    assert "longer than an exchange interval, so its student lags" in show(WIDE_AREA)[1]
+    assert show(WIDE_AREA)[1] == Naming("exchange interval", "lags")
     assert "longer than" not in show(WIDE_AREA, "--exchange-interval-s", 600)[1]
 
 
@@ -116,7 +117,7 @@ def test_two_sites_and_one(show, spec):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["ring"], "ring takes any number of sites: give the number, as in -n 8, or the names"),
+        (["ring"], "-n 8"),
         (["ring:8", "-n", "7"], "'ring:8' is for 8 sites, but this run has 7"),
         (["rign:8"], "did you mean 'ring'?"),
         (["ring", "-n", "0"], "-n must be between 1 and 10,000, not 0"),

@@ -10,6 +10,7 @@ import pytest
 from consortium.memberships import config_of, edit, gossip, membership_of
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
+from wording import Naming
 
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.consortium.list_service import MemberListService
@@ -37,7 +38,7 @@ def test_what_must_be_equal_is_typed_once_and_what_is_own_stays_at_the_site(desk
     desks.lead()
     tokyo = desks.accept("tokyo", "--data notes.csv --address tokyo.example --set training.batch_size=4")
     lima = desks.accept("lima")
-    assert "waits to hear from berlin that it is admitted" in (membership_of(desks, "lima").awaited or "")
+    assert membership_of(desks, "lima").awaited == Naming("berlin", "admitted")
 
     desks.admit(tokyo, lima)
     for name in ("tokyo", "lima"):
@@ -113,7 +114,7 @@ NEW_MODEL = {"model": "hugging-face", "architecture": "gpt2"}
             "task.shared names a path",
         ),
         ({"task": TASK | {"pretrained": "../other"}}, "task.pretrained names a path"),
-        ({"task": TASK | {"pretrained": "notes.csv"}}, "here that is also a path"),
+        ({"task": TASK | {"pretrained": "notes.csv"}}, "also a path"),
         ({"task": TASK | {"revision": "/etc/hostname"}}, "task.revision names a path"),
         ({"task": TASK | {"revision": "../../../token"}}, "task.revision names a path"),
         ({"task": {"vocabulary": "words"}}, "task.vocabulary names a path"),
@@ -300,7 +301,7 @@ def test_a_lead_without_data_relays_for_sites_that_only_dial_out(desks: Any) -> 
     for may_read, sums in ((True, None), (False, None), (True, config.sums)):
         changed = config.model_copy(update={"relays_may_read": may_read, "sums": sums})
         terms = list(describe_terms(run_file, changed))
-        assert dict(terms)["relays"].startswith("not to berlin, which only sees who sends how many bytes")
+        assert dict(terms)["relays"] == Naming("not to berlin", "bytes")
         assert ("before 0.2.0" in terms[-1][1]) == (may_read and sums is None)
 
 

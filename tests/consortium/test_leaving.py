@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from consortium.conftest import TEXT_RUN
 from consortium.memberships import config_of, edit, gossip, membership_of
+from wording import Naming
 
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.services import FEATURES
@@ -319,7 +320,7 @@ def test_a_run_ends_with_its_last_day_which_a_site_can_only_bring_forward(
     set_clock(2090, 4, 1)
     for command in ("node tokyo.toml", f"accept {desks.run_file} --name tokyo"):
         said = desks.type("tokyo", command)
-        assert said.status == 2 and "the last day of the run trial was 2090-03-31" in said.err
+        assert said.status == 2 and said.err == Naming("last day", "trial", "2090-03-31")
     assert "last_day" in desks.refuse("berlin", f"new second --lead berlin {LEAD} --last-day 31.3.2091")
 
 

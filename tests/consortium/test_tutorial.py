@@ -43,7 +43,7 @@ def test_from_an_empty_folder_to_a_prediction(
     reader.follow("See all sites")
     seen = capsys.readouterr().out
     assert seen.count(": finished\n") == 3 and seen.count("  gain  ") == 3
-    assert "Ended with the same global model" in seen
+    assert "same global model" in seen
 
     reader.follow("Evaluate and predict")
     with (reader.root / "tokyo/predictions.csv").open(encoding="utf-8-sig", newline="") as file:

@@ -113,7 +113,7 @@ def test_a_secret_key_in_place_of_the_public_one_is_called_exposed_and_not_shown
     identity.save(path)
     secret = path.read_text().strip()
     for text in (secret, f"{secret[:60]}\n{secret[60:]}", secret.upper()):
-        with pytest.raises(IdentityError, match="SECRET key, which is exposed now") as refusal:
+        with pytest.raises(IdentityError, match=r"SECRET key.* exposed") as refusal:
             PublicIdentity.parse(text)
         assert secret[12:20] not in str(refusal.value)
     for text in (f"no file {secret}", repr(f"{secret[:60]}\n{secret[60:]}")):

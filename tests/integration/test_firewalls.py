@@ -19,6 +19,7 @@ import pytest
 from core.transport.proxies import USER, SmallProxy
 from integration.conftest import CHILDREN, Site, Sites
 from integration.tapped_relay import what_it_holds
+from wording import Naming
 
 from p2pcodistill.core.transport.base import split_address
 from p2pcodistill.errors import NamespaceError
@@ -163,8 +164,8 @@ async def test_an_older_relay_still_serves_and_the_same_search_finds_everything_
     assert len({site.model_bytes() for site in training}) == 1
     for paths in ([hub.folder / "tap"], hub.run_folder.rglob("*")):
         assert what_it_holds(paths, training) == {"manifest", "card", "weights"}
-    warning = "hub runs a version before 0.2.0, so the relay hub can read this site's checkpoints and card"
-    assert warning in (sites.folder / "north.log").read_text()
+    warning = Naming("hub", "before 0.2.0", "can read", "checkpoints and card")
+    assert (sites.folder / "north.log").read_text() == warning
 
 
 async def test_a_relay_is_checked_and_stopped_without_torch(sites: Sites) -> None:
@@ -172,10 +173,7 @@ async def test_a_relay_is_checked_and_stopped_without_torch(sites: Sites) -> Non
     relay = (*as_a_relay_is_installed(hub.folder / "tap"), "node", str(hub.file))
     await hub.start("--check", command=relay)
     assert await hub.wait() == 0, hub.log()
-    assert (
-        "trains nothing, and passes on the connections between north, south, which it cannot read"
-        in hub.log()
-    )
+    assert hub.log() == Naming("trains nothing", "north, south", "cannot read")
     await hub.start(command=relay)
     await hub.until("node-started")
     hub.kill(signal.SIGTERM)

@@ -17,6 +17,7 @@ import psutil
 import pytest
 from integration.conftest import Site, Sites, free_ports
 from patience import GENEROUS_S
+from wording import Naming
 
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.errors import NamespaceError
@@ -122,7 +123,7 @@ async def test_a_job_teaches_and_learns_outlives_its_node_and_admits_no_second_o
     await pair.tokyo.start()
     await berlin.until("job-awaited")
     assert cli.main(["status", str(berlin.run_folder)]) == 0
-    assert f"waits for a job to attach at tcp://127.0.0.1:{pair.job_port}" in capsys.readouterr().out
+    assert capsys.readouterr().out == Naming("waits", "job", f"tcp://127.0.0.1:{pair.job_port}")
     job = await pair.launch(2)
     await pair.learn_from_each_other(1)
 
@@ -133,7 +134,7 @@ async def test_a_job_teaches_and_learns_outlives_its_node_and_admits_no_second_o
 
     assert await pair.statuses(await pair.launch(1)) == [1]
     assert "Traceback" not in pair.output()
-    assert "refuses this job: another job is training for berlin" in pair.output().splitlines()[-1]
+    assert pair.output().splitlines()[-1] == Naming("refuses", "another job", "berlin")
 
     await pair.finish(job)
     assert [step[1:] for step in pair.steps(0)] == [step[1:] for step in pair.steps(1)]

@@ -11,6 +11,7 @@ from pathlib import Path
 from patience import GENEROUS_S
 from ports import free_ports
 from tiny_models import save_encoder, write_rows
+from wording import Naming
 
 from p2pcodistill.cli import commands as cli
 
@@ -48,9 +49,8 @@ async def test_a_job_and_a_script_sum_although_a_node_is_killed(sites, monkeypat
     for name in ("1-0", "1-1", "4-0"):
         assert json.loads((sites.folder / f"{name}.json").read_text()) == [9, 2.0, 2.0]
     assert [taken["members"] for taken in tokyo.all("sum-taken")] == [["berlin", "tokyo"]] * 3
-    assert (
-        "waits for tokyo to add to the sum 'count', without a limit"
-        in (sites.folder / "berlin.log").read_text()
+    assert (sites.folder / "berlin.log").read_text() == Naming(
+        "waits for tokyo", "sum 'count'", "without a limit"
     )
 
 

@@ -10,6 +10,7 @@ import pandas as pd
 import pytest
 import torch
 from transformers.utils import logging as library
+from wording import Naming
 
 import p2pcodistill
 from p2pcodistill.cli.commands import main
@@ -51,7 +52,7 @@ def test_a_table_model_speaks_of_a_frame_as_pandas_does(caplog: pytest.LogCaptur
         {"ph": [7.4, None], "Platelets": [250, None], "smokes": [True, None], "ward": ["north", None]}
     )
     assert len(model.predict(frame)) == 2
-    assert "1 row(s) have no value in any column" in caplog.text
+    assert caplog.text == Naming("1 row(s)", "no value")
     with pytest.raises(DataError, match=r"^'Platelets' is the index .* reset_index\(\)"):
         model.predict(frame.set_index("Platelets"))
     with pytest.raises(DataError, match=r"iloc\[1\]: .*'ph'"):

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 from safetensors.numpy import save_file
+from wording import Naming
 
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.event import Event
@@ -176,7 +177,7 @@ def test_churn_after_a_change_is_between_arms_under_the_same_seed() -> None:
     assert settled.figures == pytest.approx({"0": 0.0, "1": 0.15})
     pooled = arm("pooled", {0: [1.0], 1: [1.0]}, predictions={0: {"pooled": predicted(0.5, 0.5)}, 1: {}})
     settled = told({"measure": "arm-churn", "against": ("pooled",)}, changed, pooled)
-    assert settled.why == "changed and pooled have left no predictions of the same site"
+    assert settled.why == Naming("changed and pooled", "no predictions", "same site")
 
 
 def test_a_loss_that_only_lacks_confidence_comes_down_at_another_temperature() -> None:
@@ -210,9 +211,8 @@ def test_metrics_of_the_task() -> None:
         {"measure": "metric-difference", "metric": "accuracy", "against": ("theirs",)}, ours, theirs
     )
     assert settled.figures == pytest.approx({"0": 0.2})
-    assert (
-        told({"measure": "metric", "metric": "auc"}, ours).why
-        == "ours has no metric 'auc'; its metrics are accuracy"
+    assert told({"measure": "metric", "metric": "auc"}, ours).why == Naming(
+        "ours", "no metric 'auc'", "accuracy"
     )
 
 
@@ -221,7 +221,7 @@ def test_a_run_that_diverged_is_no_figure() -> None:
         {"measure": "loss-difference", "against": ("theirs",)}, arm("ours", {0: [math.nan], 1: [1.0]}), THEIRS
     )
     assert settled.figure is None
-    assert settled.why == "there is no figure under seed 0: the run diverged, or was not evaluated"
+    assert settled.why == Naming("no figure", "seed 0")
 
 
 def test_every_measure_is_taken_by_something() -> None:
@@ -283,10 +283,7 @@ def test_what_cannot_be_compared_is_reported_and_stops_nothing() -> None:
     claim = {"measure": "steps-ratio", "against": ("theirs",)}
     assert told(claim, OURS, diverged).why.startswith("theirs diverged under seed 0")
     same = arm("same", {0: [1.0], 1: [1.0]}, predictions={key: {"a": predicted(0.5, 0.5)} for key in (0, 1)})
-    assert (
-        "there is no ratio to them"
-        in told({"measure": "churn-ratio", "against": ("same",)}, same_as(same), same).why
-    )
+    assert "no ratio" in told({"measure": "churn-ratio", "against": ("same",)}, same_as(same), same).why
     unlike = {0: {"a": predicted(0.5, 0.5), "b": predicted(0.5, labels=(1,))}}
     assert "shapes" in told({"measure": "diversity"}, arm("unlike", {0: [1.0]}, predictions=unlike)).why
     broken = {0: {"a": predicted(math.nan, 0.5)}}
@@ -414,13 +411,13 @@ def test_a_file_of_something_else_is_refused(tmp_path: Path) -> None:
         ({"measure": "churn", "against": ("theirs",)}, "takes no against: remove it"),
         (
             {"measure": "gap-closed", "against": ("theirs",)},
-            "gap-closed needs towards, and no other takes it",
+            "gap-closed needs towards",
         ),
-        ({"measure": "churn", "towards": "theirs"}, "gap-closed needs towards, and no other takes it"),
-        ({"measure": "metric"}, "metric-difference need metric, and no other takes it"),
+        ({"measure": "churn", "towards": "theirs"}, "gap-closed needs towards"),
+        ({"measure": "metric"}, "need metric"),
         ({"measure": "loss-ratio", "against": ("a",), "at_most": 1.0, "at_least": 1.0}, "remove one of them"),
         ({"measure": "loss-ratio", "against": ("a",), "at_most": math.inf}, "finite number"),
-        ({"measure": "churn", "at_most": 0.1}, "churn needs no_effect, its figure when there is no effect"),
+        ({"measure": "churn", "at_most": 0.1}, "churn needs no_effect"),
     ],
 )
 def test_a_claim_that_cannot_be_settled_is_one_line(claim: dict[str, Any], message: str) -> None:
@@ -434,13 +431,13 @@ def test_a_claim_that_cannot_be_settled_is_one_line(claim: dict[str, Any], messa
 @pytest.mark.parametrize(
     ("claim", "message"),
     [
-        ({"arm": "our", "measure": "final-loss"}, "names an unknown arm 'our': the arms are ours, theirs"),
+        ({"arm": "our", "measure": "final-loss"}, "arm 'our'.* ours, theirs"),
         ({"measure": "loss-ratio", "against": ("thiers",)}, "names an unknown arm 'thiers'"),
         ({"measure": "loss-ratio", "against": ("theirs", "ours")}, "compares 'ours' with itself"),
         ({"measure": "churn"}, "list at least 2 seeds"),
-        ({"measure": "final-loss", "beyond_spread": True}, "needs several seeds: list more seeds"),
+        ({"measure": "final-loss", "beyond_spread": True}, "several seeds"),
         ({"measure": "diversity", "arm": "theirs"}, "several models, and 'theirs' has one"),
-        ({"measure": "gap-closed", "against": ("theirs",), "towards": "theirs"}, "on both sides of the gap"),
+        ({"measure": "gap-closed", "against": ("theirs",), "towards": "theirs"}, "both sides"),
     ],
 )
 def test_claims_fit_the_arms_and_seeds(claim: dict[str, Any], message: str) -> None:

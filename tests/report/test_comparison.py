@@ -10,6 +10,7 @@ from functools import partial
 
 import numpy as np
 from rich.console import Console
+from wording import Naming
 
 from p2pcodistill.report.reaching import Point
 from p2pcodistill.simulation.report.arm_figures import ArmFigures, Predicted
@@ -131,7 +132,7 @@ def test_the_record_is_json() -> None:
     record = json.loads(json.dumps(example().to_record(), allow_nan=False))
     assert [claim["verdict"] for claim in record["claims"]] == ["reproduced", "contradicted", None]
     assert record["claims"][1]["never"] == ["0", "1"], "one diverged, the other ended too high"
-    assert record["claims"][2]["why"] == "ours has left no predictions to compare"
+    assert record["claims"][2]["why"] == Naming("ours", "no predictions")
     assert record["arms"][2]["final_loss"] is None
 
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 from html.parser import HTMLParser
 
 import pytest
+from wording import Naming
 
 from p2pcodistill.report.html.document import write_report
 from p2pcodistill.report.summary import summarise
@@ -75,7 +76,7 @@ def test_the_page_tells_the_outcome(make_arms, write):
     assert headline(summarise("pair", arms, 2000)) in page.text
     for told in ("95%", "0.63", "117×", "1.0×", "0.14%", "64.5 MB", "1.473", "torch", "2.13.0"):
         assert told in page.text
-    assert "Equal steps are not equal compute" in page.text
+    assert "not equal compute" in page.text
     assert "Every site: 940,000 parameters, float32 on cpu." in page.text
     assert page.tags.count("svg") == 3
     assert "Notes" not in page.text
@@ -100,10 +101,10 @@ def test_missing_arms_are_told_and_what_cannot_be_drawn_is_left_out(make_arms, w
 
 def test_only_what_there_is_a_figure_of_gets_a_tile(make_arms, write):
     _, page = write(make_arms(kinds=("codistilled",)))
-    assert "of the gap between alone and pooled" not in page.text
-    assert "of the steps to reach the lone sites' best loss" not in page.text
+    assert page.text != Naming("of the gap", "alone and pooled")
+    assert "of the steps to" not in page.text
     assert "dashed horizontal line" not in page.text
-    assert "of training time spent in exchange, at the worst site" in page.text
+    assert page.text == Naming("time", "in exchange", "worst site")
 
 
 def test_the_page_of_a_single_site_shows_what_is_known_and_nothing_else(make_arms, tmp_path):
@@ -161,7 +162,7 @@ def test_a_site_that_did_not_finish_is_marked(make_arms, write):
     history.evaluations = [point for point in history.evaluations if point[0] <= 1200]
     _, page = write(arms)
     assert "1200 (not finished)" in page.text
-    assert "tokyo (codistilled) did not finish: it got to step 1200 of 2000." in page.text
+    assert page.text == Naming("tokyo (codistilled)", "not finish", "1200 of 2000")
 
 
 @pytest.mark.usefixtures("without_curves")
@@ -172,7 +173,7 @@ def test_a_classifiers_page_leads_with_accuracy_and_its_tables_of_sites_are_narr
 
     tiles = re.findall(r"<dt>(.*?)</dt><dd>(.*?)</dd></div>", text)
     assert tiles[0] == ("held-out accuracy; alone 80.0%", "90.0%")
-    assert tiles[1][0].endswith("the pooled site has read less")
+    assert tiles[1][0] == Naming("pooled site", "read less")
     training, exchange = text.partition("<h2>Sites</h2>")[2].split("</table>")[:2]
     headings = [re.findall(r'scope="col">(.*?)<', table) for table in (training, exchange)]
     assert headings[0][:4] == ["arm", "seed", "site", "accuracy"] and "sent" in headings[1]

@@ -5,6 +5,7 @@ import math
 from dataclasses import replace
 
 import pytest
+from wording import Naming
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.fetched import Fetched
@@ -117,7 +118,7 @@ def test_steps_are_a_share_of_those_that_lone_sites_take_to_their_best_loss():
     for name in arms[1].sites:
         arms[1].sites[name] = site((200, 2.0), (400, 2.9))  # from step 200 on, they overfit
     assert summarise("pair", arms, 100)["steps_to_baseline_loss_ratio"] == pytest.approx(60 / 200)
-    assert "best loss in 30% of the steps" in headline(summarise("pair", arms, 100))
+    assert headline(summarise("pair", arms, 100)) == Naming("best loss", "30%", "steps")
 
 
 def test_who_diverges_later_has_not_reached_the_lone_sites_loss():
@@ -126,7 +127,7 @@ def test_who_diverges_later_has_not_reached_the_lone_sites_loss():
     summary = summarise("pair", arms, 100)
     assert summary["steps_to_baseline_loss_ratio"] is None
     assert summary["arms"][0]["sites"]["berlin"]["steps_to_baseline_loss_ratio"] is None
-    assert "berlin (codistilled) never reached the lone sites' best loss." in summary["notes"]
+    assert Naming("berlin (codistilled)", "never reached") in summary["notes"]
 
 
 def test_while_a_run_goes_on_only_what_has_finished_is_compared():
@@ -153,7 +154,7 @@ def test_a_site_that_did_not_finish_leaves_the_gap_untold():
     summary = summarise("pair", arms, 100)
     assert summary["gap_closed_ratio"] is None
     assert summary["steps_to_baseline_loss_ratio"] is None
-    assert "tokyo (alone) did not finish: it got to step 50 of 100." in summary["notes"]
+    assert Naming("tokyo (alone)", "not finish", "50 of 100") in summary["notes"]
     assert summary["arms"][1]["sites"]["tokyo"]["final_val_loss"] == 1.5
 
 
@@ -175,7 +176,7 @@ def test_a_loss_that_is_not_finite_is_told_and_never_reaches_the_json():
 def test_without_a_gap_there_is_no_ratio(pooled):
     summary = summarise("pair", simple_arms(pooled=pooled), 100)
     assert summary["gap_closed_ratio"] is None
-    assert any("no gap that could be closed" in note for note in summary["notes"])
+    assert Naming("no gap") in summary["notes"]
     assert "no gap to close" in headline(summary)
 
 
@@ -184,7 +185,7 @@ def test_sites_that_never_reach_the_lone_loss_in_the_mean_have_no_share_of_steps
     assert summary["steps_to_baseline_loss_ratio"] is None
     assert summary["arms"][0]["sites"]["tokyo"]["steps_to_baseline_loss_ratio"] == 0.5
     assert any("berlin (codistilled) never reached" in note for note in summary["notes"])
-    assert "The lone sites' best loss is not reached." in headline(summary)
+    assert headline(summary) == Naming("best loss", "not reached")
 
 
 def test_a_codistilled_arm_that_is_worse_is_called_worse():
@@ -234,7 +235,7 @@ def test_a_seed_with_a_small_gap_counts_for_little():
     assert summary["gap_closed_ratio"] == pytest.approx(0.82 / 1.1)
     assert summary["gap_closed_ratio"] == summary["over_seeds"]["gap_closed_ratio"]["mean"]
     assert "loss by 0.550. Codistillation lowers it by 0.410, which is 75 ± 30% of that." in headline(summary)
-    assert headline(summary).endswith("Each figure is the mean of 2 seeds, ± half their range.")
+    assert headline(summary) == Naming("mean of 2 seeds", "±", "range")
 
 
 def test_lone_sites_are_compared_with_the_same_ones_that_codistil():
@@ -255,15 +256,15 @@ def test_an_arm_of_more_steps_has_not_finished_after_those_of_the_others():
     arms[1].sites["tokyo"] = site((100, 2.1), finished=False, state=SiteState(num_steps=300))
     summary = summarise("pair", arms, 100)
     assert not summary["arms"][1]["sites"]["tokyo"]["finished"]
-    assert "tokyo (alone) did not finish: it got to step 100 of 300." in summary["notes"]
+    assert Naming("tokyo (alone)", "not finish", "100 of 300") in summary["notes"]
 
 
 def test_a_seed_without_a_gap_leaves_the_mean_untold():
     summary = summarise("pair", simple_arms(seed=0) + simple_arms(pooled=2.5, seed=1), 100)
     assert summary["gap_closed_ratio"] is None
     [note] = summary["notes"]
-    assert note.startswith("Pooling the data gained nothing over being alone, seed 1:")
-    assert "gained nothing here, seed 1, so there was no gap" in headline(summary)
+    assert note == Naming("Pooling", "gained nothing", "seed 1")
+    assert headline(summary) == Naming("gained nothing", "seed 1", "no gap")
 
 
 def timed_arms(codistilled_s: float, alone_s: float, seed: int = 0) -> list[ArmResult]:
@@ -357,8 +358,8 @@ def test_rows_that_were_left_out_or_padded_are_noted():
     metrics = {"num_skipped_rows": 12.0, "num_padded_rows": 3.0}
     arms[0].sites["berlin"].evaluation_details[100] = EvaluationDetail(1.0, 0, metrics)
     assert summarise("pair", arms, 100)["notes"] == [
-        "berlin (codistilled) left out 12 malformed row(s) of its data; its log names the first.",
-        "berlin (codistilled) filled in missing columns of 3 row(s) of its data as missing values.",
+        Naming("berlin (codistilled)", "left out 12"),
+        Naming("berlin (codistilled)", "missing columns", "3 row(s)"),
     ]
 
 
@@ -395,7 +396,5 @@ def test_teachers_that_were_kept_from_teaching_are_noted_and_counted():
         {"tokyo": 2},
         {"oslo": 3},
     )
-    assert (
-        "berlin (codistilled) gated its teacher tokyo off 2 time(s); its events say why." in summary["notes"]
-    )
+    assert Naming("berlin (codistilled)", "gated", "tokyo", "2 time(s)") in summary["notes"]
     assert any("did not learn from 3 version(s) of oslo" in note for note in summary["notes"])

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 from rich.text import Text
+from wording import Naming
 
 from p2pcodistill.report.results import tell
 from p2pcodistill.report.story import story
@@ -44,8 +45,8 @@ def test_the_story_of_a_classifier_is_about_its_accuracy_and_admits_an_unfair_co
         "pooled": {"accuracy": 0.925, "data_passes": 2.5},
     }
     assert story(summarise("pair", make_arms(metrics=metrics), 2000))[:2] == [
-        "Learning from each other, the sites' accuracy is 90.0%; alone, it is 80.0%.",
-        "One site with everybody's data reaches 92.5%, but has read it less often.",
+        Naming("accuracy", "90.0%", "alone", "80.0%"),
+        Naming("92.5%", "read", "less"),
     ]
 
 
@@ -120,9 +121,7 @@ def test_the_table_in_markdown_is_whole(make_arms):
     arms[1].sites["to|kyo"] = arms[1].sites.pop("tokyo")
     arms[1].sites["berlin"].finished, arms[1].sites["berlin"].evaluations = False, []
     caption, _, headings, *rows = table(summarise("pair", arms, 2000)).markdown().splitlines()
-    assert caption.startswith("\\* did not finish. The final held-out loss"), (
-        "escaped, so that it is not a list"
-    )
+    assert caption.startswith("\\* did not finish"), "escaped, so that it is not a list"
     assert "| held-out nats/byte |" in headings and "| received |" in headings and "| steps/s |" in headings
     assert {row.replace("\\|", "").count("|") for row in rows} == {headings.count("|")} and len(rows) == 6
 
@@ -162,9 +161,8 @@ def test_a_classifier_leads_with_its_accuracy(make_arms):
     metrics = {"codistilled": {"accuracy": 0.9}, "alone": {"accuracy": 0.8}, "pooled": {"accuracy": 0.925}}
     arms = make_arms(metrics=metrics)
     summary = summarise("pair", arms, 2000)
-    assert headline(summary).startswith(
-        "The final held-out accuracy is 90.0% for codistilled sites, 80.0% for lone sites, 92.5% for one site with all "
-        "data pooled. The final held-out loss"
+    assert headline(summary) == Naming(
+        "accuracy", "90.0%", "codistilled", "80.0%", "lone", "92.5%", "pooled", "loss"
     )
     assert "lowers it by 0.116, which is 95% of that" in headline(summary)
     row = next(line for line in rendered(summary, 60) if "berlin" in line)

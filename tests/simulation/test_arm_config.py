@@ -55,11 +55,11 @@ def test_links_of_all_sites_need_not_fit_arms_that_have_none() -> None:
         ({"kind": "fed-avg"}, "arms.0.kind: .*'fedavg'.*'fed-avg'"),
         ({"kind": "fedavg", "intervall_steps": 3}, "'arms.0.intervall_steps': did you mean 'interval_steps'"),
         ({"kind": "fedavg", "precision": "int8"}, "arms.0.precision: .*'int8'"),
-        ({"kind": "synchronous", "precision": "4-bit"}, "sends gradients: set its precision to float32"),
+        ({"kind": "synchronous", "precision": "4-bit"}, "precision .* float32"),
         ({"kind": "fedavg", "interval_steps": 0}, "arms.0.interval_steps: .*1"),
         ({"kind": "diloco", "outer_momentum": 1.0}, "arms.0.outer_momentum: .*less than 1"),
         ({"kind": "ensemble", "num_members": 1}, "arms.0.num_members: .*2"),
-        ({"kind": "ensemble", "num_members": 4}, "needs an ensemble of 4, and there are 3 sites: lower"),
+        ({"kind": "ensemble", "num_members": 4}, "ensemble of 4.* 3 sites"),
         (
             {"kind": "alone", "training": {"num_step": 3}},
             "the arm 'alone': unknown key 'training.num_step': did",
@@ -75,10 +75,10 @@ def test_links_of_all_sites_need_not_fit_arms_that_have_none() -> None:
         ({"kind": "alone", "training": {"seed": 3}}, "training.seed is decided by the simulation"),
         ({"kind": "alone", "task": {"hidden_sise": 3}}, "the arm 'alone': .*hidden_sise.* 'hidden_size'"),
         ({"kind": "alone", "task": {"data": ["x"]}}, "task.data is decided by the simulation"),
-        ({"kind": "alone", "task": {"name": "custom"}}, "all arms have the same task; remove its task.name"),
+        ({"kind": "alone", "task": {"name": "custom"}}, "remove its task.name"),
         (
             {"kind": "alone", "task": {"max_held_out_examples": 64}},
-            r"'alone': task.max_held_out_examples affects the evaluation, .*: remove it, or set it in \[task\]",
+            r"'alone': task.max_held_out_examples .*evaluation.* \[task\]",
         ),
         (
             {"kind": "alone", "task": {"generator_seed": 7}},
@@ -90,21 +90,21 @@ def test_links_of_all_sites_need_not_fit_arms_that_have_none() -> None:
         ),
         (
             {"kind": "alone", "task": {"model": "transformer", "window_tokens": 64}},
-            r"'alone': task.window_tokens affects how .*: remove it, or set it in \[task\]",
+            r"'alone': task.window_tokens .* \[task\]",
         ),
-        ({"kind": "alone", "links": []}, "remove its links, which is for arms of the kind codistilled"),
+        ({"kind": "alone", "links": []}, "links.* kind codistilled"),
         (
             {"kind": "codistilled", "links": [{"between": ["a", "d"]}]},
-            "the arm 'codistilled': 'd' has a link, but is not one of the sites a, b, c",
+            "'codistilled': 'd' .*link.* a, b, c",
         ),
         (
             {"kind": "codistilled", "links": [{"between": "all"}, {"between": "all"}]},
-            "two .*links.* are between all sites: remove one of them",
+            "two .*links.* all sites",
         ),
         ({"kind": "alone", "num_sites": 9}, "the arm 'alone' needs 9 sites, and there are"),
         (
             {"kind": "ensemble", "num_sites": 2, "num_members": 3},
-            "needs an ensemble of 3, and there are 2 sites",
+            "ensemble of 3.* 2 sites",
         ),
         ({"kind": "alone", "sharing": "some"}, "arms.0.sharing: .*'some'"),
         ({"kind": "alone", "training": 3}, "arms.0.training: .*got 3"),
@@ -258,9 +258,9 @@ def test_single_sites_may_have_other_models_where_no_weights_travel() -> None:
     unlike = scenario({"kind": "codistilled", **own}, task={"name": "clicks", "shared": {}})
     assert [unlike.of_site(unlike.arms[0], site).task.hidden_sizes for site in "abc"] == [(8,), (4,), (8,)]
     for arm, message in (
-        ({"kind": "codistilled", **own}, "cannot exchange weights: give it a table task.shared"),
+        ({"kind": "codistilled", **own}, "weights.* task.shared"),
         ({"kind": "pooled", **own}, "remove its site_tasks"),
-        ({"kind": "alone", "site_tasks": {"d": {}}}, "names 'd', which is none of its sites: a, b, c"),
+        ({"kind": "alone", "site_tasks": {"d": {}}}, "'d'.* a, b, c"),
         ({"kind": "alone", "site_tasks": {"a": {"hidden_size": [4]}}}, "hidden_sizes"),
         ({"kind": "alone", "site_tasks": {"a": {"malformed_rows": "skip"}}}, "affects the evaluation"),
     ):

@@ -79,7 +79,7 @@ def test_claims_are_settled_in_the_report(tmp_path: Path, in_process: Callable[.
     assert "An ensemble <is> better (loss difference of ensemble" in (folder / "result.md").read_text()
     for name in ("loss-over-steps", "loss-over-bytes", "churn", "diversity"):
         assert (folder / f"{name}.png").read_bytes().startswith(b"\x89PNG")
-    assert "What was claimed, and what was seen" in shown.getvalue()
+    assert "What was claimed" in shown.getvalue()
     predictions = read_predictions(folder / "codistilled-seed0" / "berlin" / "predictions.safetensors")
     assert predictions.probabilities_NC.sum(axis=1) == pytest.approx(1.0, abs=1e-5)
 

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import tiny_models
+from wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.cli import main
@@ -215,7 +216,7 @@ def test_an_exact_fit_is_shown_by_its_log_loss_with_one_note_on_a_column_and_no_
     comparison, told = Comparison(file, [data], Dealing(sizes=(100, 60)), test=[test]), io.StringIO()
     assert in_process(compare, comparison, run_root=tmp_path / "runs", stream=told) == 0
     assert sum("'chol'" in message for message in caplog.messages) == 1
-    assert "log loss on the same rows" in told.getvalue()
+    assert told.getvalue() == Naming("log loss", "same rows")
     for untrue in ("at this site", "not reached", "times as long", "all steps"):
         assert untrue not in told.getvalue()
     assert "never reached" not in next(tmp_path.glob("runs/compare-*/latest/report.html")).read_text()

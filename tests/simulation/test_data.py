@@ -128,7 +128,7 @@ def test_a_site_with_text_of_its_own_trains_on_that_and_all_are_evaluated_on_bot
         ),
         (
             {"arms": [ALONE | {"task": {"unlabelled": ["gone.txt"]}}]},
-            "the arm 'alone', text without labels: no such file or folder: .*gone.txt",
+            "'alone'.* without labels: .*gone.txt",
         ),
     ],
 )

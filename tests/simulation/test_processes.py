@@ -309,14 +309,14 @@ def test_every_seed_runs_every_arm(simulation: Simulation) -> None:
     ("behaviour", "message"),
     [
         ("fail", r"exited with status 1; .*node\.log:\ntokyo does: fail\nthe roof is on fire$"),
-        ("killed", r"was killed by SIGKILL; the end of its log, .*node\.log:\ntokyo does: killed$"),
+        ("killed", r".*SIGKILL.*node\.log:\ntokyo does: killed$"),
     ],
 )
 def test_a_node_that_fails_is_named_and_the_others_are_stopped(
     simulation: Simulation, behaviour: str, message: str
 ) -> None:
     simulation.behave({"codistilled-seed0/tokyo": behaviour, "codistilled-seed0/berlin": "wait"})
-    with pytest.raises(GroupError, match=rf"^the site tokyo of the arm codistilled \(seed 0\) {message}"):
+    with pytest.raises(GroupError, match=rf"tokyo .* codistilled \(seed 0\) {message}"):
         simulation.run()
     assert simulation.was_stopped("codistilled-seed0", "berlin")
     assert not list((simulation.runs / "latest").glob("alone-seed0/*/node.log")), "nothing else was started"

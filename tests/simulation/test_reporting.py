@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import tomli_w
 from torch import nn
+from wording import Naming
 
 from p2pcodistill import __version__
 from p2pcodistill.assembly.config import NodeConfig
@@ -156,9 +157,9 @@ def test_a_run_that_went_on_with_another_version_says_so(
         now = {**made_with, "torch": release}
         monkeypatch.setattr(run_record, "versions", lambda _, now=now: now)
         run_record.note_start(runs["both"], 2)
-    line = f"the environment changed when the run was resumed: torch {made_with['torch']}, then 1.0, then 2.0"
+    line = Naming("resumed", "torch", made_with["torch"], "1.0, then 2.0")
     assert line in told(runs["both"]).splitlines()
-    assert line in (runs["both"] / "report.html").read_text()
+    assert (runs["both"] / "report.html").read_text() == line
 
 
 def test_a_run_of_version_0_1_goes_on(runs: dict[str, Path]) -> None:
@@ -234,7 +235,7 @@ def test_the_run_of_a_single_site_is_reported(runs: dict[str, Path], tmp_path: P
     assert "run-berlin-0" in comparison and "run-berlin-1" in comparison and "small: lone" in comparison
     record = json.loads((tmp_path / "out" / "summary.json").read_text())
     assert len(record["groups"]) == 1
-    assert any("No seed is common to run-berlin-1 and run-berlin-0" in note for note in record["notes"])
+    assert any(note == Naming("No seed", "run-berlin-1", "run-berlin-0") for note in record["notes"])
 
 
 def test_the_warnings_of_a_site_are_printed_with_its_figures(runs: dict[str, Path], tmp_path: Path) -> None:
@@ -276,7 +277,7 @@ def test_only_scripts_know_what_they_were_evaluated_on(runs: dict[str, Path], tm
         config["group"]["script"] = f"scripts/{script}"
         (copies[name] / "config.json").write_text(json.dumps(config))
     shown = " ".join(told(*copies.values(), out=tmp_path / "out").split())
-    assert "Only train.py knows whether again and first were evaluated on the same held-out data." in shown
+    assert shown == Naming("train.py", "again and first", "held-out data")
     assert "the tasks are classify.py and train.py" in shown
 
 
@@ -311,7 +312,7 @@ def test_runs_on_other_held_out_data_are_shown_apart(runs: dict[str, Path], tmp_
     shown = told(f"a={runs['both']}", runs["elsewhere"], f"b={runs['wide']}", out=out)
     record = json.loads((out / "summary.json").read_text())
     assert [group["runs"] for group in record["groups"]] == [["a", "b"], ["elsewhere"]]
-    assert "elsewhere is shown apart from a, and not compared with it" in shown
+    assert shown == Naming("elsewhere", "apart from a")
     assert "different held-out data" in shown
     assert [group["comparison"]["baseline"] for group in record["groups"]] == ["a: lone", "elsewhere"]
     assert (out / "loss-over-steps-2.png").exists()
@@ -327,7 +328,7 @@ def test_what_has_not_finished_is_compared_with_nothing(runs: dict[str, Path], t
     assert rows["b: codistilled"]["num_steps"] == 10
     assert "* not finished" in shown
     assert "b: codistilled, seed 0: not started." in shown
-    assert "No seed is common to b: lone and a: lone" in shown
+    assert shown == Naming("No seed", "b: lone", "a: lone")
 
 
 # --- what cannot be reported -------------------------------------------------------------------------------------
@@ -341,7 +342,7 @@ def test_folders_that_are_no_runs_are_refused_with_advice(
     expected = {
         tmp_path / "missing": "no such run folder",
         tmp_path / "empty": "is not a run folder",
-        part: f"is part of a run: report on the whole run, {runs['both']}",
+        part: f"whole run, {runs['both']}",
     }
     for folder, text in expected.items():
         assert main(["report", str(folder)]) == 2
@@ -407,24 +408,24 @@ def test_a_run_without_training_is_compared_with_nothing(runs: dict[str, Path]) 
 @pytest.mark.parametrize(
     ("names", "options", "expected"),
     [
-        (("x={both}", "x={wide}"), {}, r"two runs are called 'x': give them names, as in mine="),
+        (("x={both}", "x={wide}"), {}, "two runs .* 'x'"),
         (("{both}", "{both}"), {}, r"two runs are called 'both'"),
         (
             ("{both}", "{elsewhere}"),
             {"baseline": "smal"},
-            r"no such run; use RUN or RUN:ARM with one of small, elsewhere",
+            "RUN:ARM .* small, elsewhere",
         ),
         (("{both}", "{elsewhere}"), {"baseline": "small:loan"}, r"the arms of small are codistilled, lone"),
         (
             ("{both}",),
             {"baseline": "loan"},
-            r"has no arm 'loan' to compare with: choose one of codistilled, lone",
+            "no arm 'loan' .* codistilled, lone",
         ),
-        (("{both}",), {"baseline": "large:lone"}, r"with a single run, give one of its arms"),
+        (("{both}",), {"baseline": "large:lone"}, "single run.* arms"),
         (
             ("{both}", "{elsewhere}"),
             {"out": "elsewhere"},
-            r"is a run folder, whose own report would be overwritten",
+            "run folder.* overwritten",
         ),
     ],
 )

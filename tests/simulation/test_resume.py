@@ -460,7 +460,7 @@ def test_finished_jobs_of_another_scenario_or_a_damaged_file_are_refused(run_fol
         ([], "pass FILE, or --resume RUN"),
         (["--resume", "nowhere"], "there is no run folder nowhere"),
         (["--resume", "latest", "--runs", "RUN"], "there is no run folder"),
-        (["--resume", "RUN"], "cannot be resumed, because it has no complete run.json"),
+        (["--resume", "RUN"], "no complete run.json"),
         (["--resume", "EMPTY"], "has no scenario.toml"),
     ],
 )

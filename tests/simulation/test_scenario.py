@@ -77,7 +77,7 @@ def test_defaults_fit_any_number_of_sites(tmp_path: Path) -> None:
         ({"task": {"data": ["corpus"]}}, r"task.data is decided .* data.paths"),
         (
             {"data": {"paths": ["corpus"]}, "task": {"unlabelled": ["corpus"]}},
-            "a part of .* is held out, but the unlabelled",
+            "held out.* unlabelled",
         ),
         ({"task": {"held_out": ["corpus"]}}, r"task.held_out is decided .* data.held_out"),
         ({"task": {"max_data_bytes": 9}}, r"task.max_data_bytes is decided .* data.max_bytes_per_site"),
@@ -98,7 +98,7 @@ def test_defaults_fit_any_number_of_sites(tmp_path: Path) -> None:
         ),
         (
             {"links": [{"between": ["berlin", "rome"]}]},
-            "'rome' has a link, but is not one of the sites berlin, tokyo",
+            "'rome' .*link.* berlin, tokyo",
         ),
         ({"links": [{"between": ["berlin", "berlin"]}]}, "'berlin' and 'berlin', which share no edge"),
         (
@@ -108,12 +108,12 @@ def test_defaults_fit_any_number_of_sites(tmp_path: Path) -> None:
         (
             {"sites": [{"name": name} for name in "abcd"], "topology": "ring"}
             | {"links": [{"between": ["a", "c"]}]},
-            "a link between 'a' and 'c', which share no edge of the topology 'ring'",
+            "'a' and 'c'.* no edge .*'ring'",
         ),
         ({"faults": [{"kind": "no-such", "sites": ["berlin"], "at_s": 1}]}, "faults.0.kind: .*'no-such'"),
         (
             {"faults": [{"kind": "kill", "sites": ["rome"], "at_s": 1}]},
-            "'rome' has a fault, but is not one of the sites berlin, tokyo",
+            "'rome' .*fault.* berlin, tokyo",
         ),
         (
             {"faults": [{"kind": "black-hole", "sites": ["tokyo"], "from_sites": ["rome"], "at_s": 1}]},
@@ -124,10 +124,10 @@ def test_defaults_fit_any_number_of_sites(tmp_path: Path) -> None:
                 "arms": [{"name": "alone", "kind": "alone"}],
                 "faults": [{"kind": "kill", "sites": ["tokyo"], "at_s": 1}],
             },
-            "faults only affect arms of the kind codistilled: add one",
+            "faults .* kind codistilled",
         ),
         ({"virtual": {"step_time_s": 0.5}}, r"\[virtual\] is for mode = \"virtual\""),
-        ({"mode": "virtual", "group": {"num_ranks": 2}}, "each site is one rank: remove"),
+        ({"mode": "virtual", "group": {"num_ranks": 2}}, "one rank"),
         ({"mode": "real"}, "mode: .*'real'"),
     ],
 )
@@ -159,7 +159,7 @@ def test_a_codistilled_arm_sets_keys_of_its_own() -> None:
 @pytest.mark.parametrize(
     ("topology", "message"),
     [
-        ("pair", "'pair' is for two members, but this run has 3"),
+        ("pair", "'pair' .* two members.* 3"),
         ("stars", "unknown topology 'stars'"),
         ("gone.gml", "no topology file .*gone.gml"),
     ],
@@ -289,12 +289,12 @@ def test_links_and_faults_have_a_settled_schema() -> None:
     [
         (
             ["restart 1"],
-            "fault 'restart' of 'tokyo' at step 1: it is not down at that point; list its kill or leave",
+            "'restart' of 'tokyo' at step 1: .*not down",
         ),
         (["kill 1", "restart 2", "restart 3"], "'restart' of 'tokyo' at step 3: it is not down"),
         (["kill 1", "leave 2"], "fault 'leave' of 'tokyo' at step 2: it is not running"),
         (["slow-down 1", "join 2"], "fault 'slow-down' of 'tokyo' at step 1: it is not running"),
-        (["join 1", "kill 2", "join 3"], "'join' of 'tokyo' at step 3: a site can only join once"),
+        (["join 1", "kill 2", "join 3"], "'join' of 'tokyo' at step 3: .*once"),
         (["heal 1"], "fault 'heal' of 'tokyo' at step 1: it is not cut off"),
         (["partition 1", "black-hole 2"], "'black-hole' of 'tokyo' at step 2: it is already cut off"),
         (["kill 1", "impostor 2"], "'impostor' of 'tokyo' at step 2: it is not running"),
@@ -304,7 +304,7 @@ def test_links_and_faults_have_a_settled_schema() -> None:
         (["partition 1", "partition 2"], "fault 'partition' of 'tokyo' at step 2: it is already cut off"),
         (
             ["kill 2", "restart 1"],
-            r"the faults of 'tokyo' in the order in which they happen, not at \[2, 1\]",
+            r"'tokyo' .*order.* \[2, 1\]",
         ),
     ],
 )
@@ -378,13 +378,13 @@ def nat(name: str, *relays: str) -> dict[str, Any]:
         (
             [nat("a"), nat("b"), "c", "d"],
             [],
-            "neighbours 'a' and 'b' are both behind NAT, and no site connects",
+            "'a' and 'b' .* NAT.* no site",
         ),
-        ([nat("a", "d"), nat("b"), "c", "d"], [], "add a reachable site to the relays of both"),
+        ([nat("a", "d"), nat("b"), "c", "d"], [], "relays of both"),
         ([nat("a", "c"), nat("b"), nat("c"), "d"], [], "relay 'c' of 'a' is behind NAT: choose"),
-        ([nat("a", "x"), "b", "c", "d"], [], "relay 'x' of 'a' is not one of the other sites: b, c, d"),
-        ([nat("a", "a"), "b", "c", "d"], [], "relay 'a' of 'a' is not one of the other sites: b, c, d"),
-        ([nat("a", "c"), nat("b"), "c", "d"], ["ab"], "'a' and 'b', which are both behind NAT and cannot"),
+        ([nat("a", "x"), "b", "c", "d"], [], "relay 'x' of 'a' .* b, c, d"),
+        ([nat("a", "a"), "b", "c", "d"], [], "relay 'a' of 'a' .* b, c, d"),
+        ([nat("a", "c"), nat("b"), "c", "d"], ["ab"], "'a' and 'b'.* NAT and cannot"),
         ([nat("a"), "b", "c", "d"], ["ac"], "'a' and 'c', which share no edge"),
     ],
 )

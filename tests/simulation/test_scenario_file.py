@@ -142,7 +142,7 @@ def test_a_variant_leaves_out_arms_and_the_claims_that_name_them(tmp_path: Path)
         ('extends = "gone.toml"', "variant.toml extends gone.toml: no such file: .*gone.toml"),
         (
             "extends = 3",
-            r'extends takes the path of a scenario file, such as "\.\./pair\.toml", or .*, not 3',
+            r"extends .*path.* not 3",
         ),
         ("extends = []", r"extends takes the path of .*, not \[\]"),
         ('extends = ["base.toml", 3]', r"extends takes the path of .*, not \['base.toml', 3\]"),
@@ -153,11 +153,11 @@ def test_a_variant_leaves_out_arms_and_the_claims_that_name_them(tmp_path: Path)
         ('extends = "base.toml"\ntraining = 3', "training"),
         (
             'extends = "base.toml"\nwithout_arms = ["pooled"]',
-            r"without_arms takes a list of arms of the extended file, which has pair, alone, not \['pooled'\]",
+            r"without_arms .* pair, alone, not \['pooled'\]",
         ),
         (
             'extends = "base.toml"\nwithout_arms = "pair"',
-            "without_arms takes a list of arms of .*, not 'pair'",
+            "without_arms .* not 'pair'",
         ),
         ('num_sites = 2\nwithout_arms = ["pair"]', "without_arms"),
     ],

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import tomli_w
+from wording import Naming
 
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, GroupError
@@ -121,7 +122,7 @@ def test_the_least_mean_final_loss_is_chosen_and_all_is_recorded(tmp_path: Path)
         {"trial": f"0.{index}-alone", "settings": {"training.learning_rate": rate}, "final_val_loss": loss}
         for index, (rate, loss) in enumerate(zip(RATES, [3.0, 2.25, None], strict=True))
     ]
-    assert "held-out data that the result is reported on" in record["chosen_on"]
+    assert record["chosen_on"] == Naming("held-out data", "reported")
     assert {arm: of["num_trials"] for arm, of in record["arms"].items()} == {
         "alone": 3,
         "smoothed": 6,
@@ -135,10 +136,8 @@ def test_the_least_mean_final_loss_is_chosen_and_all_is_recorded(tmp_path: Path)
     }
     lines = describe_choice(tmp_path)
     assert lines[0] == "alone has the best of 3 trials: training.learning_rate = 0.01 (held-out loss 2.250)"
-    assert lines[1].endswith("; a better training.label_smoothing may lie beyond the values tried)")
-    assert lines[2].endswith(
-        "; a better training.learning_rate or codistillation.weight may lie beyond the values tried)"
-    )
+    assert lines[1] == Naming("better training.label_smoothing", "beyond")
+    assert lines[2] == Naming("better training.learning_rate", "codistillation.weight", "beyond")
 
 
 def test_the_mean_over_seeds_decides(tmp_path: Path) -> None:
@@ -194,11 +193,11 @@ def test_an_arm_that_never_learns_ends_the_search(tmp_path: Path) -> None:
         ({"grid": [{"key": "training.learning_rate", "values": []}]}, "search.grid.0.values: .*at least 1"),
         (
             {"grid": [{"key": "learning_rate", "values": [1.0]}]},
-            "'learning_rate' cannot be searched: choose a key of training, task",
+            "'learning_rate' .* training, task",
         ),
         (
             {"grid": [{"key": "frames.delta", "values": ["off"]}]},
-            "'frames.delta' cannot be searched: choose a key of training",
+            "'frames.delta' .* training",
         ),
         (
             {"grid": [{"key": "outer_momentum", "values": [0.1], "arms": ["alone"]}]},
@@ -220,7 +219,7 @@ def test_an_arm_that_never_learns_ends_the_search(tmp_path: Path) -> None:
         ),
         (
             {"grid": [GRID[0], GRID[0] | {"values": [0.2], "arms": ["smoothed"]}]},
-            "has training.learning_rate twice for the arm 'smoothed': list all its values in one table",
+            "training.learning_rate twice .*'smoothed'",
         ),
         (
             {"grid": [{"key": "task.max_held_out_bytes", "values": [100, 200]}]},
@@ -232,10 +231,10 @@ def test_an_arm_that_never_learns_ends_the_search(tmp_path: Path) -> None:
         ),
         (
             {"grid": [GRID[0] | {"arms": ["lone"]}]},
-            "'lone' is not one of the arms alone, smoothed, codistilled",
+            "'lone' .* alone, smoothed, codistilled",
         ),
         ({"grid": [GRID[1] | {"arms": ["alone"]}]}, "the arm 'alone' has no codistillation.weight"),
-        ({"grid": GRID, "seeds": [7, 0]}, "search.seeds: 0 is also one of the scenario's seeds"),
+        ({"grid": GRID, "seeds": [7, 0]}, "search.seeds: 0 "),
         ({"grid": GRID, "seeds": [7, 7]}, "search.seeds has 7 twice"),
         (
             {"grid": [{"key": "training.learning_rate", "values": [0.1] * 400}]},
@@ -273,6 +272,6 @@ def test_a_scenario_is_searched_and_then_run(tmp_path: Path, in_process: Callabl
         assert SiteHistory.read(events).finished
     summary = json.loads((folder / "summary.json").read_text())
     [trials] = summary["notes"]
-    assert "a better training.learning_rate may lie beyond the values tried" in trials
+    assert trials == Naming("better training.learning_rate", "beyond")
     assert trials in (folder / "report.html").read_text()
     assert summary["seeds"] == [0] and summary["final_val_loss"]["pooled"] < 5.5

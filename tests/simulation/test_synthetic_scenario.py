@@ -107,7 +107,7 @@ def test_scenarios_that_train_may_leave_their_sites_to_the_topology_too(tmp_path
             "virtual.step_time_tail is for training; .*: remove it",
         ),
         ({"synthetic": {"num_step": 5}}, "unknown key 'synthetic.num_step': did you mean 'num_steps'"),
-        ({"synthetic": {"num_steps": 49}}, "ends at step 49, before the first exchange at step 50"),
+        ({"synthetic": {"num_steps": 49}}, "step 49.* exchange .* 50"),
         (
             {"faults": [{"kind": "join", "sites": ["1"], "at_step": 50, "start": "teacher"}]},
             "remove start = .teacher. from the faults",
@@ -119,7 +119,7 @@ def test_scenarios_that_train_may_leave_their_sites_to_the_topology_too(tmp_path
         ({"links": [{"between": "everybody"}]}, "links"),
         (
             {"links": [{"between": "all"}, {"between": "all"}]},
-            "two .*links.* are between all sites: remove one of them",
+            "two .*links.* all sites",
         ),
     ],
 )

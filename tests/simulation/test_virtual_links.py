@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
+from wording import Naming
 
 from p2pcodistill.core.gossip.messages import Lane, Payload
 from p2pcodistill.simulation.link_shape import PACKET_BYTES, LinkShape, count_lost
@@ -206,7 +207,7 @@ def test_a_newer_machine_with_the_key_of_a_site_takes_its_place_and_the_old_one_
     assert [what for _, what in newer.seen] == ["open b"]
     *session, first, second = [what for _, what in pair.b.seen]
     assert session == ["open a", "closed a", "open a"]
-    assert first == second and first.startswith("rejected a: replayed: a was replaced by a newer process")
+    assert first == second == Naming("rejected a: replayed", "replaced")
     assert pair.link.faults.num_claims_refused == 2
     pair.link.block(True)
     pair.clock.run(pair.begin_s + 4 * REDIAL_INTERVAL_S)

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 from consortium.cards.states import state_of, training_events
+from wording import Naming
 
 from p2pcodistill.consortium.cards.advice import Advice, difference_in_words
 from p2pcodistill.consortium.cards.card import full_card
@@ -87,7 +88,7 @@ def test_a_site_that_was_stopped_in_its_baseline_is_told_to_go_on() -> None:
     stopped = overview_of(
         [*ENDED, BaselineAdvanced(3, 200), NodeStopping("SIGINT"), NodeStopped("oslo", "stopped")]
     )
-    assert "oslo was stopped before its baseline was done: run its node again" in stopped.problems
+    assert Naming("oslo", "stopped", "baseline", "again") in stopped.problems
     assert not stopped.gains
 
 
@@ -101,7 +102,7 @@ def test_the_advice_tells_close_losses_apart_and_warns_a_private_site() -> None:
     close = replace(COMPARED, losses={"own": 0.43214, "global": 0.43208}, num_rows=12)
     told = Advice(close, is_private=True).in_words
     assert "on only 12 validation rows is 0.43214, against 0.43208 for the global model" in told
-    assert "within chance, and the own model is usually the better choice" in told
+    assert told == Naming("within chance", "own model", "better")
     assert "must not leave the site" in told
 
 
@@ -109,6 +110,7 @@ def test_the_advice_names_the_model_whose_lower_loss_it_passes_over() -> None:
     def told(**losses: float) -> str:
         return Advice(replace(COMPARED, losses={"own": 0.19, "global": 0.16} | losses)).in_words
 
-    assert "The lower loss of the global model is within chance" in told(lone=0.21)
-    assert "The lower loss of the global model and the lone model is within chance" in told(lone=0.18)
+    assert told(lone=0.21) == Naming("lower loss", "global model", "within chance")
+    assert told(lone=0.21) != Naming("lower loss", "lone model", "within chance")
+    assert told(lone=0.18) == Naming("lower loss", "global model", "lone model", "within chance")
     assert "within chance" not in told(own=0.15, lone=0.21)

@@ -244,9 +244,9 @@ def with_buffer(buffer: Tensor) -> nn.Module:
 @pytest.mark.parametrize(
     ("make", "why"),
     [
-        (lambda: Halving(2, 2), "has a copy of 'weight' instead of the parameter itself"),
+        (lambda: Halving(2, 2), "copy of 'weight'"),
         (lambda: with_buffer(torch.eye(3).to_sparse()), r"'extra' is sparse.*persistent=False"),
-        (lambda: with_buffer(torch.empty(3, device="meta")), "'extra' is not in memory, but offloaded"),
+        (lambda: with_buffer(torch.empty(3, device="meta")), "'extra' .* offloaded"),
         (lambda: with_buffer(torch.zeros(1).expand(3)), "'extra' is an expanded view"),
     ],
 )

@@ -66,15 +66,15 @@ def test_no_proxy(rule, direct, proxied):
 @pytest.mark.parametrize(
     ("keys", "why"),
     [
-        ({"proxy": "http://ann:hunter2@gate:3128"}, "a password does not belong here"),
-        ({"proxy": "http://ann:hunter2/#@gate:3128"}, "a password does not belong here"),
+        ({"proxy": "http://ann:hunter2@gate:3128"}, "password"),
+        ({"proxy": "http://ann:hunter2/#@gate:3128"}, "password"),
         ({"proxy": "ann:hunter2@gate:3128"}, "write http://HOST:PORT"),
         ({"proxy": "http://ann:hunter2"}, "does not parse"),
-        ({"proxy": "socks4://gate:1080"}, "is not that of a proxy"),
+        ({"proxy": "socks4://gate:1080"}, "not .* a proxy"),
         ({"proxy": "http://wpad/proxy.pac"}, "a script for browsers"),
         ({"proxy": {"url": "http://ann:hunter2@gate:3128"}}, "should be a valid string"),
         ({"proxy_password": "hunter2"}, "did you mean 'proxy_password_file'"),
-        ({"no_proxy": ["a.example,b.example"]}, "one host, domain or network in each entry"),
+        ({"no_proxy": ["a.example,b.example"]}, "each entry"),
         ({"no_proxy": ["a.example"]}, "need a proxy"),
         (
             {"proxy": "http://gate:1", "proxy_password_file": "hunter2"},

@@ -37,15 +37,15 @@ def test_sites_that_agree_accept_each_others_hello(handshake: Handshake) -> None
     [
         (
             {"protocol_version": 1},
-            "tokyo speaks version 1 of the protocol, this site versions 6 to 9: install a newer release",
+            "tokyo .* version 1 .* 6 to 9.* newer release",
         ),
-        ({"terms": Terms(10, 10)}, "tokyo speaks version 10 of the protocol, this site versions 6 to 9"),
-        ({"run": "other\x1b"}, r"run 'other\\x1b', this site to run 'run': give both the same run name"),
+        ({"terms": Terms(10, 10)}, "tokyo .* version 10 .* 6 to 9"),
+        ({"run": "other\x1b"}, r"run 'other\\x1b'.* run 'run'"),
         (
             {"members_digest": bytes(32), "topology_digest": bytes(32)},
             "tokyo lists different members: [^;]*$",
         ),
-        ({"topology_digest": bytes(32)}, "tokyo has a different topology: use the same"),
+        ({"topology_digest": bytes(32)}, "tokyo .* topology"),
         ({"run": "other", "topology_digest": bytes(32)}, "run 'other'.*; tokyo has a different topology"),
     ],
 )

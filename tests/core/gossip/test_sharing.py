@@ -6,6 +6,7 @@ import itertools
 from typing import Any
 
 import pytest
+from wording import Naming
 
 from p2pcodistill.core.checkpoint.manifest import MIN_CHUNK_BYTES, Version
 from p2pcodistill.core.gossip.events import FrameLost, TrainingFinished
@@ -154,7 +155,7 @@ def test_what_a_holder_cannot_answer_it_says(sites: Any) -> None:
     assert berlin.take_messages() == [("lima", NoPath("tokyo"))]
     berlin.receive("lima", CatchUp(None, origin="oslo"))
     assert berlin.refusals() == [("lima", "unknown-peer")]
-    assert "lima asked for a path of 'oslo', which does not teach it" in str(berlin.events[-1])
+    assert str(berlin.events[-1]) == Naming("lima", "path", "'oslo'", "not teach")
 
 
 def test_what_the_store_holds_after_a_restart_is_told_and_served(sites: Any) -> None:
@@ -267,7 +268,7 @@ def test_an_origin_that_lost_its_memory_is_shown_what_it_signed(sites: Any) -> N
     net.settle()
 
     assert tokyo.store.incarnation == 2
-    assert any("another node runs with its identity" in str(event) for event in tokyo.events)
+    assert any(str(event) == Naming("another node", "identity") for event in tokyo.events)
     assert lima.store.held("tokyo") == Version(2, 1)
 
 
@@ -530,7 +531,7 @@ def test_nobody_follows_who_does_not_teach_it(sites: Any) -> None:
     oslo.receive("tokyo", Follow("lima", None, 0))
 
     assert oslo.refusals() == [("lima", "unknown-peer")] * 2 + [("tokyo", "unknown-peer")]
-    assert "tokyo asked to follow 'lima', which does not teach it" in str(oslo.events[-1])
+    assert str(oslo.events[-1]) == Naming("tokyo", "follow", "'lima'", "not teach")
     assert net.turn() is False
 
 

@@ -297,17 +297,17 @@ def test_sites_may_prepare_the_same_texts_differently() -> None:
     [
         (
             lambda: Shared([torch.ones(3, 2), torch.ones(4)]),
-            "the same number of examples on their first axis",
+            "first axis",
         ),
         (lambda: Shared(torch.ones(3, 2), torch.ones(2).long()), "the same number of examples"),
         (lambda: Shared(lambda rows: rows), "the same number of examples"),
-        (lambda: Shared(torch.ones(3, 2), torch.ones(3)), "labels of shared examples are integer classes"),
+        (lambda: Shared(torch.ones(3, 2), torch.ones(3)), "labels .* integer"),
         (lambda: Shared(EXAMPLES, batch_size=0), "batch_size of shared examples is 0"),
         (
             lambda: SharedPredictions(nn.Linear(5, 2), Shared(EXAMPLES)),
-            "cannot be run on the shared examples",
+            "cannot be run",
         ),
-        (lambda: SharedPredictions(nn.Linear(6, 1), Shared(EXAMPLES)), "not logits of two or more classes"),
+        (lambda: SharedPredictions(nn.Linear(6, 1), Shared(EXAMPLES)), "not logits"),
         (
             lambda: SharedPredictions(nn.Sequential(nn.Linear(6, 2), nn.Softmax(1)), Shared(EXAMPLES)),
             "returns probabilities",

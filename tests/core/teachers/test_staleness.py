@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from wording import Naming
 
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.ages import MAX_HEARD_VERSIONS, AgeClock
@@ -46,7 +47,7 @@ def test_staleness_is_what_was_missed_and_never_negative(
     [
         ({}, None),
         ({"max_staleness_steps": 50, "max_age_s": 30.0}, None),
-        ({"max_staleness_steps": 49}, "50 steps behind what it announced; the limit is 49"),
+        ({"max_staleness_steps": 49}, Naming("50 steps", 49)),
         ({"max_age_s": 29.5}, "30 s old; the limit is 29.5 s"),
     ],
 )

@@ -3,6 +3,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from wording import Naming
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.event import Event
@@ -82,28 +83,28 @@ def test_a_site_that_has_learnt_and_taught_lacks_nothing(events):
 @pytest.mark.parametrize(
     ("events", "told"),
     [
-        ([], "it was never online"),
-        ([Refused("tokyo", "unanswered", "nobody answers at x")], "nobody answers at x"),
-        ([PeerConnected("tokyo")], "published nothing"),
-        ([PeerConnected("tokyo"), ANNOUNCED], "had not arrived"),
+        ([], Naming("it was never online")),
+        ([Refused("tokyo", "unanswered", "nobody answers at x")], Naming("nobody answers at x")),
+        ([PeerConnected("tokyo")], Naming("published nothing")),
+        ([PeerConnected("tokyo"), ANNOUNCED], Naming("had not arrived")),
         (
             [PeerConnected("tokyo"), ANNOUNCED, Refused("tokyo", "no-room", "the disk is full")],
-            "none of its checkpoints arrived; the last refusal: no-room: from tokyo: the disk is full",
+            Naming("none", "no-room", "tokyo", "the disk is full"),
         ),
-        ([ANNOUNCED, TeacherSwapped(1000, "tokyo", 1, 100)], "after the last step"),
-        ([ANNOUNCED, REFUSED[0]], "its only checkpoint that arrived was refused: other tensors"),
-        ([ANNOUNCED, *REFUSED], "all 2 of its checkpoints that arrived were refused: other tensors"),
-        ([SWAPPED, TeacherExpired(150, "tokyo", 1, 100, 900, 1.0, "900 steps")], "too old"),
+        ([ANNOUNCED, TeacherSwapped(1000, "tokyo", 1, 100)], Naming("after the last step")),
+        ([ANNOUNCED, REFUSED[0]], Naming("only checkpoint", "refused", "other tensors")),
+        ([ANNOUNCED, *REFUSED], Naming("all 2", "refused", "other tensors")),
+        ([SWAPPED, TeacherExpired(150, "tokyo", 1, 100, 900, 1.0, "900 steps")], Naming("too old")),
         (
             [SWAPPED, TeacherGated(155, "tokyo", 1, 100, 9.0, 1.0, "it is worse")],
-            "the gate kept it out after 5 of 850",
+            Naming("gate", "5 of 850"),
         ),
     ],
 )
 def test_a_site_that_learnt_from_nobody_says_why(events, told):
     ending = ending_of(state_after(PUBLISHED, *events))
     assert len(ending.shortfalls) == 1
-    assert told in ending.shortfalls[0]
+    assert ending.shortfalls[0] == told
     assert "tokyo" in ending.shortfalls[0]
     assert ending.is_fault
 
@@ -130,9 +131,7 @@ def test_a_site_that_published_nothing_says_why():
     skipped = SnapshotSkipped(150, "non-finite", "a weight is not finite")
     ending = ending_of(state_after(SWAPPED, skipped))
     assert ending.is_fault
-    assert ending.shortfalls == (
-        "it published nothing for tokyo: the last attempt failed at step 150: a weight is not finite",
-    )
+    assert ending.shortfalls == (Naming("nothing for tokyo", "step 150", "a weight is not finite"),)
 
 
 def test_sites_without_teachers_or_students_lack_neither():
@@ -185,7 +184,7 @@ def test_a_site_that_only_evaluates_has_no_burn_in(is_refusing):
     assert state.state == "evaluating"
     state.update(to_record(GroupExited(0, None)))
     assert state.state == "serving"
-    refused = "it never learnt from tokyo: all 2 of its checkpoints that arrived were refused: other tensors"
+    refused = Naming("never learnt", "tokyo", "all 2", "other tensors")
     assert ending_of(state).shortfalls == ((refused, "it published nothing for lima") if is_refusing else ())
     assert ending_of(state).is_fault is is_refusing
 

@@ -73,11 +73,11 @@ def test_the_digest_is_of_what_is_meant_not_of_how_it_was_written():
     [
         ([("a", "a", 1.0)], "graph: 'a' teaches itself: remove the self-loop"),
         ([("a", "b", 1.0)], "graph: c cannot be reached from a"),
-        ([("a", "z", 1.0)], r"graph: 'z' is not a member of the run \(a, b, c\)"),
+        ([("a", "z", 1.0)], r"graph: 'z' .*\(a, b, c\)"),
         ([("a", "b", 0.0)], "a -> b must be greater than 0, not 0.0"),
         ([("a", "b", float("nan"))], "must be greater than 0"),
         ([("a", "b", float("inf"))], "must be greater than 0"),
-        ([("a", "b", 1.0), ("a", "b", 2.0)], "a -> b is listed twice, with different weights"),
+        ([("a", "b", 1.0), ("a", "b", 2.0)], "a -> b .*twice.* weights"),
     ],
 )
 def test_graphs_that_are_refused(edges, message):

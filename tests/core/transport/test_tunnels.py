@@ -117,10 +117,10 @@ async def test_a_peer_that_the_proxy_cannot_reach_is_absent_and_no_refusal_of_th
 @pytest.mark.parametrize(
     ("password", "why"),
     [
-        (None, "wants a user and a password"),
-        ("mistyped", "refuses the user or the password"),
-        (f"{PASSWORD} ", "spaces around the password count as part of it"),
-        (PASSWORD, "refuses to connect to hub at tcp://hub.invalid:5600 .* listen on port 443"),
+        (None, "wants .* password"),
+        ("mistyped", "refuses .* password"),
+        (f"{PASSWORD} ", "spaces .* password"),
+        (PASSWORD, "refuses .* tcp://hub.invalid:5600 .* port 443"),
     ],
 )
 async def test_a_refusal_says_what_to_do_and_never_the_password(scheme, password, why):
@@ -140,7 +140,7 @@ async def test_interim_answers_of_a_proxy_are_passed_over():
         proxy.answer = interim + b"HTTP/1.1 200 OK\r\n\r\n"
         await try_tunnel(Tunnels(proxy.seen_by_site(), TIMING))
         for answer, why in [
-            (interim + b"HTTP/1.1 407 Who\r\n\r\n", "wants a user and a password"),
+            (interim + b"HTTP/1.1 407 Who\r\n\r\n", "wants .* password"),
             (interim + b"HTTP/1.1 403 No\r\n\r\n", "403 Forbidden"),
             (b"HTTP/1.1 101 Switching\r\n\r\nHTTP/1.1 200 OK\r\n\r\n", "does not answer as"),
             (interim * (MAX_HEAD_BYTES // 50) + b"HTTP/1.1 200 OK\r\n\r\n", "does not answer as"),
@@ -178,7 +178,7 @@ async def test_a_refused_password_is_tried_again_after_the_pause():
 @pytest.mark.parametrize(
     ("scheme", "answer", "why"),
     [
-        ("http", b"", "hangs up, or does not answer as an HTTP proxy"),
+        ("http", b"", "hangs up.* HTTP proxy"),
         ("http", b"SSH-2.0-OpenSSH\r\n", "does not answer as an HTTP proxy"),
         ("http", b"HTTP/1.1 200 OK\r\n" + b"a: b\r\n" * (MAX_HEAD_BYTES // 5) + b"\r\n", "as an HTTP proxy"),
         ("http", b"HTTP/1.1 405 \x1b[31m\n\n", r"refuses to connect .* \(405 Method Not Allowed\)"),

@@ -8,6 +8,7 @@ import pytest
 import torch
 from federated.global_model import hospitals
 from federated.global_model.consortia import NUM_STEPS, SIZES, WAIT_S, Consortium, Student
+from wording import Naming
 
 from p2pcodistill.core.telemetry.node_events import ContributionSought
 from p2pcodistill.federated.global_model.absence import Partitions
@@ -279,7 +280,7 @@ def test_a_script_that_makes_no_step_after_a_revocation_gets_no_model(
     monkeypatch.setattr(Student, "update", lambda student: student.codistiller.finish())
     consortium.copies.revoke("c")
     consortium.settle()
-    assert all("no member has made a step" in consortium.outcomes[name].said for name in "abd")
+    assert all(consortium.outcomes[name].said == Naming("no member", "step") for name in "abd")
 
 
 def test_the_running_statistics_of_a_dead_member_are_left_out() -> None:

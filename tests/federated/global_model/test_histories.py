@@ -5,6 +5,7 @@ import random
 import pytest
 import torch
 from federated.global_model.consortia import SIZES, Consortium, Student
+from wording import Naming
 
 MAX_LOSS = 1.15
 """Fresh runs of any two or more of the sites have less than 1.08, and the start has 15."""
@@ -115,7 +116,10 @@ def test_after_any_history_all_hold_one_good_model(seed: int) -> None:
             consortium.copies.revoke(name, keeps_contribution=True)
         consortium.settle()
         consortium.run(members)
-        if any("mend the sum by training on" in consortium.outcomes[name].said for name in members):
+        if any(
+            consortium.outcomes[name].said == Naming("training on", "p2pcodistill continue")
+            for name in members
+        ):
             history.go_on(members[0])
             consortium.settle()
             consortium.run(members)

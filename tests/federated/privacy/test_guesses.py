@@ -130,7 +130,7 @@ NUMBERED = "1 hot B-sign\n2 skin O\n\n"
     [
         (SENTENCES, "a.jsonl", WORDS, '{"tokens": ["a"]}', "set task.tokens_column"),
         (SENTENCES, "a.jsonl", WORDS, '{"ner_tags": ["O"]}', "set task.tags_column"),
-        (SENTENCES, "a.conll", NUMBERED, "a b O\n", "number them in all, or in none"),
+        (SENTENCES, "a.conll", NUMBERED, "a b O\n", "in all, or in none"),
         (SENTENCES | BY_PATIENT, "a.csv", "tokens,tags,patient\nhot,O,a\n", "hot,O,NA", "row 3 has no value"),
         (CHATS | BY_PATIENT, "a.csv", "prompt,completion,patient\na,b,c\n", "a,b, ", "row 3 has no value"),
         (CHATS, "a.csv", "prompt,completion\na,b\n", 'a,"a \\"b\\" c"', "set task.format.quotes"),

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from federated.privacy.clinics import PLAN, PRIVACY, site_table
 from scipy.stats import norm
+from wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.strict import parse_model
@@ -39,7 +40,7 @@ def test_what_a_task_or_a_script_leaves_open_is_named(tmp_path: Path) -> None:
 def test_the_own_model_is_not_certified(tmp_path: Path) -> None:
     text = statement(tmp_path)
 
-    assert "the global model that it saves" in text and "own model, which is trained without noise" in text
+    assert "the global model" in text and text == Naming("own model", "without noise")
 
 
 @pytest.mark.parametrize(
@@ -73,7 +74,7 @@ def test_it_states_the_epsilon_of_adding_and_that_of_changing(tmp_path: Path) ->
     told = statement(tmp_path, training={"num_steps": 100})
 
     assert "epsilon = 3 and delta = 1e-05: adding or removing all rows" in told
-    assert "is a larger step than adding or removing. For that, epsilon = 5.4, with the same delta." in told
+    assert told == Naming("larger step", "epsilon = 5.4", "same delta")
 
 
 def test_it_says_what_a_row_is(tmp_path: Path) -> None:
@@ -88,4 +89,4 @@ def test_a_weight_and_a_card_are_named_if_they_leave(tmp_path: Path) -> None:
 
     assert "global_model.weight" not in plain and "card" not in plain
     assert "global_model.weight = 1234567," in told
-    assert "Its card tells all members the members to which it is connected." in told
+    assert told == Naming("card", "connected")

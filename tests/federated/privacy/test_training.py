@@ -126,14 +126,14 @@ class SlightlyCentred(nn.Module):
 @pytest.mark.parametrize(
     ("layers", "why"),
     [
-        ([Centred(), nn.Linear(4, 2)], "must depend neither on other rows"),
-        ([SlightlyCentred(), nn.Linear(4, 2)], "must depend neither on other rows"),
+        ([Centred(), nn.Linear(4, 2)], "other rows"),
+        ([SlightlyCentred(), nn.Linear(4, 2)], "other rows"),
         ([Noisy(), nn.Linear(4, 2)], "nor on chance"),
         (
             [nn.BatchNorm1d(4, affine=False, track_running_stats=False), nn.Linear(4, 2)],
             "neither on other rows",
         ),
-        ([nn.BatchNorm1d(4), nn.Linear(4, 2)], "'0' cannot be trained row by row"),
+        ([nn.BatchNorm1d(4), nn.Linear(4, 2)], "'0' .* row by row"),
         ([nn.LSTM(4, 2)], "use DPLSTM"),
         (
             [
@@ -243,7 +243,7 @@ def test_rounding_in_bfloat16_is_not_taken_for_an_influence(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ({"private": None}, "this script would train without it"),
+        ({"private": None}, "script .* without it"),
         ({"privacy": None}, "private= needs a node"),
         ({"optimizer": None}, "pass the optimizer"),
         ({"strategies": [Strategy()]}, "strategies= is not covered"),

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import tomli_w
 from tiny_models import write_rows
+from wording import Naming
 
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import NodeConfig
@@ -120,8 +121,8 @@ def test_a_site_that_gives_its_length_keeps_it_and_lets_nobody_wait(tmp_path):
     assert all_of(events["a"], GlobalModelFinished)[-1].steps == {"a": 20, "b": 7}
     assert not all_of(events["a"] + events["b"], SumAwaited)
     assert [all_of(told, TaskDescribed)[0].facts[-1] for told in events.values()] == [
-        "the first 5 steps read each row 0.5 times",
-        "7 steps read each row 0.7 times: raise training.num_steps or training.batch_size to use all",
+        Naming("first 5 steps", "0.5 times"),
+        Naming("7 steps", "0.7 times", "training.num_steps", "training.batch_size"),
     ]
 
 

@@ -16,6 +16,7 @@ import pandas as pd
 import pyreadstat
 import pytest
 import rdata
+from wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.table_format import TableFormat
@@ -235,7 +236,7 @@ def test_merged_cells_have_their_value_in_every_row(tmp_path: Path, caplog: pyte
     rows = [["age", "Stay", None, "ill"], [None, "ward", "crp", None], *READ]
     assert read(sheet(tmp_path, rows, "A1:A2", "B1:C1", "D1:D2", "D4:D5")) == READ and not caplog.text
     read(sheet(tmp_path, [NAMES, *READ], "B3:C3"))
-    assert "row 3, is the first with a cell that is merged across columns" in caplog.text
+    assert caplog.text == Naming("row 3", "merged")
 
 
 def test_a_code_has_the_zeros_that_excel_shows(tmp_path: Path) -> None:
@@ -325,7 +326,7 @@ def test_a_text_that_spills_into_an_empty_last_column_is_named(
     with pytest.raises(DataError, match="row 2, has 4 cells"):
         list(open_table(save(tmp_path, "a.csv", text)).rows())
     list(open_table(save(tmp_path, "a.csv", text.replace("fever,", "fever"))).rows())
-    assert "row 2: a text seems to be cut at its comma" in caplog.text
+    assert caplog.text == Naming("row 2", "cut", "comma")
 
 
 @pytest.mark.parametrize("name", ["a.json", "a.txt"])

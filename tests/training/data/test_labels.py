@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config import TextClassificationConfig
@@ -71,7 +72,7 @@ def test_rows_with_gaps_are_counted_up_to_a_limit(tmp_path: Path, caplog: pytest
     config = TextClassificationConfig(name="text-classification", pretrained="unused", classes=("a", "b"))
     path.write_text("id,text,label\n1,well,a\n2,NA,b\n3,,\n4,,\n")
     assert read_labelled_texts([path], config).texts == ["well"]
-    assert "3 of 4 rows have no value in 'text', the first in" in caplog.text and "row 3" in caplog.text
+    assert caplog.text == Naming("3 of 4 rows", "'text'", "row 3")
     path.write_text("id,text,label\n1,well,a\n2,NULL,b\n3,unwell,\n")
     with pytest.raises(DataError, match=r"2 of 3 rows .* 'text' or 'label'.*max_missing_share"):
         read_labelled_texts([path], config)

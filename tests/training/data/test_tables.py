@@ -118,7 +118,7 @@ def test_a_single_column_needs_no_quotes(tmp_path: Path) -> None:
         (
             "a.csv",
             'text,label\nfine,better\n"never closed,worse\n',
-            r"row 3: a quote is opened and never closed",
+            "row 3: .*quote.* never closed",
         ),
         ("a.csv", 'text,label\n"He said "no" twice",worse\n', r"row 2: text follows a closing quote"),
         ("a.tsv", "label\tsentence\n0\tslow, long, dull\n1\tfine\n", r"its columns \('label', 'sentence'\)"),

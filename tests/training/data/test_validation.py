@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config import LanguageModelConfig, TextClassificationConfig
@@ -99,7 +100,7 @@ def test_held_out_rows_that_are_trained_on_are_warned_of(
     data, test = notes(tmp_path / "a.csv", range(8)), notes(tmp_path / "b.csv", range(7, 10))
     check_data(configure(data, held_out=(test,), group_column="patient"), batch_size=1, num_ranks=1)
     assert "4 of 12 held-out rows are also trained on" in caplog.text
-    assert "4 of 12 held-out rows have a 'patient' that is also trained on" in caplog.text
+    assert caplog.text == Naming("4 of 12", "'patient'", "trained on")
     caplog.clear()
     load_site_text(LanguageModelConfig(data=(data,), held_out=(test,)))
     assert "4 of 12 held-out rows are also trained on" in caplog.text

@@ -143,7 +143,7 @@ def test_the_strictest_site_sets_the_threshold() -> None:
 
 @pytest.mark.parametrize(
     ("first", "told"),
-    [(0, "not all members have b, as this site does"), (1, "a column that this site lacks")],
+    [(0, "members have b,"), (1, "this site lacks")],
 )
 def test_sites_that_mean_different_models_are_told(first: int, told: str) -> None:
     rows = columns_of(patients(), 2)

@@ -10,6 +10,7 @@ import pytest
 import statsmodels.api as sm
 from lockstep import columns_of, studies_of
 from sklearn.linear_model import LogisticRegression, Ridge
+from wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.at_home import OtherSites, fit_alone
@@ -159,8 +160,8 @@ def test_collinear_columns_are_named_and_left_out() -> None:
 
     assert_like(found, pooled(frame, "cox", terms_of(frame)), TERMS, TERMS)
     assert [*cautions_of(found)] == [
-        "'total' is collinear, and left out: it follows from age, ph",
-        "'beds' is collinear, and left out: it does not vary within any site",
+        Naming("'total'", "collinear", "age, ph"),
+        Naming("'beds'", "collinear", "within any site"),
     ]
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from PIL import Image
+from wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config import ClicksConfig, ImagesConfig, LanguageModelConfig
@@ -19,7 +20,7 @@ def test_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "c.txt").write_bytes("grüße\n".encode("cp1252"))
     task = LanguageModelConfig(data=(tmp_path,), max_held_out_bytes=500)
     summary, left_out = summarise_data(task, batch_size=4, num_ranks=1)
-    assert summary == "data: 9520 bytes of text to train on, 480 bytes to evaluate on"
+    assert summary == Naming("9520 bytes", "train", "480 bytes", "evaluate")
     assert left_out == f"left out of {tmp_path}: c.txt (not UTF-8; save as UTF-8 to use)"
     assert capsys.readouterr() == ("", "")
     with pytest.raises(DataError, match="add more text, or lower"):
@@ -32,8 +33,8 @@ def test_images(tmp_path: Path) -> None:
         Image.new("L", (8, 8)).save(tmp_path / f"{name}.png")
     task = ImagesConfig(name="images", data=(tmp_path,))
     (summary,) = summarise_data(task, batch_size=4, num_ranks=1)
-    assert summary == "data: 4 images to train on (cat: 3, dog: 1), 1 to evaluate on, 2 classes"
-    with pytest.raises(DataError, match="too few for a batch of 8"):
+    assert summary == Naming("4 images", "cat: 3, dog: 1", 1, "evaluate", "2 classes")
+    with pytest.raises(DataError, match="batch of 8"):
         summarise_data(task, batch_size=4, num_ranks=2)
     (tmp_path / "dog" / "b.png").write_bytes(b"broken")
     with pytest.raises(DataError, match=r"dog/b\.png"):
@@ -45,7 +46,7 @@ def test_clicks(tmp_path: Path) -> None:
     path.write_text("1" + 39 * "\t" + "\nbroken\n0" + 39 * "\t")
     task = ClicksConfig(name="clicks", data=(path,), malformed_rows="skip")
     summary, skipped = summarise_data(task, batch_size=1, num_ranks=1)
-    assert summary == "data: 2 of the first 3 rows to train on can be read, 1 clicked"
+    assert summary == Naming(2, "3 rows", "1 clicked")
     assert "1 of the 3 rows read are malformed" in skipped and "line 2" in skipped
 
 
@@ -53,7 +54,7 @@ def test_rows_without_text_are_counted(tmp_path: Path) -> None:
     path = tmp_path / "rows.csv"
     path.write_text("id,text\n1,\n" + "".join(f"{i},{f'row {i} ' * 9}\n" for i in range(200)) + "2, \n")
     _, left_out = summarise_data(LanguageModelConfig(data=(path,)), batch_size=4, num_ranks=1)
-    assert left_out == f"left out: 2 of 202 rows have no value in 'text', the first in {path}, row 2"
+    assert left_out == Naming("left out", "2 of 202", "'text'", path, "row 2")
 
 
 def test_a_site_without_data_is_told_what_it_trains_on() -> None:

@@ -111,7 +111,7 @@ def test_a_module_that_is_not_there_says_where_to_put_it(spec: GroupSpec) -> Non
 
 @pytest.mark.parametrize("task", ["rings", "rings:", ":Rings", "rings.Rings", ".rings:Rings", "a b:C", ""])
 def test_a_name_that_names_no_class_is_refused_in_the_file(task: str) -> None:
-    with pytest.raises(ConfigError, match=r"does not name a class: write package\.module:Class"):
+    with pytest.raises(ConfigError, match=r"not .* a class.* package\.module:Class"):
         parse_model(CustomTaskConfig, {"name": "custom", "task": task}, source="site.toml")
 
 

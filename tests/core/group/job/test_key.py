@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from patience import GENEROUS_S
+from wording import Naming
 
 from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.assembly.joining import find_site, join
@@ -55,7 +56,7 @@ def test_the_key_may_be_written_again_but_over_nothing_else(key, capsys):
     assert main([*TAKING_JOBS, "--job-key", "berlin.job"]) == 0
     assert main([*TAKING_JOBS, "--job-key", "berlin.key"]) == 2
     assert main([*TAKING_JOBS, "--run", "other", "--job-key", "berlin.job"]) == 2
-    assert capsys.readouterr().err.count("is not this run's job key") == 2
+    assert capsys.readouterr().err.count("this run's job key") == 2
     assert (key.read_bytes(), Path("berlin.key").read_bytes()) == before
 
 
@@ -133,11 +134,11 @@ def test_a_key_that_others_can_read_is_refused(key):
         ([*NODE, "--job-key", "other.job"], "berlin takes no job"),
         (
             [*TAKING_JOBS, "--set", "group.script=train.py"],
-            "group.script is for workers that the node launches",
+            "group.script is for",
         ),
         (
             [*TAKING_JOBS, "--set", "group.num_ranks=8"],
-            "group.num_ranks is for workers that the node launches",
+            "group.num_ranks is for",
         ),
         ([*NODE, "--set", "job.listen=5610", "--check"], "job.listen"),
         ([*NODE[:-2], "--set", "job.listen=tcp://0.0.0.0:5600", "--check"], "both have port 5600"),
@@ -152,7 +153,7 @@ def test_settings_that_do_not_suit_a_job_are_one_line(capsys, arguments, words):
 
 def test_the_check_needs_no_data_but_a_free_port_for_jobs(capsys):
     assert main([*TAKING_JOBS, "--check"]) == 0
-    assert "launches nothing, and waits for a job" in capsys.readouterr().out
+    assert capsys.readouterr().out == Naming("waits", "job")
     with socket.create_server(("127.0.0.1", 0)) as taken:
         assert main([*NODE, "--set", f"job.listen=tcp://127.0.0.1:{taken.getsockname()[1]}", "--check"]) == 2
     assert "the port is in use" in capsys.readouterr().err

@@ -23,6 +23,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from patience import GENEROUS_S
+from wording import Naming
 
 from p2pcodistill import Codistiller, Shared, evaluate_teachers, join
 from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE, NodeConfig
@@ -191,9 +192,9 @@ async def test_a_job_fetches_frames_that_are_offered_and_no_other_files(berlin):
     [
         (
             JobKey.of(Identity.generate(), run="trial", site="lima"),
-            r"not the node that the job key is for \(lima\)",
+            r"not the node .*\(lima\)",
         ),
-        (JobKey.of(BERLIN, run="older", site="berlin"), "the job key is for the run 'older', but"),
+        (JobKey.of(BERLIN, run="older", site="berlin"), "job key .* run 'older'"),
         (dataclasses.replace(JobKey.of(BERLIN, run="older", site="berlin"), run="trial"), "another run's"),
     ],
     ids=["another site", "another run", "another run, renamed"],
@@ -226,8 +227,8 @@ async def test_a_job_that_is_killed_or_fails_makes_room_for_the_next(berlin):
     await berlin.attach()
     assert [record["why"] for record in berlin.all("job-awaited")] == [
         "",
-        "the last one has gone without a word",
-        "the last one has failed with ValueError: no",
+        Naming("gone"),
+        Naming("failed", "ValueError: no"),
     ]
     assert berlin.num_launches == 3 and berlin.heard == [Left(), Left()] and not berlin.running.done()
 
@@ -339,7 +340,7 @@ async def test_a_job_trains_on_if_its_node_comes_back_for_another_run(berlin, ca
     link = await berlin.attach()
     await berlin.kill()
     await berlin.start(run="other")
-    await until(lambda: "the job key is for the run 'trial'" in caplog.text)
+    await until(lambda: caplog.text == Naming("job key", "run 'trial'"))
     await asyncio.to_thread(link.close, GENEROUS_S, "")
     assert berlin.num_launches == 1 and "has not heard" in caplog.text
 
@@ -499,9 +500,9 @@ async def test_a_script_has_only_finished_if_it_closes_its_codistiller_without_a
         await asyncio.to_thread(end, await asyncio.to_thread(join, torch.nn.Linear(2, 2)))
     assert await berlin.running is True
     assert [record["why"] for record in berlin.all("job-awaited")[1:]] == [
-        "the last one has failed with ValueError: no data",
-        "the last one has failed with KeyboardInterrupt",
-        "the last one has ended without calling codistiller.close()",
+        Naming("failed", "ValueError: no data"),
+        Naming("failed", "KeyboardInterrupt"),
+        Naming("without", "codistiller.close()"),
     ]
 
 

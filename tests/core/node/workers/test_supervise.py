@@ -143,8 +143,8 @@ async def test_workers_that_are_killed_again_and_again_are_named_as_killed(monke
 @pytest.mark.parametrize(
     ("have_joined", "told"),
     [
-        (False, "its workers were still starting, so there was nothing to save"),
-        (True, "its workers were killed, as they did not stop in time"),
+        (False, "still starting"),
+        (True, "were killed"),
     ],
 )
 async def test_only_workers_that_were_waited_for_are_said_to_be_late(

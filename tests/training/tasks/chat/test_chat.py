@@ -18,6 +18,7 @@ from tiny_models import (
     train_and_load,
     write_rows,
 )
+from wording import Naming
 
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.tasks.base import load_task
@@ -164,8 +165,8 @@ def test_chats_that_teach_nothing_are_counted(
     assert len(tokenized.encode([chat("a"), chat("a", "b" * 40), chat("a" * 40), chat("a<|end|>")])) == 2
     tokenized.finish(0.5)
     assert tokenized.num_cut == 1
-    assert "the first in row 40, have no answer within 32 tokens" in caplog.text
-    assert "the first in row 8, spell a special token" in caplog.text
+    assert caplog.text == Naming("row 40", "no answer", "32 tokens")
+    assert caplog.text == Naming("row 8", "special token")
     with pytest.raises(DataError, match=r"raise task\.max_tokens"):
         tokenized.finish(0.4)
 

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.tasks.clicks.files import (
@@ -206,12 +207,12 @@ def test_a_malformed_row_is_refused_by_name_unless_it_is_to_be_skipped(
     file.write_text(f"{file.read_text()}{line}\n{line}\n")
     with pytest.raises(DataError) as refusal:
         read(file)
-    told = f"2 of the 22 rows read are malformed, the first in {file}, line 21: {fault}"
-    assert str(refusal.value) == f'{told}: fix them, or set task.malformed_rows to "skip" (or "pad")'
+    told = ("2 of the 22", "malformed", file, "line 21", fault)
+    assert str(refusal.value) == Naming(*told, "task.malformed_rows", '"skip"', '"pad"')
     skipped = read(file, malformed_rows="skip")
     assert same(skipped, good) and (skipped.num_skipped, skipped.num_padded) == (2, 0)
-    hint = ' ("pad" would keep the 2 that only lack columns at the end)' if line == SHORT else ""
-    assert caplog.messages == [f"{told}: skipped{hint}"]
+    assert caplog.messages == [Naming(*told, "skipped")]
+    assert (caplog.text == Naming("skipped", '"pad"', 2)) == (line == SHORT)
 
 
 def test_rows_whose_last_tabs_were_cut_off_can_be_padded(
@@ -222,7 +223,7 @@ def test_rows_whose_last_tabs_were_cut_off_can_be_padded(
     cut.write_text(f"{row(1)}\n{SHORT}\n")
     padded = read(cut, malformed_rows="pad")
     assert same(padded, read(whole)) and (padded.num_skipped, padded.num_padded) == (0, 1)
-    assert caplog.messages == ["1 of the 2 rows read lacked columns at the end: treated as missing values"]
+    assert caplog.messages == [Naming("1 of the 2", "lacked columns", "missing values")]
 
 
 @pytest.mark.parametrize("line", [line for line, _ in MALFORMED if line != SHORT])

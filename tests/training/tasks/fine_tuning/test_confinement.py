@@ -11,6 +11,7 @@ import peft
 import pytest
 import transformers
 from tiny_models import CPU, save_encoder, save_image_model, train_and_load
+from wording import Naming
 
 from p2pcodistill.cli import main
 from p2pcodistill.errors import ConfigError
@@ -228,7 +229,7 @@ def test_a_saved_model_that_somebody_has_sent_is_held_to_the_same(
             main(["predict", str(tmp_path / model), str(notes), "--out", str(tmp_path / f"{is_told}.csv")])
             == 0
         )
-        assert (f"has adapters for the model in {encoder}" in capsys.readouterr().err) == is_told
+        assert (capsys.readouterr().err == Naming("has adapters", encoder)) == is_told
     assert (
         main(
             [
@@ -243,7 +244,7 @@ def test_a_saved_model_that_somebody_has_sent_is_held_to_the_same(
         )
         == 0
     )
-    assert f"has adapters for the model in {encoder}" in capsys.readouterr().err
+    assert capsys.readouterr().err == Naming("has adapters", encoder)
     chats = {"name": "chat", "pretrained": "a/b", "chat_template": str(notes)}
     on_the_hub = keys | {"data": [], "pretrained": "a/b", "revision": "../../x"}
     for file, changed, why in [

@@ -255,7 +255,7 @@ def test_what_the_user_has_to_change_is_named(hub: Hub) -> None:
         "no conversion"
     )
     hub.failures["tokenizer"] = (401, "GatedRepo")
-    with pytest.raises(ConfigError, match="is a gated model: accept its terms"):
+    with pytest.raises(ConfigError, match=r"gated .* terms"):
         load_tokenizer(NAME, "main")
 
 

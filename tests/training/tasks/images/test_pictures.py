@@ -14,6 +14,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from PIL import ExifTags, Image, ImageOps
+from wording import Naming
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.tasks.images.pictures import (
@@ -70,8 +71,8 @@ def test_what_is_left_out_of_a_folder_is_named(tmp_path: Path, caplog: pytest.Lo
     for name in ("IMG_1.HEIC", "notes.txt", "Thumbs.db"):
         (tmp_path / "dog" / name).write_bytes(b"...")
     assert folder_source(tmp_path).keys == ["cat/saved.jfif", "dog/a.png"]
-    told = "IMG_1.HEIC (save as JPEG or PNG to use); notes.txt (not a picture)"
-    assert caplog.messages == [f"left out of {tmp_path}: {told}"]
+    told = Naming("left out", tmp_path, "IMG_1.HEIC", "JPEG or PNG", "notes.txt", "not a picture")
+    assert caplog.messages == [told]
 
 
 def test_parts_of_a_data_set_are_no_classes(tmp_path: Path) -> None:

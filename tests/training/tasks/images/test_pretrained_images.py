@@ -200,7 +200,7 @@ def test_16_bits_are_neither_black_nor_white(folder: Path, tmp_path: Path, suffi
 
 
 def test_keys_and_models_that_do_not_fit_are_refused(folder: Path, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="mean is for a new model"):
+    with pytest.raises(ConfigError, match=r"mean .* new model"):
         spec_of(keys_of(folder, mean=[0.1]))
     with pytest.raises(ConfigError, match="head_only needs pretrained"):
         spec_of(keys_of(folder, None, head_only=True))

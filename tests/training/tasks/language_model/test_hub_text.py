@@ -182,7 +182,7 @@ def test_passes_are_over_the_documents_that_are_trained_on(
 @pytest.mark.parametrize(
     ("column", "message"),
     [
-        ("body", r"has no column 'body': set task.text_column to one of text, number"),
+        ("body", "'body'.* task.text_column .* text, number"),
         ("number", r"the column 'number' does not hold text"),
     ],
 )

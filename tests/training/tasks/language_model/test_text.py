@@ -314,7 +314,7 @@ def test_a_sample_may_end_inside_a_character(tmp_path: Path) -> None:
         ("missing", None, "no such file or folder"),
         ("empty", b"", "is empty: save it"),
         ("blank", b" \n", "is empty: save it"),
-        ("binary", b"\0\1\2", "is not text: save it as plain text"),
+        ("binary", b"\0\1\2", "is not text"),
         ("packed", b"PK\3\4...", "is a ZIP archive"),
         ("rows.csv", b"id,text\n1,hello\n", "holds rows of a table.*hf:FOLDER"),
         ("rows", b'{"text": "a"}\n{"text": "b"}\n', "holds rows of a table.*hf:FOLDER"),

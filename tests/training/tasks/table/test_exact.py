@@ -16,6 +16,7 @@ import statsmodels.api as sm
 import statsmodels.formula.api as smf
 import torch
 from lone_sites import spec_of, train_alone
+from wording import Naming
 
 from p2pcodistill import load_table_model
 from p2pcodistill.assembly.config import FormerMembers, NodeConfig
@@ -405,7 +406,7 @@ def test_old_totals_are_never_taken_for_other_rows_in_silence(tmp_path: Path) ->
     befall_lima("replace")
     assert_pooled(tmp_path, ["berlin", "lima"], sites.frame)
     ((site, warning),) = sites.events["worker-warned"]
-    assert site == "lima" and "before it lost its run folder" in warning.why
+    assert site == "lima" and warning.why == Naming("lost", "run folder")
     sites.frame = patients({"berlin": 100, "lima": 70})
     with pytest.raises(DataError, match=r"rows have changed .* `p2pcodistill continue"):
         befall_lima("kill", "restart")
@@ -416,8 +417,8 @@ def test_sites_whose_columns_differ_are_told_and_fit_once_that_is_corrected(tmp_
     wrong = frame.assign(ward=frame["ward"].where(frame["site"] == "berlin", "1"))
     sites = Sites(tmp_path, wrong, LOGISTIC, on_failure=failures.__setitem__)
     sites.copies.run()
-    assert "not all members have the column 'ward' with categories" in str(failures.pop("berlin"))
-    assert "not all members have the column 'ward' with numbers" in str(failures.pop("lima"))
+    assert str(failures.pop("berlin")) == Naming("not all members", "'ward'", "categories")
+    assert str(failures.pop("lima")) == Naming("not all members", "'ward'", "numbers")
 
     sites.frame = frame
     for site in sites.copies.network.sites.values():
@@ -501,8 +502,8 @@ def test_a_stored_regression_still_predicts_the_same(
 @pytest.mark.parametrize(
     ("tables", "told"),
     [
-        ({"task": {"penalty": 0}}, r"task.penalty needs an exact fit, but the file has no table \[sums\]"),
-        ({"sums": {}, "task": {"time_column": "days"}}, "list its two values in classes"),
+        ({"task": {"penalty": 0}}, r"task.penalty .* \[sums\]"),
+        ({"sums": {}, "task": {"time_column": "days"}}, "two values .* classes"),
         (
             {"sums": {}, "task": {"family": "poisson", "classes": [0, 1]}},
             "the other keys describe 'binomial'",

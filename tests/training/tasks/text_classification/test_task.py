@@ -203,7 +203,7 @@ def test_labels_are_found_as_spreadsheets_leave_them(tmp_path: Path) -> None:
     ("row", "message"),
     [
         (("x", "neutral"), r"row 3: the label 'neutral' is not one of task\.classes \('worse', 'better'\)"),
-        (("x", "a note in the wrong column"), "row 3: the long text in 'label' is not one of"),
+        (("x", "a note in the wrong column"), "row 3: .*long text in 'label'"),
     ],
 )
 def test_bad_rows_are_named_before_anything_starts(

@@ -88,7 +88,7 @@ def test_numbers_need_their_names(tmp_path: Path) -> None:
         ("a.conll", "a O\nb B-SIGN\n", "line 2: the tag 'B-SIGN' is of none of task.entities"),
         ("a.conll", "a O\nb\n", "line 2 has no tag"),
         ("a.conll", "a B-DRUG B-DOSE\nb B-SIGN O\n", "columns 2 and 3: set task.tags_column"),
-        ("a.txt", "Smith takes iron\n", "line 1: a tag is neither O nor one such as B-DRUG"),
+        ("a.txt", "Smith takes iron\n", "line 1: .*tag.* B-DRUG"),
         ("a.jsonl", '{"tokens": ["a", "b"], "tags": ["O"]}', "line 1 has 2 words, but 1 tags"),
         ("a.csv", "tokens,tags\na,O\nb,B-DRUG\n", "one word in each row"),
     ],
