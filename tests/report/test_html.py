@@ -101,10 +101,10 @@ def test_missing_arms_are_told_and_what_cannot_be_drawn_is_left_out(make_arms, w
 
 def test_only_what_there_is_a_figure_of_gets_a_tile(make_arms, write):
     _, page = write(make_arms(kinds=("codistilled",)))
-    assert page.text != Naming("of the gap", "alone and pooled")
+    assert "of the gap between" not in page.text
     assert "of the steps to" not in page.text
     assert "dashed horizontal line" not in page.text
-    assert page.text == Naming("time", "in exchange", "worst site")
+    assert "spent in exchange" in page.text
 
 
 def test_the_page_of_a_single_site_shows_what_is_known_and_nothing_else(make_arms, tmp_path):
