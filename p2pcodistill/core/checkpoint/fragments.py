@@ -52,13 +52,17 @@ def turns_of(sizes: Sequence[int]) -> list[int]:
 
 def owners_of(sizes: Sequence[int], num_ranks: int) -> list[int]:
     """The rank that owns each of the fragments with these `sizes`. Each fragment goes to the rank that has least so far.
-    Unusually large fragments go first, and the rest in their order, so that the ranks share the work of each turn."""
+    Unusually large fragments go first, and the rest in their order, so that the ranks share the work of each turn.
+
+    Rank 0 has the smallest of these shares, because it also passes all frames on and makes all calls.
+    """
     loads, owners = [0] * num_ranks, [0] * len(sizes)
     large = 2 * sum(sizes) // len(sizes)
     for index in sorted(range(len(sizes)), key=lambda index: -max(sizes[index], large)):
         owners[index] = loads.index(min(loads))
         loads[owners[index]] += sizes[index]
-    return owners
+    lightest = min(sorted({*owners}), key=loads.__getitem__)
+    return [{0: lightest, lightest: 0}.get(owner, owner) for owner in owners]
 
 
 def owned_weights(sizes: Mapping[str, int], num_ranks: int) -> list[int]:

@@ -5,8 +5,11 @@ All ranks make the same calls in the same order, on their training threads. Of a
 
 from __future__ import annotations
 
+import collections
 import functools
 import math
+import mmap
+import weakref
 from collections.abc import Iterator, Mapping
 
 import torch
@@ -17,11 +20,31 @@ from p2pcodistill.core.checkpoint.shards import cut_like, has_plain_shards, is_s
 from p2pcodistill.core.strategies.base import Ranks
 from p2pcodistill.core.teachers.part import ModelPart
 
+_MIN_LENT_BYTES, _MAX_KEPT_BYTES = 1 << 16, 1 << 26
+_MAX_IDLE_BUFFERS = 2
+
 
 def split_like(batch: Tensor, shapes: Mapping[str, tuple[int, ...]]) -> Iterator[tuple[str, Tensor]]:
     """The tensors with these `shapes`, which lie in the flat `batch` one after the other."""
     parts = batch.split_with_sizes([*map(math.prod, shapes.values())])
     return ((name, part.view(shape)) for (name, shape), part in zip(shapes.items(), parts, strict=True))
+
+
+class _HostBuffers:
+    """Lends flat tensors in memory that is used again once nothing refers to it. On the heap, each would leave a hole."""
+
+    def __init__(self) -> None:
+        self._idle: collections.deque[mmap.mmap] = collections.deque(maxlen=_MAX_IDLE_BUFFERS)
+
+    def empty(self, size: int, dtype: torch.dtype) -> Tensor:
+        if (num_bytes := size * dtype.itemsize) < _MIN_LENT_BYTES:
+            return torch.empty(size, dtype=dtype, device="cpu")
+        if not self._idle or len(memory := self._idle.pop()) < num_bytes:
+            memory = mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        lent = memoryview(memory)  # lives as long as any view of the tensor
+        if num_bytes <= _MAX_KEPT_BYTES:
+            weakref.finalize(lent, self._idle.append, memory)
+        return torch.frombuffer(lent, dtype=dtype, count=size)
 
 
 class Transfers:
@@ -30,6 +53,7 @@ class Transfers:
     def __init__(self, part: ModelPart, shapes: Mapping[str, tuple[int, ...]], ranks: Ranks) -> None:
         self._part, self._shapes, self._ranks = part, shapes, ranks
         self._rank, self._num_ranks = ranks.place
+        self._host_buffers = _HostBuffers()
 
     def broadcast(self, batch: Tensor | None, size: int, owner: int) -> Tensor:
         """On every rank, the flat `batch` of its `owner`, which has this `size`."""
@@ -50,7 +74,7 @@ class Transfers:
             if len(shapes) > 1 or not self._is_cut_in_order(*shapes):
                 tensors, ranks = dict(split_like(sent, shapes)), range(self._num_ranks)
                 shards = (self._shard_of(tensors[name], name, rank) for rank in ranks for name in shapes)
-                sent = torch.cat([shard.reshape(-1) for shard in shards])
+                sent = torch.cat([shard.reshape(-1) for shard in shards], out=self._empty(sum(sizes)))
         received = self._empty(sizes[self._rank])
         dist.all_to_all_single(received, sent, self._only(owner, len(received)), sent_sizes)
         return split_like(received, {name: self._shards[name][self._rank][1] for name in shapes})
@@ -64,7 +88,7 @@ class Transfers:
         if sum(sizes) != tensor.numel():  # several ranks hold the same numbers
             return whole(tensor)
         sent = own_part(tensor).to(self._device).reshape(-1)
-        received = sent.new_empty(tensor.numel() if is_owner else 0)
+        received = self._empty(tensor.numel() if is_owner else 0, sent.dtype)
         dist.all_to_all_single(
             received, sent, sizes if is_owner else [0] * len(sizes), self._only(owner, len(sent))
         )
@@ -72,7 +96,7 @@ class Transfers:
             return None
         if self._is_cut_in_order(name):
             return received.view(tensor.shape)
-        gathered = torch.empty_like(received).view(tensor.shape)
+        gathered = self._empty(len(received), sent.dtype).view(tensor.shape)
         for rank, part in enumerate(received.split_with_sizes(sizes)):
             self._shard_of(gathered, name, rank).copy_(part.view(shards[rank][1]))
         return gathered
@@ -126,8 +150,10 @@ class Transfers:
             return torch.device("cuda", torch.cuda.current_device())
         return torch.device("cpu")
 
-    def _empty(self, size: int) -> Tensor:
-        return torch.empty(size, dtype=torch.float32, device=self._device)
+    def _empty(self, size: int, dtype: torch.dtype = torch.float32) -> Tensor:
+        if self._device.type == "cpu":
+            return self._host_buffers.empty(size, dtype)
+        return torch.empty(size, dtype=dtype, device=self._device)
 
     def _only(self, rank: int, size: int) -> list[int]:
         return [size if each == rank else 0 for each in range(self._num_ranks)]

@@ -53,15 +53,21 @@ def empty(size: int, dtype: torch.dtype = torch.float32) -> Tensor:
     """An unfilled vector on the host. A long one has pages of its own, since it would leave a hole in the heap."""
     if size * dtype.itemsize < _MAPPED_BYTES:
         return torch.empty(size, dtype=dtype, device="cpu")
-    memory = mmap.mmap(-1, size * dtype.itemsize, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    memory = _new_pages(size * dtype.itemsize)
     with contextlib.suppress(AttributeError, OSError):  # not every system has huge pages
         memory.madvise(mmap.MADV_HUGEPAGE)
     return torch.frombuffer(memory, dtype=dtype)
 
 
 def zeros(size: int, dtype: torch.dtype) -> Tensor:
-    """Zeros that take no memory until they are written."""
-    return torch.from_numpy(np.zeros(max(1, size) * dtype.itemsize, np.uint8)).view(dtype)[:size]
+    """Zeros that take no memory until they are written, unless they are few. The heap would fill them at once."""
+    if size * dtype.itemsize < _MAPPED_BYTES:
+        return torch.zeros(size, dtype=dtype, device="cpu")
+    return torch.frombuffer(_new_pages(size * dtype.itemsize), dtype=dtype)
+
+
+def _new_pages(num_bytes: int) -> mmap.mmap:
+    return mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 
 
 def empty_halves(size: int) -> Tensor:

@@ -60,7 +60,9 @@ def test_every_tensor_has_one_fragment_one_turn_and_one_owner(sizes: list[int], 
     assert [name for names in fragments.cut(dict(reversed(named.items()))) for name in names] == [*named]
     turns = fragments.turns_of(fragments.fragment_sizes(named))
     assert turns == sorted(turns) and {*turns} == {*range(turns[-1] + 1)} and turns[-1] < fragments.MAX_TURNS
-    assert sum(fragments.owned_weights(named, num_ranks)) == sum(sizes)
+    owned = fragments.owned_weights(named, num_ranks)
+    assert sum(owned) == sum(sizes) and all(owned[0] <= each for each in owned if each)
+    assert 0 in fragments.owners_of(fragments.fragment_sizes(named), num_ranks)
 
 
 @pytest.mark.parametrize(
