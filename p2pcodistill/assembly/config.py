@@ -161,6 +161,11 @@ class ExchangeSpec(CoreSpec):
         return self.global_model is not None
 
     @property
+    def has_momentum(self) -> bool:
+        """Whether the global model has an outer optimizer."""
+        return self.global_model is not None and self.global_model.has_outer_optimizer
+
+    @property
     def extra_bytes_per_weight(self) -> float:
         """What the importance of a weight adds to a contribution."""
         table = self.global_model

@@ -21,7 +21,7 @@ USUAL_LINKS_MBIT = (100.0, 1000.0)
 _TRAINED_BYTES = 16
 """A weight, its gradient and Adam's two moments, in float32."""
 _FROZEN_BYTES = _KEYFRAME_BYTES = 2
-_TEACHER_BYTES = _MOMENTUM_BYTES = 4
+_TEACHER_BYTES = 4
 _FRAGMENT_FRAME_BYTES = 3
 _BUSY_SHARE, _BUSY_SHARE_IN_ONE_PIECE = 4 / 5, 1 / 3
 """Of an interval, on the link. A global model that is one fragment waits for frames that take longer."""
@@ -120,15 +120,13 @@ def _host_bytes(job: Job, num_ranks: int, num_others: int, *, is_sharded: bool) 
             num_others=num_others,
             num_ranks=1,
             shares_model=job.has_global_model,
+            has_momentum=True,
             encodes_on_host=True,
             has_rank_zero=has_rank_zero,
             shard_share=1 / num_ranks if is_sharded else 1.0,
         )
 
     if job.has_global_model:
-        return [
-            owned * (per_weight(has_rank_zero=True) + _MOMENTUM_BYTES)
-            for owned in owned_weights(job.trained, num_ranks)
-        ]
+        return [owned * per_weight(has_rank_zero=True) for owned in owned_weights(job.trained, num_ranks)]
     of_others = per_weight(has_rank_zero=False) * job.num_trained
     return [per_weight(has_rank_zero=True) * job.num_trained, *[of_others] * (num_ranks - 1)]

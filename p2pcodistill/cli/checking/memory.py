@@ -53,6 +53,7 @@ def needed_bytes(config: NodeConfig, size: ModelSize, *, num_others: int, is_on_
             num_others=num_others,
             num_ranks=num_ranks,
             shares_model=config.shares_model,
+            has_momentum=config.global_model is not None and config.global_model.has_outer_optimizer,
             encodes_on_host=is_on_cpu or config.frames.device != "model",
         )
     of_rank = size.frozen_bytes + num_copies * size.trained_bytes if is_on_cpu else 0

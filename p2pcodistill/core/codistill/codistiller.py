@@ -162,7 +162,7 @@ class CoreCodistiller:
         if exchange is not None and stand_in is None:
             takes_weights = mixes_weights or collaboration is not None
             self._setup_checks = SetupChecks(
-                part, self._agreement, self._optimizers if takes_weights else None
+                part, self._agreement, self._optimizers, takes_weights=takes_weights
             )
         self._config = config
         self._run, self._clock = run, clock

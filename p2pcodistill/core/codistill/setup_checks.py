@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.rate import sample_places
-from p2pcodistill.core.checkpoint.shards import is_sharded, own_part
+from p2pcodistill.core.checkpoint.shards import is_sharded
+from p2pcodistill.core.codistill.master_weights import MasterWeights
 from p2pcodistill.core.strategies.base import Ranks
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.part import ModelPart
@@ -20,6 +21,8 @@ from p2pcodistill.errors import ConfigError
 
 MAX_WATCHED_UPDATES = 8
 """The weights may not move in the first updates: the learning rate begins at 0, or a `GradScaler` skips them."""
+MAX_UNMOVED_UPDATES = 100
+"""The ranks are compared until their weights move, which in bf16 can take a part of the warm-up."""
 _NUM_SAMPLES = 64
 _MAX_DRIFT = 0.1
 """Copies may differ between ranks by this share of their movement: not all kernels repeat to the bit."""
@@ -32,31 +35,35 @@ _USE_DTENSORS = (
 
 
 class SetupChecks:
-    """Checks the student `part` when it joins, and in its first updates. `optimizers` are None if they are not known, or if
-    nothing but they ever changes the weights. All ranks create it and call it; each raises the same ConfigError."""
+    """Checks the student `part` when it joins, and in its first updates. `optimizers` are None if they are not known. They
+    only matter if the student `takes_weights` from other sites. All ranks create it and call it; each raises the same
+    ConfigError."""
 
-    def __init__(self, part: ModelPart, ranks: Ranks, optimizers: Optimizers | None) -> None:
-        self._part, self._ranks, self._optimizers = part, ranks, optimizers
-        self._num_left = MAX_WATCHED_UPDATES
+    def __init__(
+        self, part: ModelPart, ranks: Ranks, optimizers: Optimizers | None, *, takes_weights: bool
+    ) -> None:
+        self._part, self._ranks = part, ranks
+        self._masters = MasterWeights(optimizers, ranks.place[1]) if takes_weights else None
+        self._num_updates = 0
         self._compares_ranks = ranks.place[1] > 1
         self._before: Tensor | None = None
         if self._compares_ranks:
             self._require_same_tensors()
             self._joined_with = self._sample()
+            self._refuse_marked_shards()
         self._refuse_masters()
 
     def after_update(self) -> None:
         """Call it before anything else changes the weights."""
-        if not self._num_left:
-            return
-        self._num_left -= 1
-        self._refuse_masters()
-        if self._compares_ranks and self._have_moved_alike():
+        self._num_updates += 1
+        if self._num_updates <= MAX_WATCHED_UPDATES:
+            self._refuse_masters()
+        if self._compares_ranks and (self._have_moved_alike() or self._num_updates == MAX_UNMOVED_UPDATES):
             self._compares_ranks = False
 
     def before_update(self) -> None:
         """Call it when nothing else changes the weights before the next update."""
-        if self._num_left and self._compares_ranks:
+        if self._compares_ranks:
             self._before = self._sample()
 
     # --- ranks -------------------------------------------------------------------------------------------------------
@@ -75,6 +82,22 @@ class SetupChecks:
         )
         if lowest != highest:
             raise ConfigError(f"the ranks' models have different parameters: {_USE_DTENSORS}")
+
+    def _refuse_marked_shards(self) -> None:
+        """Ranks may join before DDP has given them the same weights. So different values alone prove nothing yet."""
+        weights = self._plain_weights()
+        is_marked = torch.tensor(
+            [*map(_is_marked_as_shard, weights.values())], dtype=torch.bool, device="cpu"
+        )
+        if not self._ranks.range_of(bool(is_marked.any()))[1]:
+            return
+        of_rank_zero = self._joined_with.clone()
+        self._ranks.repeat(of_rank_zero)
+        differs = (is_marked & (self._joined_with != of_rank_zero).any(dim=1)).long()
+        self._ranks.add_up(differs)
+        if differs.any():
+            name = [*weights][int(differs.nonzero()[0])]
+            raise ConfigError(f"the ranks hold different parts of {name!r} as plain tensors: {_USE_DTENSORS}")
 
     def _sample(self) -> Tensor:
         """A row of numbers from each plain weight."""
@@ -114,36 +137,20 @@ class SetupChecks:
     # --- optimizers --------------------------------------------------------------------------------------------------
 
     def _refuse_masters(self) -> None:
-        if self._optimizers is not None and self._ranks.range_of(self._has_masters(self._optimizers))[1]:
+        if self._masters is None:
+            return
+        if self._ranks.range_of(self._masters.are_in_use(self._part.parameters().values()))[1]:
             raise ConfigError(
                 "the optimizer updates master copies of the weights, and each step would erase what the other sites have "
                 "added to the model: keep the weights in float32 (with autocast, or a MixedPrecisionPolicy of FSDP2), and "
                 "build the optimizer on the model's own parameters, after moving or sharding the model"
             )
 
-    def _has_masters(self, optimizers: Optimizers) -> bool:
-        own = {id(each): each for each in self._part.parameters().values()}
-        trained = {key: each for key, each in own.items() if each.requires_grad}
-        updated = {id(each): each for group in optimizers.param_groups for each in group["params"]}
-        num_left_out = sum(each.numel() for key, each in trained.items() if key not in updated)
-        num_foreign = sum(each.numel() for key, each in updated.items() if key not in own)
-        # ZeRO gives each rank a share of the copies. A loss with a few parameters of its own has far fewer.
-        if num_left_out and num_left_out <= 2 * num_foreign * self._ranks.place[1]:
-            return True
-        states = optimizers.state
-        return any(
-            _is_wider_copy(value, weight)
-            for weight in trained.values()
-            for value in states.get(weight, {}).values()
-        )
 
-
-def _is_wider_copy(value: object, weight: Tensor) -> bool:
-    """Whether this entry of an optimizer's state is the weight, with more bits than that has."""
-    if not (isinstance(value, Tensor) and value.shape == weight.shape and value.itemsize > weight.itemsize):
-        return False
-    wide, own = own_part(value), own_part(weight).detach()
-    if type(wide) is not Tensor or wide.device != own.device:
-        return False
-    rounded = wide.to(own.dtype)
-    return torch.equal(rounded, own) and not torch.equal(rounded.to(wide.dtype), wide)
+def _is_marked_as_shard(weight: Tensor) -> bool:
+    """Whether it has the attributes that Megatron and DeepSpeed give to split layers and to experts. They also do so if
+    one rank holds the whole layer."""
+    is_split = any(
+        getattr(weight, name, False) is True for name in ("tensor_model_parallel", "model_parallel")
+    )
+    return is_split or getattr(weight, "allreduce", True) is False

@@ -368,6 +368,11 @@ class CoreSpec(StrictModel):
         return False
 
     @property
+    def has_momentum(self) -> bool:
+        """Whether the site keeps a momentum for each weight of a shared model."""
+        return False
+
+    @property
     def extra_bytes_per_weight(self) -> float:
         """What the frames of a shared model hold besides each weight."""
         return 0.0

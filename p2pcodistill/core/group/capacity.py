@@ -81,6 +81,7 @@ def require_capacity(part: ModelPart, spec: CoreSpec, group: dist.ProcessGroup |
         num_ranks=num_local_ranks,
         has_rank_zero=ranks.place[0] == 0,
         shares_model=spec.shares_model,
+        has_momentum=spec.has_momentum,
         encodes_on_host=spec.frames.device != "model",
         shard_share=1 - num_spared / max(1, num_weights),
     )

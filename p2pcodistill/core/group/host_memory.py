@@ -14,7 +14,7 @@ from p2pcodistill.errors import ConfigError
 _CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 _CGROUP_LINE = re.compile(r"^\d+:([^:\n]*):(.*)$", re.MULTILINE)
 # For each trained parameter.
-_SHARED_MODEL_BYTES, _MEMBER_BYTES = 15, 3
+_SHARED_MODEL_BYTES, _MEMBER_BYTES, _MOMENTUM_BYTES = 15, 3, 4
 _PUBLISHING_BYTES, _REFERENCE_BYTES = 6, 2
 
 
@@ -24,6 +24,7 @@ def exchange_bytes(
     num_ranks: int,
     shares_model: bool,
     encodes_on_host: bool,
+    has_momentum: bool = False,
     has_rank_zero: bool = True,
     shard_share: float = 1.0,
 ) -> float:
@@ -31,7 +32,7 @@ def exchange_bytes(
     a shared model, only the parameters count that these ranks own. Of teachers, a rank holds its `shard_share`, and rank
     0 everything."""
     if shares_model:
-        return _SHARED_MODEL_BYTES + _MEMBER_BYTES * num_others
+        return _SHARED_MODEL_BYTES + _MEMBER_BYTES * num_others + (_MOMENTUM_BYTES if has_momentum else 0)
     publishes = has_rank_zero and encodes_on_host and num_others > 0
     num_copies = 1 + shard_share * (num_ranks - 1) if has_rank_zero else shard_share * num_ranks
     return (_PUBLISHING_BYTES if publishes else 0) + _REFERENCE_BYTES * num_others * num_copies

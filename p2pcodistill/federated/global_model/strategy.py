@@ -48,6 +48,7 @@ from p2pcodistill.federated.global_model.shares import class_rarities
 from p2pcodistill.federated.global_model.training.frozen_teacher import FrozenTeacher
 from p2pcodistill.federated.global_model.training.local_training import LocalTraining as LocalTraining
 from p2pcodistill.federated.global_model.training.local_training import budget_of, counts_of, weight_of
+from p2pcodistill.federated.global_model.training.outer_memory import TRIED_AFTER_UPDATES, lack_of_room
 from p2pcodistill.federated.global_model.training.standing_in import global_model_in
 from p2pcodistill.federated.global_model.training.weights import Weights, forget_moments
 from p2pcodistill.federated.global_model.work import Interval, Work
@@ -121,6 +122,14 @@ class GlobalModel(GlobalCollaboration):
         may_be_needed = self.distils and bool(self._roster.others)
         self._teacher = FrozenTeacher(context, self._layout, may_be_needed=may_be_needed)
         self._read_start()
+        self._num_updates, self._may_lack_room = 0, self._config.outer_optimizer == "orthogonal"
+        self._check_room()
+
+    def _check_room(self) -> None:
+        """On every rank. It is a warning, given once, because the run can go on."""
+        if self._may_lack_room and (warning := lack_of_room(self._weights.held, self._context.ranks)):
+            self._may_lack_room = False
+            self._context.report(WorkerWarned(warning))
 
     def _make_owners(self) -> Owners:
         (rank, num_ranks), sizes, folder = (
@@ -217,6 +226,9 @@ class GlobalModel(GlobalCollaboration):
 
     def after_update(self, step: int) -> None:
         self._inference.after_update(step)
+        self._num_updates += 1
+        if self._num_updates == TRIED_AFTER_UPDATES:
+            self._check_room()
         if self._coordinator is not None:
             self._coordinator.has_batches = self._has_batches
         self._teacher.after_update(has_batches=self._has_batches)

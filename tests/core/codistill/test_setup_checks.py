@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 from typing import Any
@@ -73,15 +74,40 @@ def test_a_master_copy_in_the_state_of_an_optimizer_is_found_after_the_first_upd
         codistiller.step()
 
 
+@pytest.mark.parametrize("kind", ["copies", "one flat copy", "another model", "the model"])
+def test_an_optimizer_that_join_was_not_given_is_judged_at_its_first_step(kind: str) -> None:
+    model = nn.Linear(8, 8).bfloat16()
+    own = [*model.parameters()]
+    copies = [weight.detach().float() for weight in reversed(own)]
+    updated = {
+        "copies": copies,
+        "one flat copy": [torch.cat([each.view(-1) for each in copies])],  # as ZeRO keeps them
+        "another model": [*nn.Linear(8, 8).parameters()],
+        "the model": own,
+    }[kind]
+    torch.optim.SGD(copies).step()  # before the model joins, so it does not count
+    optimizer, codistiller = torch.optim.SGD(updated), join(model)
+    codistiller.wait()
+    optimizer.step()
+    with pytest.raises(ConfigError, match="master copies") if "cop" in kind else contextlib.nullcontext():
+        codistiller.step()
+
+
 def rank_main(rank: int, folder: Path) -> None:
     torch.distributed.init_process_group("gloo", f"file://{folder / 'store'}", rank=rank, world_size=2)
     torch.manual_seed(rank)
     with pytest.raises(ConfigError, match="different parameters"):
         join(nn.Linear(3, 4 + rank))
+    split = nn.Linear(3, 4)
+    split.weight.tensor_model_parallel = True
+    with pytest.raises(ConfigError, match="different parts of 'weight'"):
+        join(split)
+    DistributedDataParallel(split)  # each rank has the whole layer now
+    join(split)
     for is_global in (True, False):
         model = nn.Linear(3, 4)  # as a layer of Megatron; the warm-up hides the difference for a while
         with pytest.raises(ConfigError, match="different values of 'weight'"):
-            train(model, join(model, is_global=is_global), (0.0, 0.0, 0.0, 1e-3))
+            train(model, join(model, is_global=is_global), (*[0.0] * 12, 1e-3))
         model = nn.Linear(3, 4)
         codistiller = join(model, is_global=is_global)
         train(DistributedDataParallel(model), codistiller)

@@ -84,6 +84,15 @@ def test_a_global_model_that_the_host_cannot_hold_is_refused(
         join(nn.Linear(100, 100), weight=1)
 
 
+def test_the_momentum_counts(paired: Launch, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_memory, "_cgroup_limits", lambda: [280_000])
+    paired(global_model=GlobalModelConfig(outer_optimizer="nesterov"))
+    with pytest.raises(ConfigError, match="host memory"):
+        join(nn.Linear(100, 100), weight=1)
+    paired(global_model=GlobalModelConfig())
+    join(nn.Linear(100, 100), weight=1).close()
+
+
 def test_teachers_that_the_device_cannot_hold_are_refused(
     paired: Launch, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,0 +1,103 @@
+"""Finds optimizers that update master copies of a model's weights, whether or not the script has named them."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import threading
+import weakref
+from collections.abc import Collection
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from p2pcodistill.core.checkpoint.shards import own_part
+from p2pcodistill.core.strategies.optimizers import Optimizers
+
+_NUM_SOUGHT = 16
+"""So many numbers in a row tell a copy of a weight from any other tensor."""
+_SEARCHED_AT_ONCE = 1 << 22
+
+
+class _Steps:
+    """When each optimizer of this process has last made a step. Wrappers such as ZeRO's have one of PyTorch's inside."""
+
+    def __init__(self) -> None:
+        self._lock, self._times = threading.Lock(), itertools.count()
+        self._last: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
+        # The hook stays: removing it could disturb another thread's step.
+        register_optimizer_step_post_hook(self._record)
+
+    def _record(self, optimizer: Optimizer, *_: object) -> None:
+        with self._lock:
+            self._last[optimizer] = next(self._times)
+
+    def now(self) -> int:
+        return next(self._times)
+
+    def since(self, time: int) -> list[Optimizer]:
+        with self._lock:
+            return [optimizer for optimizer, last in self._last.items() if last > time]
+
+
+_steps = functools.cache(_Steps)
+
+
+class MasterWeights:
+    """Judges the `named` optimizers of one of `num_ranks`; without any, those that make steps from now on."""
+
+    def __init__(self, named: Optimizers | None, num_ranks: int) -> None:
+        self._named, self._num_ranks = named, num_ranks
+        self._since = _steps().now() if named is None else 0
+
+    def are_in_use(self, parameters: Collection[Tensor]) -> bool:
+        """Whether an optimizer at this rank has master copies of these `parameters`."""
+        optimizers = self._named or Optimizers(_steps().since(self._since))
+        own = {id(each) for each in parameters}
+        trained = [each for each in parameters if each.requires_grad]
+        updated = {id(each): each for group in optimizers.param_groups for each in group["params"]}
+        left_out = [each for each in trained if id(each) not in updated]
+        foreign = [each for key, each in updated.items() if key not in own]
+        if left_out and foreign and self._stand_for(foreign, left_out):
+            return True
+        states = optimizers.state
+        return any(
+            _is_wider_copy(value, weight) for weight in trained for value in states.get(weight, {}).values()
+        )
+
+    def _stand_for(self, foreign: Collection[Tensor], left_out: Collection[Tensor]) -> bool:
+        """Whether the `foreign` tensors of the optimizers take the place of the weights that these have `left_out`."""
+        if self._named is None:  # they may train another model, such as a discriminator
+            sought = own_part(max(left_out, key=torch.numel)).detach().reshape(-1)[:_NUM_SOUGHT]
+            return len(sought.unique()) > 1 and any(_contains(each, sought) for each in foreign)
+        # ZeRO gives each rank a share of the copies. A loss with a few parameters of its own has far fewer.
+        return sum(map(torch.numel, left_out)) <= 2 * sum(map(torch.numel, foreign)) * self._num_ranks
+
+
+def _contains(tensor: Tensor, sought: Tensor) -> bool:
+    """Whether `tensor`, rounded like `sought`, has these numbers in a row. It may join many weights."""
+    own = own_part(tensor).detach()
+    if type(own) is not Tensor or not own.is_floating_point() or own.is_meta:
+        return False
+    flat, sought = own.reshape(-1), sought.to(own.device)
+    for start in range(0, len(flat) - len(sought) + 1, _SEARCHED_AT_ONCE):
+        part = flat[start : start + _SEARCHED_AT_ONCE + len(sought) - 1].to(sought.dtype)
+        places = (part[: len(part) - len(sought) + 1] == sought[0]).nonzero().view(-1)
+        for offset in range(1, len(sought)):
+            places = places[part[places + offset] == sought[offset]]
+        if len(places):
+            return True
+    return False
+
+
+def _is_wider_copy(value: object, weight: Tensor) -> bool:
+    """Whether this entry of an optimizer's state is the weight, with more bits than that has."""
+    if not (isinstance(value, Tensor) and value.shape == weight.shape and value.itemsize > weight.itemsize):
+        return False
+    wide, own = own_part(value), own_part(weight).detach()
+    if type(wide) is not Tensor or wide.device != own.device:
+        return False
+    rounded = wide.to(own.dtype)
+    return torch.equal(rounded, own) and not torch.equal(rounded.to(wide.dtype), wide)

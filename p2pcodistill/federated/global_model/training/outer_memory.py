@@ -1,0 +1,36 @@
+"""Whether the GPUs have room for the orthogonal outer step, which would otherwise only show at the first exchange."""
+
+from __future__ import annotations
+
+import math
+
+from p2pcodistill.core.strategies.base import Ranks
+from p2pcodistill.core.teachers import device_memory
+from p2pcodistill.federated.global_model.contribution import Layout
+
+TRIED_AFTER_UPDATES = 2
+"""By then, the optimizer's state and the activations have been in memory together."""
+
+
+def orthogonalising_bytes(shape: tuple[int, ...]) -> int:
+    """The most that `outer.orthogonalised` holds for a tensor: three copies of it, and two of its Gram matrix."""
+    size = math.prod(shape)
+    if len(shape) <= 1 or not size:
+        return 0
+    return 4 * (3 * size + 2 * min(shape[0], size // shape[0]) ** 2)
+
+
+def lack_of_room(held: Layout, ranks: Ranks) -> str | None:
+    """On all ranks, each with the tensors that it owns: a warning if the host would have to take a step for a GPU."""
+    spare = {device: device_memory.spare_bytes(device) for device in {*held.devices.values()}}
+    lacking_bytes = [
+        orthogonalising_bytes(shape) - room
+        for name, shape in held.shapes.items()
+        if (room := spare[held.devices[name]]) is not None
+    ]
+    if not (most_bytes := ranks.range_of(max([0, *lacking_bytes]))[1]):
+        return None
+    return (
+        f"a GPU lacks {most_bytes / 1e9:.3g} GB for the outer step of its largest matrix, so the host may take that step, "
+        'which is far slower: lower the batch, or set global_model.outer_optimizer = "nesterov" at all sites'
+    )
