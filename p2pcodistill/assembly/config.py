@@ -38,7 +38,7 @@ from p2pcodistill.federated.global_model.config import MAX_MEMBERS, GlobalModelC
 from p2pcodistill.federated.privacy.config import PrivacyConfig, PrivacySpec, fit_to_privacy
 from p2pcodistill.federated.sums.config import SumsConfig, check_sums
 from p2pcodistill.training.config import LanguageModelConfig, TaskConfig, take_suggestions
-from p2pcodistill.training.trainer.config import TrainingConfig as TrainingConfig
+from p2pcodistill.training.config.loop import TrainingConfig as TrainingConfig
 
 _IMPORTANCE_BYTES = 0.5
 """For each weight of a contribution. Its exponent travels as a byte, of which the codec leaves about two bits."""

@@ -19,7 +19,6 @@ from p2pcodistill.assembly.config import (
     FormerMembers,
     GroupSpec,
 )
-from p2pcodistill.assembly.sum_link import connect_sums
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.group import joining as core
 from p2pcodistill.core.group.exchange import GroupExchange
@@ -40,6 +39,7 @@ from p2pcodistill.federated.global_model.strategy import GlobalModel, LocalTrain
 from p2pcodistill.federated.privacy.config import PrivacySpec
 from p2pcodistill.federated.privacy.selection import private_global_model
 from p2pcodistill.federated.privacy.training import PrivateTraining
+from p2pcodistill.federated.sums.link import connect_sums
 from p2pcodistill.federated.sums.summing import SumSetup, counted_rows
 
 MAX_OWN_MODEL_WEIGHTS = 500_000_000

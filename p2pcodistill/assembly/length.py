@@ -8,28 +8,9 @@ from typing import Any, TypeVar
 from p2pcodistill.core.config.strict import StrictModel, with_defaults
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.training.config import DataSource
-from p2pcodistill.training.config.common_keys import pretrained_of
-from p2pcodistill.training.config.table import TableConfig
-from p2pcodistill.training.trainer.config import TrainingConfig
+from p2pcodistill.training.config.loop import TrainingConfig, usual_passes
 
 _Tables = TypeVar("_Tables", bound=StrictModel)
-_PASSES_OF_PRETRAINED = {
-    "text-classification": 5.0,
-    "token-classification": 5.0,
-    "images": 5.0,
-    "chat": 3.0,
-    "language-model": 1.0,
-}
-_PASSES_OF_NEW_NETWORKS = 10.0
-
-
-def usual_passes(task: DataSource) -> float:
-    """The default of `training.num_passes` with `[sums]`; 0 for a task that has none."""
-    if pretrained_of(task):
-        return _PASSES_OF_PRETRAINED.get(task.name, 0.0)
-    is_network = task.name == "images" or (isinstance(task, TableConfig) and task.hidden_sizes)
-    return _PASSES_OF_NEW_NETWORKS if is_network else 0.0
 
 
 def budget_of(table: GlobalModelConfig | None) -> int:
@@ -74,7 +55,8 @@ def steps_for(training: TrainingConfig, num_rows: float, num_step_rows: float, i
 
 def steps_in_words(training: TrainingConfig) -> str:
     """The steps of `training` that are certain before the members have summed their rows."""
-    return f"{'the first ' * bool(training.num_passes)}{training.num_steps} steps"
+    steps = f"{training.num_steps} steps"
+    return f"the first {steps}" if training.num_passes else steps
 
 
 def of_length(training: TrainingConfig, num_steps: int) -> TrainingConfig:

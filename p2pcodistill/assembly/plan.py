@@ -17,6 +17,7 @@ from p2pcodistill.assembly.config import (
     Place,
     TrainingConfig,
     identity_file_of,
+    run_folder_of,
 )
 from p2pcodistill.assembly.model_digest import digest_model
 from p2pcodistill.core.config.roster import Status
@@ -25,8 +26,8 @@ from p2pcodistill.core.gossip.handshake import PLAIN_ADVICE, MismatchAdvice
 from p2pcodistill.core.node.plan import CorePlan, WorkersDescription
 from p2pcodistill.core.runfolder import RunPaths, stage_of
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.privacy.config import privacy_spec_of
-from p2pcodistill.federated.privacy.ledger import require_ready
+from p2pcodistill.federated.privacy.config import ledger_of, privacy_spec_of
+from p2pcodistill.federated.privacy.ledger import read_current, require_plan
 from p2pcodistill.federated.sums.config import has_head, with_sums
 from p2pcodistill.training.config import TaskConfig
 
@@ -163,8 +164,15 @@ class SitePlan(CorePlan[NodeConfig]):
         return task.located_in(self._base_folder)
 
     def _require_ready(self) -> None:
-        """Raise ConfigError if the privacy ledger does not fit."""
-        require_ready(self._config, self._base_folder)
+        """Raise ConfigError unless a site with `[privacy]` has its current ledger, and one without has none for this run."""
+        config, identity_file = self._config, identity_file_of(self._config, self._base_folder)
+        if (spec := privacy_spec_of(config, identity_file)) is not None:
+            require_plan(read_current(spec.ledger, run_folder_of(config, self._base_folder)), spec)
+        elif (path := ledger_of(identity_file, config.name, config.run)).exists():
+            raise ConfigError(
+                f"this run has the privacy ledger {path}, but the site's file has no table [privacy]: restore the table, or "
+                "begin a run with another name"
+            )
 
     def _tolerance(self) -> dict[str, Any]:
         """How often training reports, evaluates and saves may change, too. In a later stage, all but the model may."""

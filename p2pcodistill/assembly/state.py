@@ -13,7 +13,7 @@ from p2pcodistill.core.telemetry.state.saving import read_state_of
 from p2pcodistill.federated.global_model.status import GlobalModelStatus
 from p2pcodistill.federated.privacy.status import PrivacyStatus
 from p2pcodistill.federated.sums.status import SumsStatus
-from p2pcodistill.training.trainer.status import ComparisonStatus
+from p2pcodistill.training.status import ComparisonStatus
 
 
 @dataclass

@@ -35,7 +35,6 @@ from torch import nn
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import CodistillationConfig, FormerMembers, FramesConfig
 from p2pcodistill.assembly.joining import Join, make_codistiller
-from p2pcodistill.assembly.sum_link import connect_sums
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.group.link_messages import NodeOrder, StopRequested
 from p2pcodistill.core.topology.flooded import FloodedTopology
@@ -43,6 +42,7 @@ from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.errors import BeginAgainError, GroupError, UserError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.sums.config import SumsConfig
+from p2pcodistill.federated.sums.link import connect_sums
 from p2pcodistill.federated.sums.rules import Rules
 from p2pcodistill.federated.sums.summing import SumSetup
 from p2pcodistill.simulation.faults import absentees, impostor_of

@@ -6,7 +6,6 @@ import pytest
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.events import EVENTS
-from p2pcodistill.assembly.sum_link import read_fields
 from p2pcodistill.core.config.site import CoreConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.group.link_messages import (
@@ -19,6 +18,7 @@ from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.federated.privacy.events import PrivacySpent
 from p2pcodistill.federated.sums.asking import SumAsked
+from p2pcodistill.federated.sums.link import read_fields
 
 ASKED = SumAsked("rows", 2, "int64 [3]", "a b", True, False, b"123", 0, "brief", None)
 ASKED_IN_VERSION_4 = b"\x9b\x07\xa4rows\x02\xa9int64 [3]\xa3a b\xc3\xc2\xc4\x03123\x00\xa5brief\xc0"

@@ -19,7 +19,7 @@ from p2pcodistill.core.telemetry.state.scores import LOSS, MAX_CURVE_POINTS, fig
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.events import ModelsCompared
 from p2pcodistill.training.metrics.scores import paired_difference
-from p2pcodistill.training.trainer.status import ComparedScores
+from p2pcodistill.training.status import ComparedScores
 
 TOPIC_NAME = "card"
 MAX_CARD_BYTES = 16 << 10

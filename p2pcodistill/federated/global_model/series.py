@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.calls import at_owners
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
@@ -35,6 +34,7 @@ from p2pcodistill.core.checkpoint.series import (
     stride_of,
 )
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.federated.global_model.contribution import (
     IMPORTANCE,
     Contribution,

@@ -16,11 +16,10 @@ from typing import BinaryIO, Literal
 
 from pydantic import ValidationError
 
-from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
 from p2pcodistill.core.config.strict import PositiveFloat, StrictModel
 from p2pcodistill.core.files.atomic import sync, write_durably
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.privacy.config import PrivacyPlan, PrivacySpec, ledger_of, privacy_spec_of
+from p2pcodistill.federated.privacy.config import PrivacyPlan, PrivacySpec
 from p2pcodistill.federated.privacy.events import PrivacySpent
 from p2pcodistill.federated.privacy.traces import last_checkpoint_step, logged_spending
 
@@ -75,18 +74,6 @@ def require_ledger(spec: PrivacySpec) -> Balance:
     balance = read_ledger(spec.ledger)
     require_plan(balance, spec)
     return balance
-
-
-def require_ready(config: NodeConfig, base_folder: Path) -> None:
-    """Raise ConfigError unless a site with `[privacy]` has its current ledger, and one without has none for this run."""
-    identity_file = identity_file_of(config, base_folder)
-    if (spec := privacy_spec_of(config, identity_file)) is not None:
-        require_plan(read_current(spec.ledger, run_folder_of(config, base_folder)), spec)
-    elif (path := ledger_of(identity_file, config.name, config.run)).exists():
-        raise ConfigError(
-            f"this run has the privacy ledger {path}, but the site's file has no table [privacy]: restore the table, or "
-            "begin a run with another name"
-        )
 
 
 def read_current(path: Path, run_folder: Path) -> Balance:

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field
 
-from p2pcodistill.assembly.length import usual_passes
 from p2pcodistill.core.config.strict import PositiveInt, StrictModel
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import MAX_MEMBERS
 from p2pcodistill.training.config import DataSource
 from p2pcodistill.training.config.common_keys import pretrained_of
+from p2pcodistill.training.config.loop import usual_passes
 from p2pcodistill.training.config.table import TableConfig
 
 if TYPE_CHECKING:

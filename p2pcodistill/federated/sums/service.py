@@ -8,7 +8,6 @@ from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig, run_folder_of
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.assembly.sum_link import read_fields
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.codec import encode_message, lane_of
@@ -21,6 +20,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import PeerConnected, PeerDisconnected, Refused
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.sums.asking import Joiner, SumAnswered, SumAsked, sliced
+from p2pcodistill.federated.sums.link import read_fields
 from p2pcodistill.federated.sums.party import Action, Blame, Party, Send, Serve
 from p2pcodistill.federated.sums.records import MAX_NUMBER, is_text
 from p2pcodistill.federated.sums.rules import Rules

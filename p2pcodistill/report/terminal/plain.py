@@ -75,7 +75,7 @@ from p2pcodistill.report.terminal.progress import (
     stall_in_words,
 )
 from p2pcodistill.report.terminal.run_progress import RunProgress
-from p2pcodistill.training.trainer.events import BaselineAdvanced, BaselineCompared
+from p2pcodistill.training.events import BaselineAdvanced, BaselineCompared
 
 MAX_NEWS_CHARACTERS = 4000
 WARNING_LABEL = ": warning: "

@@ -1,4 +1,4 @@
-"""The keys of the table `[task]`: a strict model for each task, which `name` selects.
+"""The keys of the table `[task]`: a strict model for each task, which `name` selects. `loop` has `[training]`.
 
 A task is a module here, a folder of the same name in `tasks/`, and an entry in `TASKS`; see `docs/how-to/add-a-task.md`.
 """

@@ -29,7 +29,7 @@ from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import ModelsCompared, OwnModelAdvanced
 from p2pcodistill.federated.own_model.own_training import Measured
 from p2pcodistill.federated.own_model.recommendation import find_recommended
-from p2pcodistill.training.trainer.events import BaselineAdvanced
+from p2pcodistill.training.events import BaselineAdvanced
 from p2pcodistill.training.trainer.home import baseline
 from p2pcodistill.training.trainer.home.after_run import finish_at_home
 from p2pcodistill.training.trainer.home.verdict import forget_own_model

@@ -10,7 +10,6 @@ from pathlib import Path
 import numpy as np
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.sum_link import connect_sums
 from p2pcodistill.core.codistill.consensus import Agreement
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.group.exchange import GroupExchange
@@ -19,6 +18,7 @@ from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.sums.config import EVALUATION_FILE
 from p2pcodistill.federated.sums.events import SCORES_SUM, RowsLacking
+from p2pcodistill.federated.sums.link import connect_sums
 from p2pcodistill.federated.sums.summing import Steps, Sums, SumSetup
 from p2pcodistill.training.config.common_keys import HasLabels, ReadsTables
 from p2pcodistill.training.metrics.scores import Scores

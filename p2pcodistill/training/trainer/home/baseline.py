@@ -21,9 +21,9 @@ from p2pcodistill.core.runfolder import BASELINE_FOLDER, CONFIG_FILE
 from p2pcodistill.federated.own_model.own_training import Measured, is_told_to_stop
 from p2pcodistill.federated.own_model.recommendation import forget
 from p2pcodistill.training.data.digest import digest_of_data
+from p2pcodistill.training.events import BaselineAdvanced
 from p2pcodistill.training.metrics.paired import RowLosses
 from p2pcodistill.training.tasks.base import pinned
-from p2pcodistill.training.trainer.events import BaselineAdvanced
 from p2pcodistill.training.trainer.home.verdict import measure
 from p2pcodistill.training.trainer.learner import Learner
 from p2pcodistill.training.trainer.loop import Training
