@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
@@ -11,7 +12,7 @@ from p2pcodistill.federated.global_model.events import GlobalModelFinished
 
 
 def describe_global_model(folder: Path, finished: GlobalModelFinished, *, has_steps: bool = True) -> None:
-    """Write that file into `folder`. Unless the model `has_steps`, it is the head from sums alone. Raises OSError."""
+    """Write the file into `folder`. Unless the model `has_steps`, it is the head from sums alone. Raises OSError."""
     members = {
         name: {
             "step": step,
@@ -20,6 +21,23 @@ def describe_global_model(folder: Path, finished: GlobalModelFinished, *, has_st
         }
         for name, step in finished.steps.items()
     }
+    more: dict[str, Any] = {"capped": finished.capped}
+    if not has_steps:
+        more["steps_discarded"] = True
+    _write(folder, finished, members, more)
+
+
+def describe_summed_model(folder: Path, finished: GlobalModelFinished, num_rows: int) -> None:
+    """Write the file for a model that comes from sums over `num_rows`. Masks hide the members' weights. Raises OSError."""
+    members = {
+        name: {"step": step, "weight": None, "has_finished": True} for name, step in finished.steps.items()
+    }
+    _write(folder, finished, members, {"num_rows": num_rows})
+
+
+def _write(
+    folder: Path, finished: GlobalModelFinished, members: dict[str, Any], more: dict[str, Any]
+) -> None:
     description = {
         "digest": finished.digest,
         "members": members,
@@ -28,7 +46,6 @@ def describe_global_model(folder: Path, finished: GlobalModelFinished, *, has_st
         "lineage": [{"stage": int(stage), "digest": digest} for stage, digest in finished.lineage.items()],
         "trained_again_without": finished.without,
         "retired": finished.retired,
-        "capped": finished.capped,
-        **({} if has_steps else {"steps_discarded": True}),
+        **more,
     }
     write_durably(folder / GLOBAL_MODEL_FILE, json.dumps(description, indent=2).encode() + b"\n")

@@ -5,16 +5,14 @@ from __future__ import annotations
 import json
 import math
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
 from p2pcodistill.assembly.codistiller import Codistiller
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE, PREDICTIONS_FILE
-from p2pcodistill.federated.global_model.description import describe_global_model
+from p2pcodistill.federated.global_model.description import describe_global_model, describe_summed_model
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.federated.global_model.guards import harm
 from p2pcodistill.federated.sums.events import RowsLacking
@@ -119,21 +117,3 @@ def finished_by_sums(
         without=sorted({*former.withdrawals}),
         retired=[name for name in former.retired if name in result.members],
     )
-
-
-def describe_summed_model(folder: Path, finished: GlobalModelFinished, num_rows: int) -> None:
-    """Write into `folder` what `describe_global_model` does for a model that was trained by steps. Raises OSError."""
-    description = {
-        "digest": finished.digest,
-        "members": {
-            name: {"step": step, "weight": None, "has_finished": True}
-            for name, step in finished.steps.items()
-        },
-        "left_out": finished.left_out,
-        "stage": finished.stage,
-        "lineage": [{"stage": int(stage), "digest": digest} for stage, digest in finished.lineage.items()],
-        "trained_again_without": finished.without,
-        "retired": finished.retired,
-        "num_rows": num_rows,
-    }
-    write_durably(folder / GLOBAL_MODEL_FILE, json.dumps(description, indent=2).encode() + b"\n")

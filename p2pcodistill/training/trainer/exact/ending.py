@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from p2pcodistill.core.runfolder import OWN_MODEL_FILE
 from p2pcodistill.core.telemetry.training_events import Evaluated, TaskDescribed, WorkerWarned
+from p2pcodistill.federated.global_model.description import describe_summed_model
 from p2pcodistill.federated.global_model.events import ModelsCompared
 from p2pcodistill.federated.sums.events import RegressionFitted
 from p2pcodistill.training.metrics.choice import GLOBAL, LONE, OWN
@@ -29,7 +30,7 @@ from p2pcodistill.training.tasks.table.exact_model import (
 )
 from p2pcodistill.training.tasks.table.exact_rows import ExactRows
 from p2pcodistill.training.tasks.table.review import Review
-from p2pcodistill.training.trainer.ending import describe_summed_model, finished_by_sums
+from p2pcodistill.training.trainer.ending import finished_by_sums
 from p2pcodistill.training.trainer.exact.home import ExactHome, keep_other_sites, save_folder
 from p2pcodistill.training.trainer.exact.summing import Summed
 from p2pcodistill.training.trainer.home.verdict import announce, forget_own_model
