@@ -69,7 +69,8 @@ class Member(StrictModel):
 
     def __str__(self) -> str:
         where = "only dials out" if self.address is None else f"at {self.address}"
-        return f"{self.name} (key {fingerprint(self.identity)}, {where}{', only relays' * self.only_relays})"
+        role = ", only relays" if self.only_relays else ""
+        return f"{self.name} (key {fingerprint(self.identity)}, {where}{role})"
 
 
 def format_mark(table: dict[str, Any]) -> dict[str, int]:

@@ -59,7 +59,8 @@ def set_key(path: Path, dotted_key: str, value: str | int | None) -> None:
     inner.pop(key, None)
     inner |= {} if value is None else {key: value}
     text = decode(path.read_bytes(), path, error=ConfigError).replace("\r\n", "\n").removesuffix("\n") + "\n"
-    text += f"\n[{table}]\n" * is_new
+    if is_new:
+        text += f"\n[{table}]\n"
     head = re.search(rf"(?m)^[ \t]*\[[ \t]*{table}[ \t]*\].*\n" if table else "^", text)
     if head is not None:
         following = re.compile(r"(?m)^[ \t]*\[").search(text, head.end())

@@ -120,9 +120,9 @@ class _OwnLoop:
         trainer, module = self._trainer, self._module
         batch = module._on_before_batch_transfer(trainer.precision_plugin.convert_input(batch))
         takes_index = len(inspect.signature(module.training_step).parameters) > 1
-        result = trainer.strategy.training_step(
-            trainer.strategy.batch_to_device(batch), *[index][:takes_index]
-        )
+        batch = trainer.strategy.batch_to_device(batch)
+        arguments = (batch, index) if takes_index else (batch,)
+        result = trainer.strategy.training_step(*arguments)
         loss: Tensor | None = result.get("loss") if isinstance(result, Mapping) else result
         return loss
 

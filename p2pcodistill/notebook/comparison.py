@@ -175,9 +175,11 @@ class Comparison:
             | {arm: means[self._label(row)].get(arm) for arm in self.arms}
             for row in stored.values
         }
-        notes = [f"Each site's model is tested on that site's rows; for {ALL_SITES}, on the rows of all."] * (
-            len(rows) > 1
-        )
+        notes = []
+        if len(rows) > 1:
+            notes.append(
+                f"Each site's model is tested on that site's rows; for {ALL_SITES}, on the rows of all."
+            )
         if few := [self._label(row) for row, count in stored.num_test_rows.items() if few_rows_caveat(count)]:
             notes.append(f"There are too few test rows for a reliable figure at {', '.join(few)}.")
         over = "one seed" if len(self.seeds) == 1 else f"mean of {len(self.seeds)} seeds"

@@ -56,5 +56,6 @@ def convergence_of_arms(arms: Sequence[ArmResult], *, is_simulated: bool = True)
                 sentences.append(state.steps_judged.in_words)
             if sentences:
                 told.setdefault("; ".join(sentences), site)
-        name = arm.name + f", seed {arm.seed}" * has_seeds
-        yield from (f"{name}{f', {site}' * (len(told) > 1)}: {words}" for words, site in told.items())
+        name = f"{arm.name}, seed {arm.seed}" if has_seeds else arm.name
+        for words, site in told.items():
+            yield f"{name}, {site}: {words}" if len(told) > 1 else f"{name}: {words}"

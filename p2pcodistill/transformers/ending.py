@@ -53,7 +53,8 @@ def end_training(trainer: Any) -> None:
 
 def _end_at_home(trainer: Any, global_loss: float) -> None:
     codistiller, output = trainer.codistiller, Path(trainer.args.output_dir)
-    hidden = "_" * trainer.args.push_to_hub  # the trainer uploads all that is in its folder, but such names
+    # The trainer uploads all that is in its folder, except for names that begin with an underscore.
+    hidden = "_" if trainer.args.push_to_hub else ""
     folder, file = output / f"{hidden}{OWN_MODEL_FOLDER}", output / f"{hidden}{RECOMMENDATION_FILE}"
     digest = codistiller.global_model.digest if codistiller.global_model else ""
     global_folder = output / f"{hidden}{GLOBAL_MODEL_FOLDER}"

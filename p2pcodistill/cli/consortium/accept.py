@@ -80,7 +80,8 @@ def own_table(options: argparse.Namespace) -> dict[str, Any]:
         "group": {"script": options.script},
     }
     if options.data_frame:  # private training needs validation rows of its own
-        tables["task"] |= {key: [str(DATA_FRAME)] for key in ("data", *["held_out"] * is_private)}
+        keys = ("data", "held_out") if is_private else ("data",)
+        tables["task"] |= {key: [str(DATA_FRAME)] for key in keys}
     table = {
         "name": check_site_name(options.name),
         "listen": options.listen or listen_for(address),

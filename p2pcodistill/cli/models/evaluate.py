@@ -63,7 +63,8 @@ def describe_scores(scores: Scores) -> Iterator[str]:
     from p2pcodistill.training.metrics.scores import few_rows_caveat, show
 
     few = ": too few for reliable figures" if few_rows_caveat(scores.num_rows) else ""
-    yield f"{scores.num_rows:,} row{'s' * (scores.num_rows != 1)}{few}. In brackets are 95 % confidence intervals."
+    noun = "row" if scores.num_rows == 1 else "rows"
+    yield f"{scores.num_rows:,} {noun}{few}. In brackets are 95 % confidence intervals."
     yield ""
     yield from aligned([[name_of(name), str(estimate)] for name, estimate in scores.metrics.items()])
     if scores.by_class and len(scores.confusion) != 2:

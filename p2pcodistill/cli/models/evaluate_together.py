@@ -46,7 +46,7 @@ def print_evaluation(run_folder: Path) -> None:
     pooled, own, within = result["all_sites"], result["this_site"], result["within_sites"]
     rows = [["", "all sites", "this site"], ["rows", f"{pooled['num_rows']:,}", f"{own['num_rows']:,}"]]
     rows += [
-        [name_of(name) + "*" * (name in within), _cell(each), _cell(own["metrics"].get(name))]
+        [name_of(name) + ("*" if name in within else ""), _cell(each), _cell(own["metrics"].get(name))]
         for name, each in pooled["metrics"].items()
     ]
     if not result["has_classes"]:

@@ -69,7 +69,7 @@ def _predict(options: argparse.Namespace) -> int:
         print(f"p2pcodistill: {escaped(warning)}", file=sys.stderr)
     for line in told:
         print(escaped(line))
-    print(escaped(f"wrote {num_rows:,} row{'s' * (num_rows != 1)} to {out}"))
+    print(escaped(f"wrote {num_rows:,} row{'' if num_rows == 1 else 's'} to {out}"))
     return 0
 
 

@@ -90,7 +90,7 @@ class Advice:
         only = "only " if few_rows_caveat(num_rows) else ""
         if num_folds:
             return f"in {num_folds}-fold cross-validation over {only}{num_rows:,} rows"
-        return f"on {only}{num_rows:,} validation row{'s' * (num_rows != 1)}"
+        return f"on {only}{num_rows:,} validation row{'' if num_rows == 1 else 's'}"
 
     @property
     def in_words(self) -> str:

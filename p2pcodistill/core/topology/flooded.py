@@ -33,7 +33,8 @@ class FloodedTopology(Topology):
             for other in self.neighbours_of(frontier.pop()):
                 if other not in reached:
                     reached.add(other)
-                    frontier += [other] * (other in gone)
+                    if other in gone:
+                        frontier.append(other)
         direct = self.neighbours_of(member)
         return tuple(
             other

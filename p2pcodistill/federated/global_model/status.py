@@ -132,7 +132,7 @@ def event_in_words(event: Event, site: str) -> str | None:
             )
             return (
                 f"trains again from the start, without {_listed(event.without)}, so that the global model owes nothing to a "
-                f"revoked member{spent * bool(event.num_spent)}"
+                f"revoked member{spent if event.num_spent else ''}"
             )
         case GlobalModelFinished():
             num_others = len(event.steps.keys() - {site, *event.retired})
@@ -143,15 +143,14 @@ def event_in_words(event: Event, site: str) -> str | None:
             trained = (
                 _listed([name for name, step in event.steps.items() if step or not event.weights]) or "nobody"
             )
-            stage = f" in stage {event.stage}" * (event.stage > 1)
-            without = f", anew without {_listed(event.without)}" * bool(event.without)
+            stage = f" in stage {event.stage}" if event.stage > 1 else ""
+            without = f", anew without {_listed(event.without)}" if event.without else ""
             if event.has_unseen_data:  # said now, as the node may serve for minutes before it ends
                 others += ". It has not trained on its changed data: see `p2pcodistill continue --help`"
             return f"ends with the global model {event.digest}, trained{stage} by {trained}{without}{others}"
         case OwnModelCompared(float(loss), float(global_loss), True, is_clear=False):
-            rows = (
-                f" on {event.num_rows} validation row{'s' * (event.num_rows > 1)}" if event.num_rows else ""
-            )
+            plural = "" if event.num_rows == 1 else "s"
+            rows = f" on {event.num_rows} validation row{plural}" if event.num_rows else ""
             return (
                 f"has also saved its own model, with {_against(loss, global_loss)}{rows}. That may be chance: use the "
                 "folder model, unless a test on other data shows that own-model is better"

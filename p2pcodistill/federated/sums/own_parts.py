@@ -111,8 +111,8 @@ class OwnParts:
         return SumAnswered(
             asked.name,
             asked.number,
-            self.name * has_part,
-            self.name * asked.is_private,
+            self.name if has_part else "",
+            self.name if asked.is_private else "",
             has_part,
             has_part and kept.numbers != asked.data,
             present=self.name,

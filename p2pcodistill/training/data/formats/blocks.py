@@ -113,7 +113,7 @@ class _PlainLines:
         import numpy as np
 
         characters = np.frombuffer(
-            b"".join([b"\n", data, b"\n" * (not data.endswith(b"\n")), b"\0\0"]), np.uint8
+            b"".join([b"\n", data, b"" if data.endswith(b"\n") else b"\n", b"\0\0"]), np.uint8
         )
         if b"\r" in data and (characters[np.flatnonzero(characters == ord("\r")) + 1] != ord("\n")).any():
             return 0

@@ -84,7 +84,8 @@ class GridTable(Table):
                         footer, may_have_footer = [], False
                     yield number, values
         if footer:
-            self._footer_row, more = footer[0][0], f", and {len(footer) - 1} more" * (len(footer) > 1)
+            self._footer_row = footer[0][0]
+            more = f", and {len(footer) - 1} more" if len(footer) > 1 else ""
             self.note(f"left out: {self.place(self._footer_row)}, which has {footer[0][2]}{more}")
 
     def _as_footer(self, cells: Sequence[Any]) -> str | None:

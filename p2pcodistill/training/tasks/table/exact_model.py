@@ -89,7 +89,8 @@ def save_regression(
     from p2pcodistill.training.regression.forest import draw_forest  # matplotlib takes a second
 
     design, coefficients = study.design, coefficients_of(study)
-    moments_3M = moments_of(cohort, [*design.numbers, *[LABEL] * (LABEL in cohort.numbers)])
+    names = [*design.numbers, LABEL] if LABEL in cohort.numbers else [*design.numbers]
+    moments_3M = moments_of(cohort, names)
     described = _Described(version=_VERSION, design=design, summary=summary, cautions=tuple(cautions))
     _write(described, study.fit.parameters_P, moments_3M, coefficients, folder)
     caption = f"{summary[0].upper()}{summary[1:]}."

@@ -113,7 +113,7 @@ def _doubts(name: str, features: Features, first: _FirstRows, config: TableConfi
 def _describe(name: str, features: Features, first: _FirstRows) -> str:
     sample = first.samples[name]
     num_gaps = len(first.labels) - len(sample.texts)
-    gaps = f"; {num_gaps:,} gap{'s' * (num_gaps > 1)}" if num_gaps else ""
+    gaps = f"; {num_gaps:,} gap{'s' if num_gaps > 1 else ''}" if num_gaps else ""
     if name not in features.categories:
         return _describe_numbers(sample.numbers) + gaps
     counts: Counter[str] = Counter()
@@ -125,7 +125,8 @@ def _describe(name: str, features: Features, first: _FirstRows) -> str:
         for text, count in counts.most_common(_MAX_SHOWN_CATEGORIES)
         if count >= _MIN_ROWS_TO_SHOW and is_short(text)
     ]
-    some = f": {', '.join([*shown, *['...'] * (len(shown) < len(counts))])}" if shown else ""
+    more = ", ..." if len(shown) < len(counts) else ""
+    some = f": {', '.join(shown)}{more}" if shown else ""
     return f"{len(counts):,} categor{'y' if len(counts) == 1 else 'ies'}{some}{gaps}"
 
 

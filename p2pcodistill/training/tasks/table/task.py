@@ -148,7 +148,7 @@ class TableTask:
         is_rare = expected < _RARE_SHARE * len(rows)
         if not (is_rare and expected > _MAX_EXCESS * count and expected - count > 4 * expected**0.5):
             return None
-        unless = ", unless the other sites have it more often" * self._has_others
+        unless = ", unless the other sites have it more often" if self._has_others else ""
         exact = (
             ""
             if config.hidden_sizes
@@ -232,7 +232,7 @@ class TableTask:
             training.num_steps * training.gradient_accumulation_steps * batch_size / self.num_examples
         )
         is_short = num_passes < 1 and not training.num_passes
-        hint = ": raise training.num_steps or training.batch_size to use all" * is_short
+        hint = ": raise training.num_steps or training.batch_size to use all" if is_short else ""
         yield f"{steps_in_words(training)} read each row {num_passes:.3g} times{hint}"
 
     def save_folder(self, model: nn.Module, folder: Path) -> None:

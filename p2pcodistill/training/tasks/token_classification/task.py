@@ -59,7 +59,7 @@ class TokenClassificationTask(SequenceTask):
             f"{len(parts[0])} sentences to train on, {len(parts[1])} held out; "
             f"{train.num_split + self._sentences.num_split} are read in parts of up to {max_tokens} tokens",
             f"{counts.total()} entities to train on, of {len(counts)} of the {len(config.entities)} kinds"
-            + (f" ({shown}{', ...' * (len(counts) > _MAX_SHOWN_KINDS)})" if counts else ""),
+            + (f" ({shown}{', ...' if len(counts) > _MAX_SHOWN_KINDS else ''})" if counts else ""),
         )
         super().__init__(
             spec,

@@ -141,7 +141,9 @@ class ExactHome:
             if family not in LOSS_NAMES:
                 labels_N = torch.from_numpy(sample.labels_N.astype(np.int64))
                 inputs = f"exact-{rows.features.digest[:16]}:{rows.validation_digest}"
-                path = self._paths[name].with_name(f"{'own-' * (name == OWN)}{PREDICTIONS_FILE}")
+                path = self._paths[name].with_name(
+                    f"own-{PREDICTIONS_FILE}" if name == OWN else PREDICTIONS_FILE
+                )
                 save_predictions(Predictions(torch.from_numpy(means_NK), labels_N, inputs), path)
             elif family != "cox":
                 errors_N = (means_NK[:, 0] - sample.labels_N) * unit
