@@ -12,6 +12,7 @@ _RATE_MEMORY_S = 10.0
 _MIN_ROUND_TRIP_S = 0.02
 """Between neighbours the peer itself takes longer than the wire, and so short a queue does no harm."""
 _MIN_TIME_S = 1e-6
+_MIN_BUSY_S = 1.0
 
 
 class Lane(IntEnum):
@@ -57,18 +58,17 @@ class Goodput:
     _num_bytes: float = 0.0
     _busy_s: float = 0.0
     _added_s: float = -math.inf
+    bytes_per_s: float | None = None
+    """None until a transfer has ended, or has gone on for a while: a cap lets its first chunk pass at once."""
 
-    def add(self, num_bytes: int, busy_s: float, now_s: float) -> None:
+    def add(self, num_bytes: int, busy_s: float, now_s: float, *, is_more_due: bool = False) -> None:
         """`num_bytes` have moved, `busy_s` after the bytes before them, or after they were asked for if that was later."""
         kept = math.exp(-min((now_s - self._added_s) / _RATE_MEMORY_S, 1.0))
         self._num_bytes = kept * self._num_bytes + num_bytes
         self._busy_s = kept * self._busy_s + busy_s
         self._added_s = now_s
-
-    @property
-    def bytes_per_s(self) -> float | None:
-        """None if nothing has moved yet."""
-        return self._num_bytes / max(self._busy_s, _MIN_TIME_S) if self._num_bytes else None
+        if not is_more_due or self._busy_s >= _MIN_BUSY_S:
+            self.bytes_per_s = self._num_bytes / max(self._busy_s, _MIN_TIME_S)
 
 
 @dataclass(slots=True)

@@ -181,3 +181,13 @@ def test_patience_grows_with_every_stall_and_follows_the_link() -> None:
     for _ in range(10):
         window.stall(70.0)
     assert window.patience_s == MAX_PATIENCE_FACTOR * STALL_S
+
+
+def test_a_first_chunk_that_a_cap_lets_pass_at_once_is_not_shown_as_the_rate() -> None:
+    window = Window(window_bytes=1 << 20, stall_timeout_s=10.0)
+    for index in range(3):
+        window.ask("frame", index, 100_000, 0.0)
+    window.receive("frame", 0, 0.001)
+    assert window.link.goodput.bytes_per_s is None
+    window.receive("frame", 1, 2.0)
+    assert window.link.goodput.bytes_per_s == pytest.approx(200_000 / 2.0, rel=0.15)

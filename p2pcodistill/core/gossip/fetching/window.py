@@ -130,7 +130,9 @@ class Window:
         self._num_delivered_bytes += asked.num_bytes
         num_bytes = self._num_delivered_bytes - asked.num_delivered_bytes
         self.link.observe(now_s - asked.asked_s, num_bytes, now_s - asked.delivered_s, now_s)
-        self.link.goodput.add(asked.num_bytes, now_s - self._delivered_s, now_s)
+        self.link.goodput.add(
+            asked.num_bytes, now_s - self._delivered_s, now_s, is_more_due=bool(self._asked)
+        )
         self._delivered_s = now_s
         self._probe(asked, now_s)
         return True
