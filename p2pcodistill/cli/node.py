@@ -18,8 +18,14 @@ from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import NodeConfig
+    from p2pcodistill.core.config.strict import Flags
 
 _NO_PLUGINS = "PYDANTIC_DISABLE_PLUGINS"
+_KEYS_OF_FLAGS: dict[str, tuple[str, ...]] = {
+    **{name: (name,) for name in ("name", "listen", "peers", "identity", "topology", "run", "run_folder")},
+    "task": ("task", "name"),
+    "data": ("task", "data"),
+}
 _EPILOG = """\
 examples:
   p2pcodistill node nodes/two-sites/berlin.toml
@@ -236,7 +242,7 @@ def _check_node(options: argparse.Namespace) -> int:
     from p2pcodistill.cli.checking.check_peers import try_peers
 
     table, base_folder, source = _node_table(options)
-    config = require_all(table, base_folder, source=source)
+    config = require_all(table, base_folder, source=source, flags=_flags_of(options))
     plan = SitePlan(config, base_folder=base_folder)
     for told in check_site(config, plan, base_folder):
         print(escaped(told), flush=True)
@@ -251,7 +257,20 @@ def _node_config(options: argparse.Namespace) -> tuple[NodeConfig, Path]:
     from p2pcodistill.core.config.strict import parse_model
 
     table, base_folder, source = _node_table(options)
-    return among_members(parse_model(NodeConfig, table, source=source), base_folder), base_folder
+    config = parse_model(NodeConfig, table, source=source, flags=_flags_of(options))
+    return among_members(config, base_folder), base_folder
+
+
+def _flags_of(options: argparse.Namespace) -> Flags:
+    """The keys that the command line has given, so that their mistakes are not blamed on the file."""
+    from p2pcodistill.core.config.strict import flags_of
+
+    given = {
+        keys: f"--{name.replace('_', '-')}"
+        for name, keys in _KEYS_OF_FLAGS.items()
+        if getattr(options, name) is not None
+    }
+    return given | flags_of(options.set)
 
 
 def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]:
@@ -291,4 +310,5 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
             )
         raise ConfigError("a node needs a name: pass --name NAME, or a FILE that has one")
     source = str(options.file) if options.file else "the command line"
-    return with_run_file(table, base_folder, source=source), base_folder, source
+    both = f"{source} with --set" if options.file and options.set else source
+    return with_run_file(table, base_folder, source=both), base_folder, source

@@ -41,7 +41,7 @@ def add_privacy(commands: Commands) -> None:
 def _privacy(options: argparse.Namespace) -> int:
     from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
     from p2pcodistill.consortium.membership import among_members, with_run_file
-    from p2pcodistill.core.config.strict import load_toml, override, parse_model
+    from p2pcodistill.core.config.strict import flags_of, load_toml, override, parse_model
     from p2pcodistill.federated.privacy.config import privacy_spec_of
     from p2pcodistill.federated.privacy.ledger import all_ledgers, read_ledger
     from p2pcodistill.federated.privacy.traces import other_runs
@@ -51,7 +51,9 @@ def _privacy(options: argparse.Namespace) -> int:
 
     base_folder, source = options.file.parent, str(options.file)
     table = with_run_file(override(load_toml(options.file), options.set), base_folder, source=source)
-    config = among_members(parse_model(NodeConfig, table, source=source), base_folder)
+    config = among_members(
+        parse_model(NodeConfig, table, source=source, flags=flags_of(options.set)), base_folder
+    )
     spec = privacy_spec_of(config, identity_file_of(config, base_folder))
     if spec is None:
         raise ConfigError(

@@ -9,7 +9,7 @@ from typing import Any, Literal, Self
 
 from p2pcodistill.assembly.config import NodeConfig, run_folder_of
 from p2pcodistill.consortium.membership import with_run_file
-from p2pcodistill.core.config.strict import load_toml, override, parse_model
+from p2pcodistill.core.config.strict import flags_of, load_toml, override, parse_model
 from p2pcodistill.core.runfolder import (
     BASELINE_FOLDER,
     CONFIG_FILE,
@@ -189,7 +189,8 @@ def run_site(
     assignments = assignments_of(settings, table)
     source = _SOURCE if path is None else str(path)
     whole = with_run_file(override(table, assignments), base_folder, source=source)
-    config = parse_model(NodeConfig, _with_any_data(whole, data, held_out), source=source)
+    keywords = dict.fromkeys(flags_of(assignments), _SOURCE)
+    config = parse_model(NodeConfig, _with_any_data(whole, data, held_out), source=source, flags=keywords)
     if not config.uses_task and (data is not None or held_out is not None):
         raise ConfigError(
             f"{config.name} trains no built-in task, so nothing would read these data: leave them out"

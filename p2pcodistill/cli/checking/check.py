@@ -19,7 +19,7 @@ from p2pcodistill.cli.checking.memory import ModelSize, needed_bytes
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.membership import MembershipState, among_members
 from p2pcodistill.consortium.sum_terms import how_long, what_is_missed, what_is_summed
-from p2pcodistill.core.config.strict import parse_or_list
+from p2pcodistill.core.config.strict import Flags, parse_or_list
 from p2pcodistill.core.group.host_memory import require_memory
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node.plan import UNKNOWN_MODEL
@@ -47,12 +47,14 @@ _FRAME_BYTES = 4
 """Two keyframes of fp16 per parameter and site: a new one is stored before the old one is removed."""
 
 
-def require_all(table: Mapping[str, Any], base_folder: Path, *, source: str) -> NodeConfig:
+def require_all(
+    table: Mapping[str, Any], base_folder: Path, *, source: str, flags: Flags | None = None
+) -> NodeConfig:
     """The configuration of a site that can start, as far as that shows without loading its model. Otherwise raises
     UserError, which lists all that is wrong. A node that is running already is no mistake: this may be a check before its
     restart."""
     faults: dict[str, UserError] = {}
-    config, doubtful = _parse_what_can_be(table, source, faults)
+    config, doubtful = _parse_what_can_be(table, source, flags, faults)
 
     def passes(check: Callable[[], object]) -> bool:
         try:
@@ -79,20 +81,20 @@ def require_all(table: Mapping[str, Any], base_folder: Path, *, source: str) -> 
 
 
 def _parse_what_can_be(
-    table: Mapping[str, Any], source: str, faults: dict[str, UserError]
+    table: Mapping[str, Any], source: str, flags: Flags | None, faults: dict[str, UserError]
 ) -> tuple[NodeConfig | None, set[str]]:
     """The configuration without its wrong keys, if that is one, and the tables and top-level keys that had any."""
     doubtful: set[str] = set()
     try:
-        parsed = parse_or_list(NodeConfig, table, source=source)
+        parsed = parse_or_list(NodeConfig, table, source=source, flags=flags)
         if not isinstance(parsed, list):
             return parsed, doubtful
     except ConfigError as error:
         faults[str(error)] = error
         return None, doubtful
     table = copy.deepcopy(table)
-    for keys, text in parsed:
-        faults[f"{source}: {text}"] = ConfigError(f"{source}: {text}")
+    for keys, text, blamed in parsed:
+        faults[f"{blamed}: {text}"] = ConfigError(f"{blamed}: {text}")
         doubtful.update(keys[:1], difflib.get_close_matches("".join(keys[:1]), NodeConfig.model_fields, n=1))
         _remove(table, keys)
     with contextlib.suppress(ConfigError):  # it may only follow from what was removed

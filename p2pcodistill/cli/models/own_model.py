@@ -117,7 +117,7 @@ def _own_model(options: argparse.Namespace) -> int:
 def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path, *, is_exact: bool) -> GroupSpec:
     """That of the run around `model`, or for other data, one with the defaults of its task."""
     from p2pcodistill.assembly.config import GroupSpec, NodeConfig
-    from p2pcodistill.core.config.strict import override, parse_model
+    from p2pcodistill.core.config.strict import flags_of, override, parse_model
     from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
     from p2pcodistill.federated.privacy.config import PrivacySpec
     from p2pcodistill.training.tasks.model_folder import read_json
@@ -137,7 +137,9 @@ def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path, *, is_e
             )
         if model.stem != run.model.stem:
             raise ConfigError(f"{model} is not the global model of its run: name the run folder, {run.path}")
-        spec = parse_model(GroupSpec, override(table, options.set), source=str(run.group_spec))
+        spec = parse_model(
+            GroupSpec, override(table, options.set), source=str(run.group_spec), flags=flags_of(options.set)
+        )
         group = spec.group.model_copy(update={"device": options.device})
         return spec.model_copy(update={**places, "group": group, "task": spec.task.located_in(Path())})
     if (paths.path / CONFIG_FILE).exists() or model.resolve() in (

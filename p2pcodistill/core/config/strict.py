@@ -14,7 +14,7 @@ import typing
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeAlias, TypeVar
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, Tag, ValidationError
 from pydantic_core import PydanticCustomError, to_jsonable_python
@@ -158,23 +158,38 @@ def _excessive(source: str, error: RecursionError | ValueError) -> ConfigError:
     return ConfigError(f"{source}: {why}")
 
 
-def parse_model(model: type[Model], table: Mapping[str, Any], *, source: str) -> Model:
-    """Validate `table` as a `model`. Raises ConfigError: one line that names `source`, the key and what to write instead."""
-    parsed = parse_or_list(model, table, source=source)
+Flags: TypeAlias = Mapping[tuple[str, ...], str]
+"""For each key of a table whose value comes from the command line, as its parts: the flag that gave it."""
+
+
+def flags_of(assignments: Sequence[str]) -> dict[tuple[str, ...], str]:
+    """The `Flags` of the `assignments` that `override` has applied."""
+    return {tuple(assignment.partition("=")[0].strip().split(".")): "--set" for assignment in assignments}
+
+
+def parse_model(
+    model: type[Model], table: Mapping[str, Any], *, source: str, flags: Flags | None = None
+) -> Model:
+    """Validate `table` as a `model`. Raises ConfigError: one line that names the key, what to write instead, and where the
+    key comes from, which is one of the `flags` or else `source`."""
+    parsed = parse_or_list(model, table, source=source, flags=flags)
     if not isinstance(parsed, list):
         return parsed
     more = f" (and {len(parsed) - 1} more)" if len(parsed) > 1 else ""
-    raise ConfigError(f"{source}: {parsed[0].text}{more}")
+    raise ConfigError(f"{parsed[0].source}: {parsed[0].text}{more}")
 
 
 class Mistake(NamedTuple):
-    """What is wrong with one key. `keys` lead to it, with the positions in lists as text."""
+    """What is wrong with one key. `keys` lead to it, with the positions in lists as text. `source` gave the key."""
 
     keys: tuple[str, ...]
     text: str
+    source: str
 
 
-def parse_or_list(model: type[Model], table: Mapping[str, Any], *, source: str) -> Model | list[Mistake]:
+def parse_or_list(
+    model: type[Model], table: Mapping[str, Any], *, source: str, flags: Flags | None = None
+) -> Model | list[Mistake]:
     """The `model` that `table` describes, or the mistakes in its single keys. Raises ConfigError for any other one."""
     try:
         document = json.dumps(table, default=str, ensure_ascii=False).encode()
@@ -188,9 +203,24 @@ def parse_or_list(model: type[Model], table: Mapping[str, Any], *, source: str) 
         found = sorted(error.errors(include_url=False), key=lambda e: e["type"] != "extra_forbidden")
         if found[0]["type"] == "json_invalid":  # valid, but nested more deeply than pydantic allows
             raise _excessive(source, RecursionError()) from None
-        return [Mistake(tuple(_keys_of(model, one["loc"])[0]), _describe(model, one, table)) for one in found]
+        return [
+            Mistake(keys, _describe(model, one, table), _flag_of(keys, one["type"], flags or {}) or source)
+            for one in found
+            for keys in (tuple(_keys_of(model, one["loc"])[0]),)
+        ]
     except UserError as error:
         raise ConfigError(f"{source}: {error}") from None
+
+
+def _flag_of(keys: tuple[str, ...], error_type: str, flags: Flags) -> str | None:
+    """The flag that has caused an error at `keys`: it gave that key, a table around it, or a key in an unknown table."""
+    if error_type == "union_tag_invalid":
+        keys = (*keys, "name")
+    for given, flag in reversed([*flags.items()]):
+        is_within = error_type == "extra_forbidden" and given[: len(keys)] == keys
+        if is_within or keys[: len(given)] == given:
+            return flag
+    return None
 
 
 def _by_name(keys: list[str], table: Mapping[str, Any]) -> list[str]:

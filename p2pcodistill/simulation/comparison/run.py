@@ -14,7 +14,7 @@ from typing import Any, TextIO
 import tomli_w
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.core.config.strict import override, parse_model
+from p2pcodistill.core.config.strict import flags_of, override, parse_model
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.federated.sums.config import is_exact, is_of_use, is_regression
 from p2pcodistill.report.terminal.plain import BriefView, time_stamp
@@ -65,7 +65,13 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
             "a copy without the table [privacy]"
         )
     tables = {name: file[name] for name in TABLES if name in file}
-    config = parse_model(NodeConfig, {"name": "site", "global_model": {}, **tables}, source=source)
+    flags = flags_of(comparison.overrides) if comparison.file else {}
+    # Other keys of a file are passed over, but a misspelt flag must not be.
+    unknown = {
+        name: file[name] for name, *_ in flags if name not in {*NodeConfig.model_fields, *OF_A_SCENARIO}
+    }
+    whole = {"name": "site", "global_model": {}, **tables, **unknown}
+    config = parse_model(NodeConfig, whole, source=source, flags=flags)
     # A site's file, or a study with arms of its own, is compared as it is. An exact fit would disregard [training].
     decided = {"global_model", *OF_A_SCENARIO, *["training"] * is_regression(config.task)}
     if is_of_use(config.task) and decided.isdisjoint(file):

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.core.config.strict import override, parse_model
+from p2pcodistill.core.config.strict import flags_of, override, parse_model
 from p2pcodistill.core.topology.build import default_members
 from p2pcodistill.errors import ConfigError, DataError, TopologyError
 from p2pcodistill.simulation.scenario.arms import ArmConfig
@@ -47,7 +47,7 @@ def load_scenario(path: Path, overrides: Sequence[str] = (), *, data: Sequence[P
         table = complete_table(table)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
-    scenario = parse_model(ScenarioConfig, table, source=str(path))
+    scenario = parse_model(ScenarioConfig, table, source=str(path), flags=flags_of(overrides))
     scenario = _resolve(scenario, path.parent.absolute())
     if data and scenario.synthetic is not None:
         raise ConfigError(f"{path}: nothing is trained with [synthetic]: leave out --data")
