@@ -24,7 +24,8 @@ def arm(name: str, *losses: float, num_bytes: int = 0, passes: float | None = No
         seed: [Point(50, 9.0, 5.0, 0, {}), Point(100, loss, 10.0, num_bytes, metrics)]
         for seed, loss in enumerate(losses)
     }
-    return ArmFigures(name, "alone", curves, {seed: {} for seed in curves})
+    sent = dict.fromkeys(curves, num_bytes)
+    return ArmFigures(name, "alone", curves, {seed: {} for seed in curves}, num_bytes_sent=sent)
 
 
 CLAIMS = [

@@ -117,3 +117,12 @@ def test_more_arms_than_colours_get_them_again() -> None:
     assert looks[names[0]].colour == looks[names[-1]].colour
     assert len({look.colour for look in looks.values()}) == len(SITE_COLOURS)
     assert len(set(looks.values())) == len(names)
+
+
+@pytest.mark.parametrize("bytes_per_step", [(8715,), (1300,), (10, 300), (10, 10**9)])
+def test_the_axis_of_bytes_has_a_few_numbers_however_short_it_is(bytes_per_step: tuple[int, ...]) -> None:
+    figure = loss_curves({str(n): arm(str(n), 2.0, n) for n in bytes_per_step}, "bytes", loss_unit="nats")
+    assert figure is not None
+    (axes,) = figure.axes
+    low, high = axes.get_xlim()
+    assert 3 <= sum(low <= tick <= high for tick in axes.get_xticks()) <= 10

@@ -49,6 +49,8 @@ class ArmFigures:
     histories: Mapping[int, Mapping[str, SiteHistory]] = field(default_factory=dict)
     """By seed and site: what all other figures are computed from. Sites that did not finish are left out, unless none
     did."""
+    num_bytes_sent: Mapping[int, int] = field(default_factory=dict)
+    """By seed: what these sites have sent in all, also after their last evaluation."""
 
     def final(self, of: Callable[[Point], float]) -> dict[int, float]:
         """A figure of the last point, by seed; NaN for a seed without points."""
@@ -142,6 +144,7 @@ def arm_figures(
             {seed: _training_loss(list(of.values())) for seed, of in sites.items()},
             own[0].is_finished,
             sites,
+            {seed: sum(history.num_bytes_sent for history in of.values()) for seed, of in sites.items()},
         )
     return figures
 

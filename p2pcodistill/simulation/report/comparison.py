@@ -151,7 +151,7 @@ def _row(arm: ArmFigures, baseline: ArmFigures | None, metric: str | None) -> Ar
         difference,
         max((point.step for point in lasts), default=0),
         sum(point.seconds for point in lasts) / num_seeds,
-        sum(point.num_bytes for point in lasts) / num_seeds,
+        sum(arm.num_bytes_sent.values()) / max(1, len(arm.num_bytes_sent)),
         num_compared,
         _data_passes(lasts),
         _spread(arm.final(lambda point: point.metrics.get("accuracy", math.nan))),
@@ -187,6 +187,11 @@ def _score_with_spread(metric: str, figure: Spread | None) -> str:
     if figure is None:
         return ABSENT
     return figure_in_words(metric, figure.mean, figure.half_range if figure.num > 1 else None)
+
+
+def seeds_in_words(seeds: Sequence[int]) -> str:
+    """Their number and their values, since a bare seed of 0 reads as no seeds."""
+    return f"{len(seeds)} ({'seed' if len(seeds) == 1 else 'seeds'} {', '.join(map(str, seeds))})"
 
 
 def bound_in_words(claim: ClaimConfig) -> str:
@@ -334,7 +339,7 @@ def arm_cells(row: ArmRow, comparison: Comparison) -> list[str]:
             with_spread(comparison.measured[measure].get(row.name), 4)
             for measure in _other_measures(comparison)
         ),
-        *([", ".join(map(str, row.seeds))] if comparison.has_unlike_seeds else []),
+        *([seeds_in_words(row.seeds)] if comparison.has_unlike_seeds else []),
         f"{row.num_steps:,}",
         *([number(row.data_passes, 2)] if comparison.has_data_passes else []),
         f"{row.seconds:,.0f}",

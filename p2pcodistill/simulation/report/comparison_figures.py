@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
-from matplotlib.ticker import EngFormatter, MaxNLocator, NullFormatter
+from matplotlib.ticker import EngFormatter, LogLocator, MaxNLocator, NullFormatter
 
 from p2pcodistill.consortium.cards.overview import metric_in_words
 from p2pcodistill.report.html.figures import INK, PANEL_SHARE, SITE_COLOURS, new_figure, style
@@ -36,7 +36,7 @@ _MIN_BAR_SHARE = 0.3
 _AXES: Mapping[CurveAxis, tuple[str, Callable[[Point], float]]] = {
     "steps": ("step", lambda point: float(point.step)),
     "seconds": ("seconds of training", lambda point: point.seconds),
-    "bytes": ("bytes sent by all sites", lambda point: float(point.num_bytes)),
+    "bytes": ("bytes sent", lambda point: float(point.num_bytes)),
 }
 
 
@@ -120,6 +120,7 @@ def loss_curves(
         axes.set_title(f"{name[:1].upper()}{name[1:]} over {axis}")
         if axis == "bytes":
             axes.set_xscale("log")
+            axes.xaxis.set_major_locator(LogLocator(subs=_ticks_of_a_decade(largest / smallest)))
             axes.xaxis.set_major_formatter(EngFormatter(unit="B"))
             axes.xaxis.set_minor_formatter(NullFormatter())
         else:
@@ -127,6 +128,13 @@ def loss_curves(
         axes.set_xlim(smallest, largest)
         label_ends(axes, ends, height_points=PANEL_SHARE * 72 * figure.get_figheight())
         return figure
+
+
+def _ticks_of_a_decade(ratio: float) -> tuple[float, ...]:
+    """Where a logarithmic axis that spans this `ratio` has numbers. A short axis may hold no power of ten."""
+    if ratio < 10:
+        return (1, 1.5, 2, 3, 5, 7)
+    return (1, 2, 5) if ratio < 1000 else (1,)
 
 
 def tell_lines(figure: Figure, lines: Mapping[str, Any]) -> None:

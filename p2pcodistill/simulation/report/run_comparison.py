@@ -15,7 +15,14 @@ from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.report.recorded import RecordedRun
 from p2pcodistill.report.terminal.columns import markdown_table
 from p2pcodistill.simulation.report.arm_figures import ArmFigures, arm_figures
-from p2pcodistill.simulation.report.comparison import ArmRow, Comparison, compare, markdown, with_spread
+from p2pcodistill.simulation.report.comparison import (
+    ArmRow,
+    Comparison,
+    compare,
+    markdown,
+    seeds_in_words,
+    with_spread,
+)
 
 _NOT_OF_MODEL = (
     *("task.data", "task.held_out", "task.shards", "task.num_shards", "task.shard_by", "task.max_"),
@@ -286,7 +293,7 @@ def _mean_loss(row: ArmRow) -> float:
     return row.final_loss.mean
 
 
-RUN_HEADINGS = ("run", "arms", "seeds", "steps", "parameters", "task", "seconds", "folder")
+RUN_HEADINGS = ("run", "arms", "seeds", "steps", "parameters", "task", "seconds by", "folder")
 """The headings of `run_cells`."""
 
 
@@ -295,7 +302,7 @@ def run_cells(run: RecordedRun) -> list[str]:
     return [
         run.name,
         str(len(run.arms)),
-        ", ".join(map(str, run.seeds)),
+        seeds_in_words(run.seeds),
         f"{run.num_steps:,}",
         _sizes(run),
         run.task,
