@@ -42,6 +42,7 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
         if (
             config.global_model is not None
             and config.global_model.corrects_label_shift
+            and config.task.may_count_classes
             and not has_head(config)
         ):
             yield f"{by_steps}how often each class occurs, if its task has classes"

@@ -126,7 +126,12 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
         yield "the mean, standard deviation and share of gaps of its numeric columns, unless task.scales has them"
         yield "hashes of the frequent categories in its other columns, unless task.categories lists them"
     if (global_model := config.global_model) is not None:
-        yield "its number of training rows, rounded" if global_model.weight is None else "global_model.weight"
+        examples = config.task.examples_name if config.uses_task else "rows"
+        yield (
+            f"its number of training {examples}, rounded"
+            if global_model.weight is None
+            else "global_model.weight"
+        )
         if global_model.has_outer_optimizer:
             yield "how many tokens it has trained on, in all and in its last interval, and the steps of that interval"
             yield "a few coarse sums over its first updates, by which members notice equal batches and other token ids"
@@ -134,6 +139,6 @@ def _what_leaves(config: NodeConfig) -> Iterator[str]:
             yield "roughly how large its gradient for each weight is"
             if global_model.tells_batch_size:
                 yield "the size of its batches, to a power of two, unless it sets global_model.tells_batch_size = false"
-        if global_model.corrects_label_shift:
-            only = " if it is not in their sum below" * (config.sums is not None and config.uses_task)
+        if global_model.corrects_label_shift and (not config.uses_task or config.task.may_count_classes):
+            only = " if it is not in their sum below" if config.sums is not None and config.uses_task else ""
             yield f"roughly how frequent each class is{only}, unless it sets global_model.corrects_label_shift = false"

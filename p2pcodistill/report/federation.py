@@ -35,7 +35,8 @@ def overview_lines(overview: Overview) -> Iterator[str]:
     """For people: a few lines for each member, then who gained and who contributed."""
     for member in overview.members:
         step = f", step {member.step}" if member.step and not overview.is_exact else ""
-        yield f"{member.name}{' (here)' if member.is_here else ''}: {member.state}{step}{'' if member.card else ', no card'}"
+        lacking = ", no card" if overview.has_cards and not member.card else ""
+        yield f"{member.name}{' (here)' if member.is_here else ''}: {member.state}{step}{lacking}"
         linked = [
             one if other == member.name else other
             for one, other in overview.links

@@ -109,6 +109,8 @@ class SiteHistory:
     num_keyframes_published: int = 0
     num_gatings: dict[str, int] = field(default_factory=dict)
     """Per teacher: how often it was gated off."""
+    last_gatings: dict[str, TeacherGated] = field(default_factory=dict)
+    """Per teacher: when and why it was last gated off."""
     num_expiries: dict[str, int] = field(default_factory=dict)
     """Per teacher: how many of its versions exceeded a limit on staleness or age."""
     peers: dict[str, PeerHistory] = field(default_factory=dict)
@@ -204,6 +206,7 @@ class SiteHistory:
                     history.num_bytes_relayed[event.origin] += event.num_bytes + event.num_resent_bytes
                 case TeacherGated():
                     history.num_gatings[event.teacher] = history.num_gatings.get(event.teacher, 0) + 1
+                    history.last_gatings[event.teacher] = event
                 case TeacherExpired():
                     history.num_expiries[event.teacher] = history.num_expiries.get(event.teacher, 0) + 1
                 case FaultInjected():

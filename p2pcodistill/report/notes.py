@@ -9,6 +9,7 @@ from typing import Any
 from rich.filesize import decimal
 
 from p2pcodistill.core.telemetry.state.ending import tell_endings
+from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.report.arms import KINDS, ArmResult
 from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.figure_words import reasons_in_words
@@ -81,8 +82,10 @@ def _on_exchange(history: SiteHistory) -> Iterator[str]:
             yield f"{told}."
     if history.state.final_mean is not None:
         yield f"{final_mean_in_words(history.state.final_mean)}."
-    for teacher, count in history.num_gatings.items():
-        yield f"gated its teacher {teacher} off {count} time(s); its events say why."
+    for teacher, gated in history.last_gatings.items():
+        count = history.num_gatings[teacher]
+        how_often = f" {count} times, the last time" if count > 1 else ""
+        yield f"gated its teacher {teacher} off{how_often} at step {gated.step}, as {printable(gated.why)}."
     for teacher, count in history.num_expiries.items():
         yield f"did not learn from {count} version(s) of {teacher}: they exceeded a limit on staleness or age."
     refusals = history.state.refusals

@@ -72,14 +72,20 @@ class Item:
 
 @dataclass(frozen=True, slots=True)
 class Outgoing:
-    """The `items` that have left a site, the oldest first."""
+    """The `items` that have left a site, the oldest first. `examples` is what its task calls the rows that are counted."""
 
     items: list[Item]
+    examples: str = "rows"
 
     @classmethod
-    def read(cls, path: Path) -> Outgoing:
+    def read(cls, path: Path, examples: str = "rows") -> Outgoing:
         """From the log of events at `path`."""
-        return cls([*items_of(EventTail(path).read())])
+        return cls([*items_of(EventTail(path).read())], examples)
+
+    @property
+    def has_sums(self) -> bool:
+        """Whether any item is a part of a sum."""
+        return any(item.kind is Kind.PART for item in self.items)
 
     @property
     def newest(self) -> list[Item]:
@@ -91,7 +97,7 @@ class Outgoing:
         groups: dict[tuple[Kind, tuple[str, ...]], list[Item]] = {}
         for item in self.items:
             groups.setdefault((item.kind, item.recipients), []).append(item)
-        return [_group_in_words(items) for items in groups.values()]
+        return [_group_in_words(items, self.examples) for items in groups.values()]
 
     def lines(self, path: Path) -> list[str]:
         """For a terminal, if the record is written to `path`."""
@@ -146,14 +152,14 @@ def items_of(records: Iterable[Record]) -> Iterator[Item]:
                     yield Item(time_s, Kind.PART, title, None, event.num_bytes, recipients, partners)
 
 
-def _group_in_words(items: list[Item]) -> str:
+def _group_in_words(items: list[Item], examples: str) -> str:
     first, counts = items[0], sorted({item.num_rows for item in items if item.num_rows is not None})
     if not counts:
-        rows = "rows that were not counted"
+        rows = f"{examples} that were not counted"
     elif len(counts) == 1:
-        rows = f"{counts[0]:,} rows"
+        rows = f"{counts[0]:,} {examples}"
     else:
-        rows = f"{counts[0]:,} to {counts[-1]:,} rows"
+        rows = f"{counts[0]:,} to {counts[-1]:,} {examples}"
     start, end = _time_in_words(first.time_unix_s), _time_in_words(items[-1].time_unix_s)
     when = f"at {start}" if start == end else f"from {start} to {end}"
     return f"{len(items):,} × {first.kind.value}, over {rows}, for {_listed(first.recipients)}, {when}"

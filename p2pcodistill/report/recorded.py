@@ -70,6 +70,8 @@ class RecordedRun:
     settings: Mapping[str, str]
     """The whole configuration, by dotted key."""
     configuration_text: str
+    examples: str = "rows"
+    """What the task calls its examples."""
 
     @property
     def arms(self) -> dict[str, str]:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import TextIO
 
 from p2pcodistill.assembly.plan import RunDescription
+from p2pcodistill.consortium.cards.overview import idle_teachers
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.runfolder import CONFIG_FILE, EVENTS_FILE, PREDICTIONS_FILE
 from p2pcodistill.core.telemetry.state.ending import tell_endings
@@ -105,6 +107,7 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
         ),
         settings=settings,
         configuration_text=text,
+        examples="rows" if described.group.script else described.task.examples_name,
     )
 
 
@@ -122,9 +125,9 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
 
     summary = summarise(run.name, run.results, run.num_steps, loss_unit=run.loss_unit, is_compared=False)
     (history,) = run.results[0].sites.values()
-    overview = read_overview(run.folder, history.state)
+    overview = replace(read_overview(run.folder, history.state), examples=run.examples)
     regression = RegressionResults.read(run.folder, history.state) if history.state.is_exact else None
-    outgoing = Outgoing.read(run.folder / EVENTS_FILE)
+    outgoing = Outgoing.read(run.folder / EVENTS_FILE, run.examples)
     write_summary(summary | {"federation": overview.as_json()}, out)
     write_report(
         out / REPORT_FILE,
@@ -151,7 +154,13 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     report_outgoing(outgoing, out, stream)
     tell(
         [table(summary)] if regression is None else [],
-        [*run.unfinished, *endings, *convergence_of_arms(run.results, is_simulated=False), *warnings],
+        [
+            *run.unfinished,
+            *endings,
+            *idle_teachers(history.state),
+            *convergence_of_arms(run.results, is_simulated=False),
+            *warnings,
+        ],
         out,
         stream,
     )

@@ -88,3 +88,13 @@ def test_the_table_changes_the_hello_and_cannot_be_added_to_a_run_that_has_begun
     assert SumService.of(site(), tmp_path) is None
     with pytest.raises(RunFolderError, match="head_from_sums"):
         with_sums.check_run_folder()
+
+
+@pytest.mark.parametrize(
+    ("tables", "tells_classes"),
+    [({}, True), ({"task": {}, "group": {"script": "train.py"}}, True), ({"task": {}}, False)],
+    ids=["classifier", "script", "language model"],
+)
+def test_class_frequencies_are_listed_wherever_a_site_may_tell_them(tables: Any, tells_classes: bool) -> None:
+    config = site(global_model={}, **tables)
+    assert any("corrects_label_shift" in line for line in _what_leaves(config)) == tells_classes

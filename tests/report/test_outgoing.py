@@ -105,7 +105,7 @@ def test_the_report_shows_the_record_and_keeps_names_as_text(tmp_path):
     assert len(frames) == sum(record["event"] == FramePublished.name for record in stored) > 0
     assert (last["rows"], last["for"]) == ("1234", "lima, tokyo") and not last["name"].startswith("=")
     page = (folder / "report.html").read_text()
-    assert "1,234 rows" in page and "1,234 rows" in stream.getvalue()
+    assert "1,234 sequences" in page and "1,234 sequences" in stream.getvalue()
     assert "&lt;b&gt;x" in page and "<b>x" not in page
 
 

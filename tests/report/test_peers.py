@@ -27,7 +27,7 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.training_events import TrainingStarted
+from p2pcodistill.core.telemetry.training_events import TeacherSwapped, TrainingStarted
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.html.document import write_report
 from p2pcodistill.report.link_words import link_rows, link_sentence, mbit
@@ -279,3 +279,11 @@ def test_a_site_is_not_said_to_train_before_its_first_step() -> None:
     assert describe(progress_of(STARTED, TRAINING, FramePublished(1, 5, "keyframe", 1, 2))).startswith(
         "training"
     )
+
+
+def test_a_teacher_is_shown_while_its_first_checkpoint_is_on_its_way() -> None:
+    announced, swapped = VersionAnnounced("tokyo", 1, 50, 10), TeacherSwapped(60, "tokyo", 1, 50)
+    assert not any("tokyo" in line for line in lines_of())
+    (line,) = (line for line in lines_of(announced) if "tokyo" in line)
+    assert line not in lines_of(announced, swapped)
+    assert "tokyo" in describe(progress_of(STARTED, TRAINING, PeerConnected("tokyo"), announced))

@@ -9,6 +9,7 @@ from wording import Naming
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.fetched import Fetched
+from p2pcodistill.core.telemetry.training_events import TeacherGated
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import EvaluationDetail, SiteHistory
 from p2pcodistill.report.summary import HEADLINES, all_reduce_bytes, summarise
@@ -389,6 +390,9 @@ def test_a_peer_that_did_not_answer_is_not_noted_once_it_has_connected() -> None
 def test_teachers_that_were_kept_from_teaching_are_noted_and_counted():
     arms = simple_arms()
     arms[0].sites["berlin"].num_gatings["tokyo"] = 2
+    gated = arms[0].sites["berlin"].last_gatings["tokyo"] = TeacherGated(
+        70, "tokyo", 1, 50, 9.0, 1.0, "it is worse"
+    )
     arms[0].sites["berlin"].num_expiries["oslo"] = 3
     summary = summarise("pair", arms, 100)
     berlin = summary["arms"][0]["sites"]["berlin"]
@@ -396,5 +400,5 @@ def test_teachers_that_were_kept_from_teaching_are_noted_and_counted():
         {"tokyo": 2},
         {"oslo": 3},
     )
-    assert Naming("berlin (codistilled)", "gated", "tokyo", "2 time(s)") in summary["notes"]
+    assert Naming("berlin (codistilled)", "gated", "tokyo", gated.why) in summary["notes"]
     assert any("did not learn from 3 version(s) of oslo" in note for note in summary["notes"])

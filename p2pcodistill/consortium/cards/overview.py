@@ -9,7 +9,7 @@ from typing import Any
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.consortium.cards.advice import Advice, difference_in_words
 from p2pcodistill.consortium.cards.card import Card, Gain, Scores, full_card
-from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.core.telemetry.state.ending import ending_of, tell_idle_teachers
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.federated.global_model.status import wait_in_words
@@ -165,6 +165,8 @@ class Overview:
     """Whether the model is an exact regression. The steps on cards then count sums, and are not shown."""
     lacking: str = ""
     """Whose rows the result lacks, as a sentence."""
+    examples: str = "rows"
+    """What the task calls its examples."""
 
     @classmethod
     def of(
@@ -195,6 +197,11 @@ class Overview:
             state.is_exact,
             state.lacking_in_words,
         )
+
+    @property
+    def has_cards(self) -> bool:
+        """Whether any other member has published a card."""
+        return any(member.card for member in self.members if not member.is_here)
 
     @property
     def links(self) -> list[tuple[str, str]]:
@@ -287,9 +294,15 @@ def _by_digest(members: Iterable[Member]) -> dict[str, list[str]]:
     return names
 
 
+def idle_teachers(state: SiteState) -> list[str]:
+    """See `tell_idle_teachers`. Members of a global model or an exact fit are no teachers."""
+    return [] if state.has_global_model or state.is_exact else tell_idle_teachers(state.site, state)
+
+
 def _problems(state: SiteState, members: Sequence[Member]) -> Iterable[str]:
     site = state.site
     yield from (f"{site} has finished, but {shortfall}" for shortfall in ending_of(state).shortfalls)
+    yield from idle_teachers(state)
     yield from (f"{site} warns: {warning}" for warning in state.warnings)
     if state.state in ("stopped", "killed") and state.later_progress and state.scores.compared is None:
         what = "baseline" if isinstance(state.later_progress, BaselineAdvanced) else "own model"

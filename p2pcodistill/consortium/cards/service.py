@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
@@ -74,4 +75,7 @@ class CardService(Service[NodeConfig, SiteState]):
 
         cards = read_cards(self.site.gossip.statements.newest(TOPIC_NAME))
         members = tuple(self.site.role.members)
-        return render_page(Overview.of(self._config.run, members, node.state, cards, time.time()))
+        overview = Overview.of(self._config.run, members, node.state, cards, time.time())
+        if self._config.uses_task:
+            overview = replace(overview, examples=self._config.task.examples_name)
+        return render_page(overview)

@@ -53,6 +53,17 @@ def published_in_words(progress: SiteState) -> str:
     return "contribution" if progress.has_global_model else "checkpoint"
 
 
+def arriving_in_words(progress: SiteState) -> list[str]:
+    """Whose first frame is on its way, in one phrase; none if nobody's is."""
+    if not (names := progress.arriving_teachers):
+        return []
+    whose = " and ".join(names) if len(names) <= _MAX_NAMED_PEERS else f"{len(names)} sites"
+    what = published_in_words(progress)
+    if len(names) == 1:
+        return [f"the first {what} of {whose} is on its way"]
+    return [f"the first {what}s of {whose} are on their way"]
+
+
 def _others_in_words(progress: SiteState) -> list[str]:
     if progress.has_global_model:
         held = [name for name, of in progress.learning.teachers.items() if of.in_use]
@@ -88,7 +99,7 @@ def describe(progress: SiteState) -> str:
     if metric := main_metric_in_words(progress):
         parts.append(metric)
     if progress.neighbours and progress.state not in ENDED:
-        parts += _others_in_words(progress)
+        parts += _others_in_words(progress) + arriving_in_words(progress)
         absent = {
             "without": [peer for peer in progress.missing_neighbours if peer not in progress.relays],
             "relayed:": [peer for peer in progress.missing_neighbours if peer in progress.relays],

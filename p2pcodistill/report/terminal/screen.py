@@ -19,6 +19,7 @@ from p2pcodistill.report.regression import estimate_lines
 from p2pcodistill.report.terminal.averaging import wait_in_words
 from p2pcodistill.report.terminal.progress import (
     advice_in_words,
+    arriving_in_words,
     connected_in_words,
     describe_synthetic,
     duration,
@@ -88,6 +89,7 @@ def screen(
             _fault_lines,
             _warning_lines,
             _peer_lines,
+            _arriving_lines,
             _refusal_lines,
         )
         for line in lines_of(groups)
@@ -452,6 +454,16 @@ def _peer_lines(groups: Groups) -> list[Text]:
                     for peer in progress.suspected_peers
                 ]
     return [Text(printable(line), style="yellow") for line in lines[-MAX_PEER_LINES:]]
+
+
+def _arriving_lines(groups: Groups) -> list[Text]:
+    lines = [
+        f"~ {site} ({group}): {told}"
+        for group, sites in groups.items()
+        for site, progress in sites.items()
+        for told in arriving_in_words(progress)
+    ]
+    return [Text(printable(line), style="dim") for line in lines[-MAX_PEER_LINES:]]
 
 
 def _synthetic_lines(groups: Groups) -> list[Text]:

@@ -68,6 +68,10 @@ class DataSource(StrictModel):
     reads_shared_labels: ClassVar[bool] = False
     """Whether the task knows `shared.num_labelled`."""
     is_built_in: ClassVar[bool] = True
+    may_count_classes: ClassVar[bool] = True
+    """False for a task that never offers `class_counts`, so that no site can tell how frequent classes are."""
+    examples_name: ClassVar[str] = "rows"
+    """What people call the examples that the task counts."""
 
     data: tuple[Path, ...] = ()
     """Files or folders with this site's data; empty: this site's share of the data that comes with the task."""

@@ -17,6 +17,7 @@ from p2pcodistill.training.config.fine_tuning import SequenceTaskConfig
 class ChatConfig(SequenceTaskConfig):
     """The chat task: supervised fine-tuning of a causal language model, on the assistant's answers alone."""
 
+    may_count_classes = False
     local_keys = SequenceTaskConfig.local_keys | {
         *(
             "messages_column",

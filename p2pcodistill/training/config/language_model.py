@@ -20,6 +20,8 @@ from p2pcodistill.training.config.table_format import TableFormat
 class LanguageModelConfig(DataSource):
     """The language-model task; by default, a byte-level LSTM."""
 
+    may_count_classes = False
+    examples_name = "sequences"
     local_keys = frozenset(
         {
             "text_column",

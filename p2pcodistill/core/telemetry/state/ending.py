@@ -49,6 +49,37 @@ def ending_of(state: CoreState) -> Ending:
     )
 
 
+def tell_idle_teachers(site: str, state: CoreState) -> list[str]:
+    """A sentence for each teacher that has taught next to nothing after the burn-in, unless the site's ending tells of it.
+
+    That is so while the site has not finished, and for a teacher that the site has only left behind.
+    """
+    learning, told = state.learning, []
+    if state.only_evaluates or state.step <= learning.burn_in_steps:
+        return []
+    for name in state.teachers:
+        teacher = learning.teachers.get(name, TeacherState())
+        if _has_given_weights(state, name) or (state.has_finished and _unlearnt(state, name)):
+            continue
+        num_taught, num_usable = learning.num_taught_steps(teacher), learning.num_usable_steps(teacher)
+        if teacher.resting and num_taught < _MIN_TAUGHT_RATIO * num_usable:
+            advice = "; start the sites together" if teacher.gated and teacher.is_outdated else ""
+            why = f"it was kept out after {num_taught} of {num_usable} steps, as {teacher.resting}{advice}"
+            told.append(f"{site} has learnt next to nothing from {name}: {why}")
+        elif teacher.is_arriving:
+            told.append(f"{site} has not learnt from {name} so far: its first checkpoint has not arrived yet")
+        elif teacher.in_use is None:
+            why = teacher.refused_in_words if teacher.num_refused else "it has announced no checkpoint"
+            told.append(f"{site} has not learnt from {name} so far: {why}")
+    return [*map(printable, told)]
+
+
+def _has_given_weights(state: CoreState, name: str) -> bool:
+    """Whether the site has learnt from the weights of the teacher `name`, whatever came of its predictions."""
+    mean, teacher = state.final_mean, state.learning.teachers.get(name, TeacherState())
+    return bool(teacher.num_averaged) or (mean is not None and mean.is_kept and name in mean.teachers)
+
+
 def _of_exchange(state: CoreState) -> Ending:
     if not (state.teachers or state.students):
         return Ending()
@@ -89,9 +120,8 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
     teacher = state.learning.teachers.get(name, TeacherState())
     if state.only_evaluates and teacher.in_use is not None and state.num_published:
         return None  # it has no burn-in, and its steps are no updates
-    mean = state.final_mean
-    if teacher.num_averaged or (mean is not None and mean.is_kept and name in mean.teachers):
-        return None  # from its weights, whatever came of its predictions
+    if _has_given_weights(state, name):
+        return None
     num_taught = state.learning.num_taught_steps(teacher)
     num_usable = state.learning.num_usable_steps(teacher)
     never = f"it never learnt from {name}: "
@@ -116,6 +146,10 @@ def _unlearnt(state: CoreState, name: str) -> Shortfall | None:
             f"{never}its checkpoints were too old when they arrived ({teacher.expired}); raise the limit, or let {name} "
             "publish more often",
             is_fault=False,
+        )
+    if teacher.gated and num_usable:
+        return Shortfall(
+            f"{never}the gate kept it out, as {teacher.gated}; start the sites together", is_fault=False
         )
     if teacher.in_use is not None:
         return Shortfall(f"{never}its first checkpoint came into use after the last step", is_fault=False)

@@ -426,6 +426,13 @@ class CoreState:
         return self.learning.staleness_steps()
 
     @property
+    def arriving_teachers(self) -> list[str]:
+        """The teachers whose first checkpoint is on its way, while the site can still use it."""
+        if self.has_finished or self.state in (*ENDED, "killed"):
+            return []
+        return [name for name, teacher in self.learning.teachers.items() if teacher.is_arriving]
+
+    @property
     def resting_teachers(self) -> dict[str, str]:
         """The reason for each teacher that is kept from teaching now."""
         return {teacher: printable(why) for teacher, why in self.learning.resting.items()}

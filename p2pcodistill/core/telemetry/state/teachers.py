@@ -70,6 +70,11 @@ class TeacherState:
         return self.gated or self.expired
 
     @property
+    def is_arriving(self) -> bool:
+        """Whether its first version is on its way: announced, and neither in use nor refused."""
+        return self.announced is not None and self.in_use is None and not self.num_refused
+
+    @property
     def refused_in_words(self) -> str:
         """That all of its versions were refused, and why the last."""
         if self.num_refused == 1:
