@@ -96,8 +96,7 @@ def test_a_site_that_trains(tmp_path):
     assert told["teachers"]["lima"]["step"] is None
     assert told["links"]["tokyo"]["upload_mbit"] == 12.0
     assert not told["links"]["lima"]["is_connected"]
-    assert (told["num_refusals_by_reason"], told["last_refusal"]) == ({}, None), "lima is only late"
-    assert ["lima" in absence for absence in told["absences"]] == [True]
+    assert told["num_refusals_by_reason"] == {"unanswered": 1}
     assert told["free_bytes"] > 0
     assert told["bytes_by_part"]["events"] == (folder / "events.jsonl").stat().st_size
 

@@ -100,7 +100,7 @@ def metrics_of(
     yield single("sent_bytes_total", "Bytes sent to other sites.", state.num_bytes_sent)
     yield single("received_bytes_total", "Bytes received from other sites.", state.num_bytes_received)
     yield single("checkpoints_published_total", "Checkpoints published.", state.num_published)
-    refused = {reason: float(count) for reason, count in state.refusals.refused.items()}
+    refused = {reason: float(count) for reason, count in state.refusals.by_reason.items()}
     yield for_each("reason", "refusals_total", "What the site refused, or was refused.", refused)
     yield single("disk_free_bytes", "Space left on the disk with the run folder.", free_bytes)
 

@@ -152,9 +152,8 @@ class SiteStatus:
                 for link in (state.links.get(peer),)
             },
             "reading_relays": [name for name, one in state.reading_relays.items() if not one.is_refused],
-            "num_refusals_by_reason": dict(state.refusals.refused),
-            "last_refusal": state.refusals.last_refused,
-            "absences": state.refusals.open_absences,
+            "num_refusals_by_reason": dict(state.refusals.by_reason),
+            "last_refusal": state.refusals.last,
             "free_bytes": self.disk.free,
             "run_folder_bytes": self.disk.total,
             "bytes_by_part": dict(self.disk.parts),
