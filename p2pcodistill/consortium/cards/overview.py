@@ -82,6 +82,12 @@ class Member:
         return f"{state}, {self.age_s / 60:,.0f} min ago" if is_old else state
 
     @property
+    def trains_baseline(self) -> bool:
+        """Whether its card says that it is training alone, for comparison."""
+        progress = self.card and self.card.progress
+        return progress is not None and progress.state == "baseline"
+
+    @property
     def share_done(self) -> float | None:
         """Of its steps, from 0 to 1."""
         progress = self.card and self.card.progress
@@ -213,17 +219,17 @@ class Overview:
     @property
     def gains(self) -> str:
         """Which sites have gained against training alone, in a sentence; empty while it is too early to tell."""
-        by_verdict: dict[str, list[str]] = {}
-        for member in self.members:
-            unknown = "still training alone" if member.state.startswith("baseline") else "not known"
-            by_verdict.setdefault(member.verdict or unknown, []).append(member.name)
-        if by_verdict.keys() == {"not known"}:
+        if not any(member.verdict or member.trains_baseline for member in self.members):
             if not self.lacks_baseline:
                 return ""
             return (
                 "No site has told how the model compares with training alone. With `trains_baseline = true`, a site "
                 "measures that after the run, unless it runs a script."
             )
+        by_verdict: dict[str, list[str]] = {}
+        for member in self.members:
+            unknown = "still training alone" if member.trains_baseline else "not known"
+            by_verdict.setdefault(member.verdict or unknown, []).append(member.name)
         parts = [f"{verdict}: {', '.join(names)}" for verdict, names in sorted(by_verdict.items())]
         return f"Against training alone, {'; '.join(parts)}."
 

@@ -63,6 +63,7 @@ from p2pcodistill.federated.sums.events import (
     sum_in_words,
 )
 from p2pcodistill.report.regression import estimate_lines
+from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.averaging import final_mean_in_words, wait_in_words
 from p2pcodistill.report.terminal.progress import (
     advice_in_words,
@@ -132,7 +133,7 @@ class PlainView:
         event = shown.progress.update(record)
         now_s = self._clock()
         if unpublished_before is None and shown.progress.unpublished is not None:
-            self._print(f"{group} {site}: could not publish {shown.progress.unpublished}")
+            self._print(f"{group} {site}: {troubles.failed_publishing(shown.progress)}")
         if isinstance(event, TaskDescribed):
             self._print_facts(f"{group} {site}", event.facts)
         if isinstance(event, RegressionFitted) and len(self._sites) == 1:  # simulated sites would repeat it

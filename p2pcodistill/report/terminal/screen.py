@@ -16,7 +16,7 @@ from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, speed, times
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
 from p2pcodistill.report.regression import estimate_lines
-from p2pcodistill.report.terminal.averaging import wait_in_words
+from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.progress import (
     advice_in_words,
     arriving_in_words,
@@ -362,70 +362,36 @@ def _fault_lines(groups: Groups) -> list[Text]:
 
 
 def _warning_lines(groups: Groups) -> list[Text]:
-    lines = [
-        f"! {site} ({group}) could not publish {progress.unpublished}"
+    """The last warnings in the order of their kinds, whichever site they are of."""
+    of_sites = [
+        _warnings_by_kind(f"! {site} ({group})", site, progress)
         for group, sites in groups.items()
         for site, progress in sites.items()
-        if progress.unpublished is not None
     ]
-    lines += [
-        f"! {site} ({group}) does not learn from {teacher}: {why}"
-        for group, sites in groups.items()
-        for site, progress in sites.items()
-        if progress.state not in ENDED
-        for teacher, why in progress.resting_teachers.items()
-    ]
-    lines += [
-        f"! {site} ({group}) warns: {warning}"
-        for group, sites in groups.items()
-        for site, progress in sites.items()
-        if progress.state not in ENDED
-        for warning in filter(None, (*progress.warnings, progress.sum_wait_in_words))
-    ]
-    lines += [
-        f"! {site} ({group}): its workers {progress.last_crash.how}{progress.last_crash.last_words}"
-        for group, sites in groups.items()
-        for site, progress in sites.items()
-        if progress.last_crash is not None and progress.state not in ENDED
-    ]
-    lines += [
-        f"! {site} ({group}) {progress.awaited.in_words}"
-        for group, sites in groups.items()
-        for site, progress in sites.items()
-        if progress.awaited is not None and progress.state == "no job"
-    ]
-    lines += [
-        f"! {site} ({group}) {progress.admission_awaited}"
-        for group, sites in groups.items()
-        for site, progress in sites.items()
-        if progress.state == "admission"
-    ]
-    lines += [
-        f"! {site} ({group}) {wait_in_words(progress.mean_awaited)}"
-        for group, sites in groups.items()
-        for site, progress in sites.items()
-        if progress.mean_awaited is not None and progress.state == "averaging"
-    ]
-    lines += [
-        printable(f"! {site} ({group}) {told}")
-        for group, sites in groups.items()
-        for site, progress in sites.items()
-        if progress.global_model is not None and progress.global_model.finished is None
-        for told in state_in_words(progress.global_model, site)
-    ]
-    lines += [
-        f"! {site} ({group}): {stall_in_words(progress.stalled)}"
-        for group, sites in groups.items()
-        for site, progress in sites.items()
-        if progress.stalled is not None and progress.state not in ENDED
-    ]
-    lines += [
-        f"! {site} ({group}): {reload_in_words(progress.reloaded)}"
-        for group, sites in groups.items()
-        for site, progress in sites.items()
-        if progress.reloaded is not None and progress.state not in ENDED
-    ]
+    lines = [line for of_kind in zip(*of_sites, strict=True) for of_site in of_kind for line in of_site]
     return [Text(printable(line), style="yellow") for line in lines[-MAX_WARNING_LINES:]]
+
+
+def _warnings_by_kind(who: str, site: str, progress: SiteState) -> list[list[str]]:
+    def always(start: str, *sentences: str | None) -> list[str]:
+        return [f"{start} {sentence}" for sentence in sentences if sentence]
+
+    def until_end(start: str, *sentences: str | None) -> list[str]:
+        return [] if progress.state in ENDED else always(start, *sentences)
+
+    model, resting = progress.global_model, progress.resting_teachers
+    return [
+        always(who, troubles.failed_publishing(progress)),
+        until_end(who, *(f"does not learn from {teacher}: {why}" for teacher, why in resting.items())),
+        until_end(f"{who} warns:", *progress.warnings, progress.sum_wait_in_words),
+        until_end(f"{who}:", troubles.last_crash(progress)),
+        always(who, troubles.awaited_job(progress)),
+        always(who, troubles.awaited_admission(progress)),
+        always(who, troubles.awaited_weights(progress)),
+        always(who, *state_in_words(model, site)) if model is not None and model.finished is None else [],
+        until_end(f"{who}:", None if progress.stalled is None else stall_in_words(progress.stalled)),
+        until_end(f"{who}:", None if progress.reloaded is None else reload_in_words(progress.reloaded)),
+    ]
 
 
 def _lasting_warning_lines(groups: Groups) -> list[Text]:

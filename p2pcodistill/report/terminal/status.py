@@ -24,7 +24,8 @@ from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.figure_words import byte_count, number
 from p2pcodistill.report.link_words import link_sentence
 from p2pcodistill.report.regression import estimate_lines
-from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words, wait_in_words
+from p2pcodistill.report.terminal import troubles
+from p2pcodistill.report.terminal.averaging import averaging_in_words, final_mean_in_words
 from p2pcodistill.report.terminal.progress import (
     advice_in_words,
     describe,
@@ -202,8 +203,8 @@ class SiteStatus:
             )
             if told := averaging_in_words(name, teacher):
                 yield "weights", told
-        if state.mean_awaited is not None and state.state == "averaging":
-            yield "weights", wait_in_words(state.mean_awaited)
+        if notice := troubles.awaited_weights(state):
+            yield "weights", notice
         if state.final_mean is not None:
             yield "weights", final_mean_in_words(state.final_mean)
         if state.privacy is not None:
@@ -218,8 +219,8 @@ class SiteStatus:
                 "published",
                 f"{state.num_published} {published_in_words(state)}{'' if state.num_published == 1 else 's'}{last}",
             )
-        if state.unpublished is not None:
-            yield "warning", f"could not publish {state.unpublished}"
+        if notice := troubles.failed_publishing(state):
+            yield "warning", notice
         for peer in state.neighbours:
             yield "link", f"{peer}: {self._link_in_words(peer)}"
         for reading in state.reading_relays.values():
@@ -232,12 +233,12 @@ class SiteStatus:
             yield "sum", state.sum_wait_in_words
         for warning in state.warnings:
             yield "warning", warning
-        if state.last_crash is not None:
-            yield "crash", f"its workers {state.last_crash.how}{state.last_crash.last_words}"
-        if state.awaited is not None and state.state == "no job":
-            yield "job", printable(state.awaited.in_words)
-        if state.admission_awaited is not None and state.state == "admission":
-            yield "members", state.admission_awaited
+        if notice := troubles.last_crash(state):
+            yield "crash", notice
+        if notice := troubles.awaited_job(state):
+            yield "job", printable(notice)
+        if notice := troubles.awaited_admission(state):
+            yield "members", notice
         if state.stalled is not None:
             yield "warning", stall_in_words(state.stalled)
         if state.reloaded is not None:
