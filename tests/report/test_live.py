@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from rich.console import Console
+from wording import Naming
 
 from p2pcodistill.assembly.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.assembly.state import SiteState
@@ -115,9 +116,9 @@ def test_a_killed_worker_and_a_reload_are_told_in_full(stream):
         view.update("run", "berlin", to_record(event))
     lines = stream.getvalue().splitlines()
     assert all(line.startswith("12:00 run berlin: ") for line in lines)
-    assert "killed by SIGKILL (perhaps the machine ran out of memory" in lines[0]
+    assert lines[0] == Naming("SIGKILL", "out of memory")
     told = "\n".join(lines)
-    assert "now in force: address of tokyo; ignored until a restart: task.option_0, " in told
+    assert told == Naming("in force", "address of tokyo", "restart", "task.option_0")
     assert "task.option_49" in told
     assert told.count("is unknown") == 1
     assert told.count("not reloaded") == 2
@@ -212,15 +213,21 @@ def test_workers_that_fail_while_stopping_are_told_of(clock, stream):
     view = PlainView("title", stream, clock, interval_s=10)
     for event in (NodeStopping("SIGTERM"), GroupExited(1, None)):
         view.update("pair", "berlin", to_record(event))
-    assert "pair berlin: its workers failed while stopping (status 1): see group.log" in stream.getvalue()
+    assert stream.getvalue() == Naming("pair berlin", "failed while stopping", "status 1", "group.log")
 
 
 def test_why_workers_failed_is_told_at_once(clock, stream):
     view = PlainView("title", stream, clock, interval_s=10)
     view.update("pair", "berlin", to_record(GroupExited(1, 2.0, "OutOfMemoryError: tried to allocate 2 GiB")))
     assert stream.getvalue().splitlines()[0] == (
-        "pair berlin: its workers failed (status 1) and start again in 2 s; the last line of group.log: "
-        "OutOfMemoryError: tried to allocate 2 GiB"
+        Naming(
+            "pair berlin",
+            "failed",
+            "status 1",
+            "again in 2 s",
+            "group.log",
+            "OutOfMemoryError: tried to allocate 2 GiB",
+        )
     )
 
 

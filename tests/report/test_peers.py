@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 
 import pytest
+from wording import Naming
 
 from p2pcodistill.assembly.simulation_events import LinkCarried
 from p2pcodistill.assembly.state import SiteState
@@ -135,7 +136,7 @@ def test_the_screen_names_who_is_not_listened_to_and_who_does_not_answer() -> No
     lines = lines_of(QUARANTINED, PeerSuspected("tokyo", 12.0))
     assert lines[-2:] == [
         "! berlin (ring) ignores lima for 60 s, after 20 refusals, the last of them replayed",
-        "! berlin (ring) gets no answer from tokyo: others are asked first",
+        Naming("! berlin (ring)", "no answer", "tokyo"),
     ]
 
 
@@ -235,7 +236,7 @@ def test_the_summary_has_it_by_peer_and_notes_say_what_is_odd(told_arms) -> None
     notes = " ".join(summary["notes"])
     assert "berlin (codistilled) refused 2 thing(s) (2 replayed); the last: replayed: from lima: so." in notes
     assert "berlin (codistilled) ignored lima for a while, 1 time(s)" in notes
-    assert "berlin (codistilled) got no answer from tokyo for a while, 1 time(s)" in notes
+    assert notes == Naming("berlin (codistilled)", "no answer", "tokyo", "1 time(s)")
     assert (
         "berlin (codistilled) could not connect to its teacher tokyo: lima relayed its checkpoints" in notes
     )

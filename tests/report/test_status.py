@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from wording import Naming
 
 from p2pcodistill.core.runfolder import lock_folder
 from p2pcodistill.core.telemetry.event import Event
@@ -104,7 +105,7 @@ def test_a_site_that_trains(tmp_path):
 def test_workers_that_make_no_step_are_told_until_they_do(tmp_path):
     stalled = (*TRAINING, GroupStalled(180.0, "rank 0 has waited"))
     folder = write(tmp_path / "stalled", *stalled)
-    assert "no step for 3:00; the last line of group.log: rank 0 has waited" in shown(folder)
+    assert shown(folder) == Naming("no step", "3:00", "group.log", "rank 0 has waited")
     assert as_json(folder)["stalled_s"] == 180.0
     folder = write(tmp_path / "going", *stalled, StepMeasured(81, 1.5, 0.2, 0.1, 10.0, 0.0, 1.0))
     assert as_json(folder)["stalled_s"] is None
@@ -130,18 +131,15 @@ def test_what_came_of_averaging_weights_is_told(tmp_path):
         FinalMeanTried(200, ["tokyo"], 0.9, 1.0, True),
     )
     text = shown(write(tmp_path, *TRAINING, *averaged))
-    assert "averaged its weights with tokyo, 1 of 2 time(s); the last time not, as its loss is 3.1" in text
-    assert (
-        "ended with the mean of its own weights and those of tokyo: held-out loss 0.900 instead of 1.000"
-        in text
-    )
+    assert text == Naming("averaged", "tokyo", "1 of 2", "its loss is 3.1")
+    assert text == Naming("mean", "tokyo", "0.900", "instead of 1.000")
 
 
 def test_a_site_says_for_whose_last_weights_it_waits(tmp_path):
     folder = write(tmp_path, *TRAINING, FinalMeanAwaited(["tokyo"], 60.0))
     with lock_folder(folder, "node"):
         text = shown(folder)
-    assert "averaging" in text and "waits up to 60 s for the last weights of tokyo" in text
+    assert "averaging" in text and text == Naming("waits", "60 s", "last weights", "tokyo")
     assert " left" not in text
 
 

@@ -66,8 +66,8 @@ def test_no_proxy(rule, direct, proxied):
 @pytest.mark.parametrize(
     ("keys", "why"),
     [
-        ({"proxy": "http://ann:hunter2@gate:3128"}, "password"),
-        ({"proxy": "http://ann:hunter2/#@gate:3128"}, "password"),
+        ({"proxy": "http://ann:hunter2@gate:3128"}, "password .* proxy_password_file"),
+        ({"proxy": "http://ann:hunter2/#@gate:3128"}, "password .* proxy_password_file"),
         ({"proxy": "ann:hunter2@gate:3128"}, "write http://HOST:PORT"),
         ({"proxy": "http://ann:hunter2"}, "does not parse"),
         ({"proxy": "socks4://gate:1080"}, "not .* a proxy"),

@@ -305,7 +305,7 @@ def test_sites_may_prepare_the_same_texts_differently() -> None:
         (lambda: Shared(EXAMPLES, batch_size=0), "batch_size of shared examples is 0"),
         (
             lambda: SharedPredictions(nn.Linear(5, 2), Shared(EXAMPLES)),
-            "cannot be run",
+            "run on the shared",
         ),
         (lambda: SharedPredictions(nn.Linear(6, 1), Shared(EXAMPLES)), "not logits"),
         (

@@ -60,7 +60,7 @@ def test_sites_with_other_frozen_weights_are_refused_and_told_why() -> None:
 @pytest.mark.parametrize(
     ("other", "why"),
     [
-        ({"classes": ["yes", "no"]}, "same classes"),
+        ({"classes": ["yes", "no"]}, "use the same classes"),
         ({"vocabulary": {"a": 1, "b": 0}}, "same tokenizer"),
     ],
 )

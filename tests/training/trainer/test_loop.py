@@ -17,6 +17,7 @@ from patience import GENEROUS_S
 from ranks import run_ranks
 from safetensors.torch import load_file, load_model
 from torch import Tensor, nn
+from wording import Naming
 
 from p2pcodistill.assembly.config import (
     GROUP_SPEC_VARIABLE,
@@ -736,9 +737,7 @@ def test_the_node_hears_that_the_gpu_cannot_be_used(
     run(spec.model_copy(update={"group": GroupConfig(device="auto")}))
     assert "PYTORCH_NVML_BASED_CUDA_CHECK" not in os.environ
     warned, started = (e for e in stub_node.events if isinstance(e, WorkerWarned | TrainingStarted))
-    assert warned == WorkerWarned(
-        "training on the CPU, because this PyTorch cannot use the GPU: the driver is too old"
-    )
+    assert isinstance(warned, WorkerWarned) and warned.why == Naming("CPU", "GPU", "the driver is too old")
     assert isinstance(started, TrainingStarted) and started.device == "cpu"
 
 

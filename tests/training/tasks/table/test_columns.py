@@ -171,7 +171,7 @@ def test_new_accept_and_check_show_the_columns(
         ("ef", lambda f: every_tenth(f["ef"], 0), "is 0 in 6 row(s)"),
         ("crp", lambda f: every_tenth(f["crp"], -1), "is -1 in 6 row(s)"),
         ("angina", lambda f: f["angina"] + 1, "has the codes 1 and 2, but had 0 and 1"),
-        ("crp", lambda f: None, "has no value"),
+        ("crp", lambda f: None, "no value in any"),
         ("smokes", lambda f: None, "60 row(s) have a category or gap"),
         ("procedure", lambda f: f["procedure"].replace("0331", "331"), "other leading zeros"),
     ],
@@ -264,7 +264,7 @@ def test_a_site_starts_after_it_has_corrected_its_file(
     frame = patients()
     train_alone(table(frame.assign(smokes=frame.index % 2), tmp_path), tmp_path, num_steps=5)
     training = start(frame)
-    assert training.num_steps == 0 and "other columns" in caplog.text
+    assert training.num_steps == 0 and "other columns or types" in caplog.text
     training.run()
     assert len([*tmp_path.glob("training/columns_*/step-*")]) == 1
     caplog.clear()
