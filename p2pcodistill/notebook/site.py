@@ -208,7 +208,9 @@ def run_site(
 
     with _written(frames, folder) as rows:
         paths = {name: [*map(str, frame.paths)] for name, frame in frames.items() if frame.paths}
-        assignments += assignments_of({"task": paths}, {"task": {}}) + pictures_here({}, whole) * bool(rows)
+        assignments += assignments_of({"task": paths}, {"task": {}})
+        if rows:
+            assignments += pictures_here({}, whole)
         run_command(["node"], {"file": path, "set": assignments}, rows=rows, reword=reword, verbose=verbose)
     return SiteRun(folder)
 

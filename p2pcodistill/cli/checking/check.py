@@ -303,7 +303,7 @@ def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> t
         published = "trained" if task is None else Offers.of(task).published
         require_frames_fit(ModelPart.of(model, published).read(), plan.exchange_spec())
     _require_space(config, plan, num_parameters)
-    num_others = len(plan.teachers) * (not plan.task.exchanges_predictions)
+    num_others = 0 if plan.task.exchanges_predictions else len(plan.teachers)
     size = ModelSize.of(model)
     require_memory(
         needed_bytes(config, size, num_others=num_others, is_on_cpu=device.type == "cpu"), size.num_trained

@@ -254,6 +254,6 @@ def _codistil(
 def _stamps(spec: GroupSpec, model: Path) -> Iterator[tuple[str, int, int]]:
     """What changes with the model or the data."""
     for path in (model, *spec.task.data):
-        for file in sorted(path.rglob("*")) if path.is_dir() else [path] * path.exists():
+        for file in sorted(path.rglob("*")) if path.is_dir() else filter(Path.exists, [path]):
             status = file.stat()
             yield str(file), status.st_size, status.st_mtime_ns

@@ -73,7 +73,9 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     whole = {"name": "site", "global_model": {}, **tables, **unknown}
     config = parse_model(NodeConfig, whole, source=source, flags=flags)
     # A site's file, or a study with arms of its own, is compared as it is. An exact fit would disregard [training].
-    decided = {"global_model", *OF_A_SCENARIO, *["training"] * is_regression(config.task)}
+    decided = {"global_model", *OF_A_SCENARIO}
+    if is_regression(config.task):
+        decided.add("training")
     if is_of_use(config.task) and decided.isdisjoint(file):
         tables.setdefault("sums", {})
     task = config.task.located_in((comparison.file.parent if comparison.file else Path()).absolute())
