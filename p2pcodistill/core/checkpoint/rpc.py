@@ -23,6 +23,7 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, ParamSpec, TypeVar
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
@@ -31,7 +32,11 @@ from p2pcodistill.core.checkpoint.codec.reference import keep_denormals
 from p2pcodistill.errors import MachineError
 
 MAX_IDLE_S = 60.0
-"""A rank that is closing answers until rank 0 has closed, too, or has not called for this long."""
+"""`close` returns once rank 0 has not called for this long: rank 0 may be waiting for what the script does next."""
+MAX_IDLE_AT_EXIT_S = 900.0
+"""The same for a script that ends without `close`. It may have failed, and rank 0 would then wait for it for ever."""
+_HEAD_BYTES, _SIZE_BYTES = 1024, 8
+"""A message begins with a head, which has its size, and all of it if it is short, as most are."""
 _NEVER = timedelta(days=365)
 
 P = ParamSpec("P")
@@ -84,18 +89,33 @@ class RankRpc:
         return self._run(calls, None)
 
     def close(self) -> None:
-        """On all ranks, once rank 0 makes no more calls. Safe to call twice."""
+        """On all ranks; on rank 0, once it makes no more calls. Safe to call twice.
+
+        Unless another rank has failed, it answers until then, and its process does not end before: rank 0 may still need it
+        for the last frames or for a training checkpoint.
+        """
         if not self.rank:
             with self._lock, contextlib.suppress(RuntimeError):  # the other ranks may have ended
                 is_in_step, self._is_in_step = self._is_in_step, False
                 for rank in range(1, self.num_ranks) if is_in_step else ():
                     self._send(b"", rank)
             return
+        if not threading.main_thread().is_alive():
+            self._await_rank_zero(MAX_IDLE_AT_EXIT_S)
+        elif not self._await_rank_zero(MAX_IDLE_S):
+            # Python waits for this thread when the script ends.
+            threading.Thread(
+                target=self._await_rank_zero, args=[math.inf], name="p2pcodistill-linger", daemon=False
+            ).start()
+
+    def _await_rank_zero(self, max_idle_s: float) -> bool:
+        """Returns False if rank 0 has neither closed nor called for `max_idle_s`, and nothing has failed here."""
         since_s = time.monotonic()
         while self._thread.is_alive() and sys.exception() is None and not hasattr(sys, "last_value"):
-            if time.monotonic() > max(since_s, self._called_s) + MAX_IDLE_S:
-                return
-            self._thread.join(1.0)
+            if time.monotonic() > max(since_s, self._called_s) + max_idle_s:
+                return False
+            self._thread.join(min(1.0, max_idle_s))
+        return True
 
     def _keep(self, key: int, value: object) -> None:
         if self.rank:
@@ -119,10 +139,14 @@ class RankRpc:
                 )
             self._is_in_step = False
             others = [rank for rank in calls if rank]
+            # Most calls are the same for all ranks.
+            encoded = functools.lru_cache(1)(lambda *message: encode(message, self._keys))
             for rank in others:
                 dropped = self._dropped[rank - 1]
-                message = calls[rank], key, [dropped.popleft() for _ in range(len(dropped))]
-                self._send(encode(message, self._keys), rank)
+                self._send(
+                    encoded(calls[rank], key, tuple(dropped.popleft() for _ in range(len(dropped)))), rank
+                )
+            encoded.cache_clear()
             outcomes = {0: _outcome(calls[0])} if 0 in calls else {}
             outcomes |= {rank: decode(self._receive(rank), {}) for rank in others}
             self._is_in_step = True
@@ -162,18 +186,21 @@ class RankRpc:
     def _send(self, message: bytes, rank: int) -> None:
         # Not `dist.send`, which refuses the group once a script has called `destroy_process_group`.
         assert self._group is not None
-        self._group.send([torch.tensor([len(message)], device="cpu")], rank, 0).wait()
-        if message:
-            self._group.send([torch.frombuffer(bytearray(message), dtype=torch.uint8)], rank, 0).wait()
+        fits = len(message) <= _HEAD_BYTES - _SIZE_BYTES
+        head = (len(message).to_bytes(_SIZE_BYTES) + (message if fits else b"")).ljust(_HEAD_BYTES)
+        for data in [head] if fits else [head, message]:
+            self._group.send([torch.frombuffer(bytearray(data), dtype=torch.uint8)], rank, 0).wait()
 
     def _receive(self, rank: int) -> memoryview:
+        head = self._receive_bytes(_HEAD_BYTES, rank)
+        size, rest = int.from_bytes(head[:_SIZE_BYTES]), head[_SIZE_BYTES:]
+        return rest[:size] if size <= len(rest) else self._receive_bytes(size, rank)
+
+    def _receive_bytes(self, size: int, rank: int) -> memoryview:
         assert self._group is not None
-        size = torch.zeros(1, dtype=torch.int64, device="cpu")
-        self._group.recv([size], rank, 0).wait()
-        message = torch.empty(int(size), dtype=torch.uint8, device="cpu")
-        if len(message):
-            self._group.recv([message], rank, 0).wait()
-        return message.numpy().data
+        data = np.empty(size, np.uint8)
+        self._group.recv([torch.from_numpy(data)], rank, 0).wait()
+        return data.data
 
 
 def _outcome(call: Callable[[], T]) -> tuple[Any, Exception | None]:
