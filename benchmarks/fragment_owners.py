@@ -8,7 +8,8 @@ The other member's frames are the site's own, offered under another name. There 
 not count. Each site writes a training checkpoint on the way, finishes, and is then launched again from that checkpoint.
 
 Memory is the peak of anonymous memory, less that before the site joins, and is read every 20 ms. Pages of mapped files do
-not count, since the kernel can drop them. Processor time is that of all threads, less the random walk.
+not count, since the kernel can drop them. Processor time is that of all threads, less the random walk and the
+benchmark's own polling.
 """
 
 from __future__ import annotations
@@ -121,15 +122,17 @@ def _counting_sent(rank: int, num_ranks: int, sent_bytes: list[tuple[int, int]])
         yield
 
 
-def _wait_until_idle(num_ranks: int) -> None:
-    """As if a GPU were at work: pause until the other threads of all ranks have nothing to do."""
-    is_busy = torch.ones(1)
+def _wait_until_idle(num_ranks: int) -> float:
+    """As if a GPU were at work: pause until the other threads of all ranks have nothing to do. Returns the processor time
+    that this thread has spent on finding that out."""
+    is_busy, own_start_s = torch.ones(1), time.thread_time()
     while is_busy:
         start_s = time.process_time()
         time.sleep(_IDLE_S)
         is_busy.fill_(time.process_time() - start_s > _IDLE_S / 50)
         if num_ranks > 1:
             dist.all_reduce(is_busy, dist.ReduceOp.MAX)
+    return time.thread_time() - own_start_s
 
 
 def _launch(
@@ -173,7 +176,7 @@ def _launch(
         start_s, network_s, sent_bytes = time.process_time(), _network_seconds(), list[tuple[int, int]]()
         with _counting_sent(rank, num_ranks, sent_bytes):
             codistiller.step(num_tokens=1)
-            _wait_until_idle(num_ranks)
+            start_s += _wait_until_idle(num_ranks)
         if INTERVAL_STEPS < step <= 2 * INTERVAL_STEPS:
             measured["seconds"] += time.process_time() - start_s
             measured["network_s"] += _network_seconds() - network_s

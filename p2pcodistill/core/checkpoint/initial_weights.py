@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.rate import MIN_SAMPLES, sample_places
-from p2pcodistill.core.checkpoint.shards import whole
+from p2pcodistill.core.checkpoint.shards import values_at
 from p2pcodistill.core.checkpoint.snapshot import MAX_TOLD_SAMPLES, START, Snapshot
 
 MAX_HIDDEN_SHARE = 0.25
@@ -140,13 +140,9 @@ class _Tolerances(Mapping[str, float]):
         return len(self._measured)
 
 
-def _some_of(tensor: Tensor) -> Tensor:
-    return tensor.reshape(-1)[sample_places(tensor.numel(), MIN_SAMPLES).to(tensor.device)].float()
-
-
 def _sample(state: Snapshot) -> dict[str, Tensor]:
     chosen = {
-        name: _some_of(whole(tensor))
+        name: values_at(tensor, sample_places(tensor.numel(), MIN_SAMPLES))
         for name, tensor in state.tensors.items()
         if name not in state.buffers and name != START and tensor.is_floating_point() and tensor.numel()
     }

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Any, TypeAlias
 
+import numpy as np
+import torch
 from torch import Tensor
 
 Cut: TypeAlias = tuple[slice, ...]
@@ -53,6 +55,24 @@ def cut_of(sharded: Any) -> Cut | None:
             size, rank = -(-len(spans[placement.dim]) // mesh.size(axis)), mesh.get_local_rank(axis)
             spans[placement.dim] = spans[placement.dim][rank * size : (rank + 1) * size]
     return tuple(slice(span.start, span.stop) for span in spans)
+
+
+def values_at(tensor: Any, places: Tensor) -> Tensor:
+    """The numbers at these `places` of the flattened whole `tensor`, in float32. If it is sharded, all ranks have to call
+    this, in the same order. Of plain shards, only these numbers travel."""
+    if (cut := cut_of(tensor)) is None or not cut:
+        flat = whole(tensor).reshape(-1)
+        return flat[places.to(flat.device)].float()
+    from torch.distributed.tensor import DTensor, Partial
+
+    own, mesh = own_part(tensor), tensor.device_mesh
+    indices_PA = torch.stack([*map(torch.from_numpy, np.unravel_index(places.numpy(), tensor.shape))], dim=1)
+    indices_PA -= indices_PA.new_tensor([axis.start for axis in cut])
+    is_own_P = ((indices_PA >= 0) & (indices_PA < indices_PA.new_tensor(own.shape))).all(dim=1)
+    values_P = own.new_zeros(len(places), dtype=torch.float32)
+    values_P[is_own_P.to(own.device)] = own[indices_PA[is_own_P].to(own.device).unbind(1)].float()
+    placements = [Partial() if each.is_shard() else each for each in tensor.placements]
+    return DTensor.from_local(values_P.to(mesh.device_type), mesh, placements).full_tensor()
 
 
 def cut_like(tensor: Tensor, sharded: Any) -> Tensor:
