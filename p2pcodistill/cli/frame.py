@@ -12,6 +12,7 @@ import json
 import mmap
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -27,8 +28,9 @@ from p2pcodistill.core.checkpoint.codec.frames import FrameHeader, read_header
 from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, BLOCK_ELEMENTS, Alphabet
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Manifest, Part, Version, digest_chunks
-from p2pcodistill.core.checkpoint.snapshot import dtype_name
+from p2pcodistill.core.checkpoint.snapshot import METADATA, dtype_name
 from p2pcodistill.core.checkpoint.store.frame_files import read_manifest
+from p2pcodistill.core.checkpoint.teacher_series import SeriesReader
 from p2pcodistill.errors import RefusedError, UserError
 
 _SPARE_BYTES = 1 << 30
@@ -245,7 +247,10 @@ def _in_order(paths: Sequence[Path]) -> list[Path]:
     keyframes = [path for path, header in headers.items() if header.base is None]
     if len(keyframes) != 1:
         listed = ", ".join(map(str, keyframes)) or "none"
-        raise UserError(f"a chain has exactly one keyframe; among these files, the keyframes are: {listed}")
+        raise UserError(
+            f"a chain has exactly one keyframe; among these files, the keyframes are: {listed}. For a model in fragments, "
+            "give the run folder instead"
+        )
     ordered = keyframes
     while len(ordered) < len(headers):
         last = headers[ordered[-1]]
@@ -277,6 +282,22 @@ def _decode_chain(paths: Sequence[Path], max_bytes: int | None) -> Reference:
     return reference
 
 
+def _decode_series(paths: Sequence[Path], max_bytes: int | None) -> Reference:
+    cap = _default_cap(sum(path.stat().st_size for path in paths)) if max_bytes is None else max_bytes
+    with _named(paths[-1]):
+        if any(entry.name == METADATA for entry in read_header(_map(paths[-1]), max_bytes=cap).entries):
+            raise UserError(
+                "these frames are fragments of a contribution to a global model, and make no checkpoint: use the model "
+                "that the run saves"
+            )
+    reader = SeriesReader(max_bytes=cap)
+    for path in paths:
+        with _named(path):
+            reader.apply(_map(path))
+    with _named(paths[-1]):
+        return reader.reference()
+
+
 # --- stores ------------------------------------------------------------------------------------------------------------
 
 
@@ -286,16 +307,20 @@ def _decode_store(folder: Path, origin: str | None, max_bytes: int | None) -> tu
         raise UserError(f"{folder} is neither a site's run folder nor its store")
     for attempt in range(_MAX_ATTEMPTS):
         try:
-            paths, version = _find_chain(store, origin)
-            return _decode_chain(paths, max_bytes), version
+            paths, last = _find_chain(store, origin)
+            if last.part is Part.WHOLE:
+                return _decode_chain(paths, max_bytes), last.version
+            return replace(
+                _decode_series(paths, max_bytes), step=last.version.step // last.stride
+            ), last.version
         except FileNotFoundError:
             if attempt + 1 == _MAX_ATTEMPTS:
                 raise
     raise AssertionError("the loop ends by returning or raising")
 
 
-def _find_chain(store: Path, origin: str | None) -> tuple[list[Path], Version]:
-    """The verified frames that lead to the newest checkpoint of `origin`, oldest first, and its version."""
+def _find_chain(store: Path, origin: str | None) -> tuple[list[Path], Manifest]:
+    """The verified frames that lead to the newest checkpoint of `origin`, oldest first, and the last one's manifest."""
     frames = _list_store(store)
     own = [manifest for manifest in frames if manifest.origin == origin]
     if not own:
@@ -307,15 +332,10 @@ def _find_chain(store: Path, origin: str | None) -> tuple[list[Path], Version]:
     chain = shortest_chain(own)
     if not chain:
         raise UserError(f"{store} has no keyframe of {origin}, so its frames cannot be decoded")
-    if chain[-1].part is not Part.WHOLE:
-        raise UserError(
-            f"the frames of {origin} are fragments of a contribution to a global model, and make no checkpoint: use the "
-            "model that the run saves"
-        )
     for manifest in chain:
         if digest_chunks(frames[manifest], manifest.chunk_bytes) != manifest.chunk_digests:
             raise UserError(f"{frames[manifest]} is damaged: it does not match its manifest")
-    return [frames[manifest] for manifest in chain], chain[-1].version
+    return [frames[manifest] for manifest in chain], chain[-1]
 
 
 def _list_store(store: Path) -> dict[Manifest, Path]:

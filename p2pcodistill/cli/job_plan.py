@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from p2pcodistill.core.checkpoint.fragments import fragment_sizes, owned_weights
+from p2pcodistill.core.checkpoint.fragments import cut_teacher, fragment_sizes, owners_of
 from p2pcodistill.core.group.host_memory import exchange_bytes
 from p2pcodistill.errors import ConfigError
 
@@ -51,6 +51,14 @@ class Job:
         """The weights that are trained."""
         return sum(self.trained.values())
 
+    @property
+    def fragments(self) -> list[int]:
+        """The weights of each fragment."""
+        if self.has_global_model:
+            return fragment_sizes(self.trained)
+        cut = cut_teacher(self.trained, dict.fromkeys(self.trained, _TEACHER_BYTES))
+        return [sum(self.trained[name] for name in names) for names in cut]
+
 
 def parse_ranks(text: str) -> list[int]:
     """The different numbers in the value of `--ranks`. Raises ConfigError."""
@@ -77,7 +85,7 @@ def plan(job: Job, *, num_others: int, num_link_bytes: float, links_mbit: Sequen
         num_link_bytes: The most that a site sends or receives for an exchange.
         links_mbit: The rates for which the shortest interval is wanted.
     """
-    fragments = fragment_sizes(job.trained) if job.has_global_model else [job.num_trained]
+    fragments = job.fragments
     is_in_one_piece = job.has_global_model and len(fragments) == 1
     busy_share = _BUSY_SHARE_IN_ONE_PIECE if is_in_one_piece else _BUSY_SHARE
     return {
@@ -114,6 +122,7 @@ def _memory(job: Job, num_ranks: int, num_others: int) -> dict[str, Any]:
 
 def _host_bytes(job: Job, num_ranks: int, num_others: int, *, is_sharded: bool) -> list[float]:
     """What the exchange takes at each rank."""
+    fragments = job.fragments
 
     def per_weight(*, has_rank_zero: bool) -> float:
         return exchange_bytes(
@@ -124,9 +133,13 @@ def _host_bytes(job: Job, num_ranks: int, num_others: int, *, is_sharded: bool) 
             encodes_on_host=True,
             has_rank_zero=has_rank_zero,
             shard_share=1 / num_ranks if is_sharded else 1.0,
+            is_cut=len(fragments) > 1,
         )
 
-    if job.has_global_model:
-        return [owned * per_weight(has_rank_zero=True) for owned in owned_weights(job.trained, num_ranks)]
+    if job.has_global_model or len(fragments) > 1:
+        on_host = [0.0] * num_ranks
+        for size, owner in zip(fragments, owners_of(fragments, num_ranks), strict=True):
+            on_host[owner] += size * per_weight(has_rank_zero=True)
+        return on_host
     of_others = per_weight(has_rank_zero=False) * job.num_trained
     return [per_weight(has_rank_zero=True) * job.num_trained, *[of_others] * (num_ranks - 1)]

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from p2pcodistill.cli.job_plan import USUAL_LINKS_MBIT, Job, plan
-from p2pcodistill.core.checkpoint.manifest import MAX_FRAME_BYTES
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.identity import check_site_name
 from p2pcodistill.core.topology.build import build_topology, default_members
@@ -326,9 +325,7 @@ def _job_rows(planned: dict[str, Any], job: Job, assumptions: Assumptions) -> li
     largest = f"up to {_bytes(planned['largest_frame_bytes'])}"
     if planned["num_fragments"] > 1:
         largest += f", for one of {planned['num_fragments']:,} fragments"
-    elif planned["largest_frame_bytes"] > MAX_FRAME_BYTES:
-        largest += f": no frame may exceed {_bytes(MAX_FRAME_BYTES)}, so train a global model or adapters"
-    elif planned["largest_frame_bytes"] * 1.01 > CoreSpec.model_fields["max_frame_bytes"].default:
+    if planned["largest_frame_bytes"] * 1.01 > CoreSpec.model_fields["max_frame_bytes"].default:
         largest += ": raise max_frame_bytes at all sites"
     rows = [
         ("largest frame", largest),

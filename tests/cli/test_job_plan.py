@@ -57,13 +57,20 @@ def test_a_global_model_of_eight_billion_weights(show: Any, tmp_path: Path) -> N
     assert "1 rank: host" in shown and "teachers' forward passes" not in shown
 
 
-def test_ranks_that_codistil_keep_their_shards_of_teachers(show: Any) -> None:
-    arguments = ("ring:8", "--parameters", 4e9, "--ranks", 4)
-    (memory,) = json.loads(show(*arguments, "--json")[1])["job"]["memory"]
-    assert memory["ddp"]["host_all_ranks_bytes"] == (6 + 4 * 2 * 2) * 4e9
-    assert memory["fsdp2"]["host_all_ranks_bytes"] == (6 + 2 * 2 + 3 * 2 * 2 / 4) * 4e9
-    assert memory["fsdp2"]["device_teachers_bytes"] == 2 * 4 * 4e9 / 4
-    assert "max_frame_bytes" in rows(show(*arguments)[1])["largest frame"]
+def test_ranks_that_codistil_keep_their_shards_of_small_teachers(show: Any) -> None:
+    (memory,) = json.loads(show("ring:8", "--parameters", 4e7, "--ranks", 4, "--json")[1])["job"]["memory"]
+    assert memory["ddp"]["host_all_ranks_bytes"] == (6 + 4 * 2 * 2) * 4e7
+    assert memory["fsdp2"]["host_all_ranks_bytes"] == (6 + 2 * 2 + 3 * 2 * 2 / 4) * 4e7
+    assert memory["fsdp2"]["device_teachers_bytes"] == 2 * 4 * 4e7 / 4
+
+
+def test_ranks_that_codistil_share_the_fragments_of_large_teachers(show: Any) -> None:
+    job = json.loads(show("ring:8", "--parameters", 4e9, "--ranks", 4, "--json")[1])["job"]
+    assert job["num_fragments"] > 32 and job["largest_frame_bytes"] < 256e6
+    for way in ("ddp", "fsdp2"):
+        memory = job["memory"][0][way]
+        assert memory["host_all_ranks_bytes"] == (6 + 2 * 2) * 4e9
+        assert memory["host_fullest_rank_bytes"] < 0.27 * memory["host_all_ranks_bytes"]
 
 
 def test_adapters_and_the_links_of_a_file(show: Any) -> None:

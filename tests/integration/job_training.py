@@ -16,9 +16,12 @@ import torch.nn.functional as F
 from torch.nn.parallel import DistributedDataParallel
 
 import p2pcodistill
+from p2pcodistill.core.checkpoint import fragments
 
 torch.set_num_threads(1)
 folder = Path(sys.argv[1])
+if (folder.parent / "in-fragments").exists():
+    fragments.MAX_FRAGMENT_WEIGHTS = 100
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 model = DistributedDataParallel(torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Linear(16, 4)))

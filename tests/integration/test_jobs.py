@@ -144,6 +144,27 @@ async def test_a_job_teaches_and_learns_outlives_its_node_and_admits_no_second_o
     assert not list(pair.folder.parent.glob("p2pcodistill-outbox-*"))
 
 
+@pytest.mark.soak
+async def test_two_ranks_and_one_teach_each_other_in_fragments_also_after_the_node_is_killed(pair):
+    berlin, tokyo = pair.berlin, pair.tokyo
+    (pair.folder.parent / "in-fragments").touch()
+    await berlin.start()
+    await tokyo.start()
+    job = await pair.launch(2)
+    await pair.learn_from_each_other(1)
+    berlin.kill()
+    await berlin.wait()
+    await berlin.start()
+    await pair.learn_from_each_other(2)
+    await pair.finish(job)
+    assert [step[1:] for step in pair.steps(0)] == [step[1:] for step in pair.steps(1)]
+    first_step = tokyo.all("frame-published")[0]["step"]
+    assert len(tokyo.all("frame-published", step=first_step)) > 2
+    assert not [
+        each for site in (berlin, tokyo) for kind in ("teacher-refused", "refused") for each in site.all(kind)
+    ]
+
+
 @pytest.fixture
 def machines() -> Iterator[SiteNetwork]:
     """One for both nodes, and two for the job."""

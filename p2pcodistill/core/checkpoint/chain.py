@@ -136,6 +136,10 @@ def _newest_chains(frames: Sequence[T]) -> list[T]:
                 break
             kept[version] = of_version[version]
             version = kept[version].base
+    starts = [version for version, frame in of_version.items() if frame.base is None]
+    if starts and max(starts) not in kept:  # a relay is fetching the beginning of a chain whose end it has
+        onward = sorted(version for version in of_version if version >= max(starts))
+        kept |= {version: of_version[version] for version in onward[-MAX_SERIES_CHAIN_FRAMES:]}
     return [kept[version] for version in sorted(kept)]
 
 

@@ -36,6 +36,17 @@ def cut(sizes: Mapping[str, int]) -> list[list[str]]:
     return fragments
 
 
+def cut_teacher(sizes: Mapping[str, int], itemsizes: Mapping[str, int]) -> list[list[str]]:
+    """The `cut` of a model that codistils, given the numbers of each tensor and their bytes. Empty tensors are left out.
+
+    Any tensor may have to travel exactly, so in a large model a number counts by its bytes if it has more than three.
+    """
+    sizes = {name: size for name, size in sizes.items() if size}
+    if sum(sizes.values()) <= MAX_FRAGMENT_WEIGHTS:
+        return cut(sizes)
+    return cut({name: size * max(itemsizes[name], 3) // 3 for name, size in sizes.items()})
+
+
 def fragment_sizes(sizes: Mapping[str, int]) -> list[int]:
     """The weights of each fragment of the `cut`."""
     return [sum(sizes[name] for name in names) for names in cut(sizes)]

@@ -44,6 +44,11 @@ class Offer:
         """Orders the offers of one teacher: the highest is the newest."""
         return Version(self.incarnation, self.step)
 
+    @property
+    def is_series(self) -> bool:
+        """Whether this is a teacher in fragments. Its `step` counts updates, and its frames have higher steps."""
+        return bool(self.frames) and self.frames[-1].step != self.step
+
 
 def read_offer(
     teacher: str,

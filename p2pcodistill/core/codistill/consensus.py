@@ -13,7 +13,7 @@ import contextlib
 import logging
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -24,7 +24,7 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.offer import read_offer
+from p2pcodistill.core.checkpoint.offer import Offer, read_offer
 from p2pcodistill.core.codistill.exchange import Inbox
 
 WAIT_TOLD_S = 60
@@ -62,7 +62,7 @@ class Decision:
 
     It holds rank 0's inbox (without `known_ages_s` and `finished`), the teachers' ages and the student's last held-out loss
     on rank 0 when the round began, the lowest vote for each teacher, and the sum of the tallies (int64). `is_slow` is
-    what rank 0 proposed.
+    what rank 0 proposed. Of a teacher in fragments, only rank 0 knows all frames.
     """
 
     inbox: Inbox
@@ -93,6 +93,7 @@ class Agreement:
         self._works: list[dist.Work] = []
         self._is_open = False
         self._has_told = False
+        self._series: dict[str, Offer] = {}  # of the present round; the bulletin only has their last frames
         # These buffers are never released. Whoever drops the last reference to a tensor needs the interpreter, and if that
         # is gloo's thread, a process that is about to exit aborts. They are on the CPU, whatever the script's default device
         # is.
@@ -119,6 +120,7 @@ class Agreement:
         count."""
         assert not self._is_open, "the last round has not been concluded"
         self._is_open = True
+        self._series = {name: offer for name, offer in inbox.offers.items() if offer.is_series}
         self._bulletin.copy_(self._encode(inbox, ages, held_out_loss, is_slow))
         self._tally.copy_(tally)
         self._votes.copy_(
@@ -139,6 +141,9 @@ class Agreement:
             for work in self._works:
                 work.wait()
         inbox, ages, held_out_loss, is_slow = self._decode(self._bulletin)
+        inbox = replace(
+            inbox, offers={name: self._series.get(name, offer) for name, offer in inbox.offers.items()}
+        )
         votes = dict(zip(self._teachers, map(Vote, self._votes.tolist()), strict=True))
         self._is_open = False
         self._works = []
@@ -199,7 +204,13 @@ class Agreement:
         self, inbox: Inbox, ages: Mapping[str, Ages], held_out_loss: float | None, is_slow: bool
     ) -> Tensor:
         offers = [
-            (offer.incarnation, offer.step, offer.folder, offer.frames, offer.num_repairs)
+            (
+                offer.incarnation,
+                offer.step,
+                offer.folder,
+                offer.frames[-1:] if offer.is_series else offer.frames,
+                offer.num_repairs,
+            )
             if (offer := inbox.offers.get(teacher))
             else None
             for teacher in self._teachers

@@ -85,8 +85,12 @@ class MovingAverage:
     @torch.no_grad()
     def take_snapshot(self, step: int, *, on_device: bool = False) -> Snapshot:
         """Like `ModelPart.take_snapshot` of the model, but with the averaged values."""
+        return self.part().take_snapshot(step, on_device=on_device)
+
+    def part(self) -> ModelPart:
+        """What travels of `model`."""
         self.model()
-        return self._copy.take_snapshot(step, on_device=on_device)
+        return self._copy
 
     @torch.no_grad()
     def model(self) -> nn.Module:

@@ -6,13 +6,14 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.checkpoint.series import Follower, Series
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.teacher_series import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
 
 NO_VERSION = Version(2**63 - 1, 2**63 - 1)
@@ -74,6 +75,20 @@ class Exchange(Protocol):
         """Deliver everything published and reported, then end. Safe to call twice."""
 
 
+@runtime_checkable
+class SeriesExchange(Exchange, Protocol):
+    """An exchange over which large teachers travel in fragments. On any other, they stay whole."""
+
+    def publish_series(self, series: Series) -> Series | None:
+        """Rank 0: like `publish`, for a checkpoint with many fragments. Returns the older one that is skipped for it."""
+
+    def follow_teachers(self, fragments: TeacherFragments) -> None:
+        """Every rank, before anything is prepared: these teachers may arrive as series."""
+
+    def after_close(self, call: Callable[[], None]) -> None:
+        """Make `call` when nothing is encoded or decoded any more."""
+
+
 class MemberExchange(Exchange, Protocol):
     """That of a member of a global model, who is also offered its own frames."""
 
@@ -85,7 +100,7 @@ class MemberExchange(Exchange, Protocol):
         """Rank 0: what this site's newest frame decodes to. Only call this once the last snapshot that was published has
         been offered; the next one moves the result in place."""
 
-    def publish_series(self, series: Series) -> None:
+    def publish_series(self, series: Series) -> object:
         """Rank 0: like `publish`, for a checkpoint with many fragments."""
 
     def follow_with(self, make_follower: Callable[..., Follower]) -> None:

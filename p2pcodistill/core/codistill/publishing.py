@@ -2,20 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+import logging
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.rpc import RankRpc
+from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
+from p2pcodistill.core.checkpoint.teacher_series import (
+    OwnFragments,
+    TeacherEncoder,
+    TeacherLayout,
+    TeacherSeries,
+)
 from p2pcodistill.core.codistill.ema import MovingAverage
-from p2pcodistill.core.codistill.exchange import Exchange
+from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
+from p2pcodistill.core.codistill.transfers import Transfers
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.strategies.base import Ranks
 from p2pcodistill.core.teachers.copying import in_training_mode
 from p2pcodistill.core.teachers.part import ModelPart
 from p2pcodistill.core.teachers.schedule import averaging_is_due
 from p2pcodistill.core.telemetry.training_events import SnapshotSkipped
-from p2pcodistill.errors import SchemaMismatchError
+from p2pcodistill.errors import MachineError, SchemaMismatchError
+
+_NO_STEP = -1
+
+_logger = logging.getLogger("p2pcodistill")
 
 
 class Publisher:
@@ -41,7 +59,7 @@ class Publisher:
         self.on_device, self._is_rank_zero = on_device, is_rank_zero
         self._schema = model.schema()
         self._average: MovingAverage | None = None
-        if config.published_average_decay > 0:
+        if config.published_average_decay > 0 and is_rank_zero:
             self._average = MovingAverage(model, config.published_average_decay)
         self.last_step: int | None = None
         """The step of the last snapshot; None before the first."""
@@ -53,31 +71,51 @@ class Publisher:
         if self._average is not None and averaging_is_due(self._config, num_steps):
             self._average.update()
 
-    def publish(self, num_steps: int, *, is_last: bool = False) -> None:
-        """Publish the model after `num_steps` updates, or its average, unless this or a later step has been published."""
-        if self.last_step is not None and self.last_step >= num_steps:
+    def publish(self, num_steps: int, *, is_last: bool = False, is_declined: bool = False) -> None:
+        """At an exchange, on every rank that has a publisher: publish the model after `num_steps` updates, or its average,
+        unless this or a later step has been published, or a strategy has declined."""
+        if not is_declined:
+            self.publish_at_end(num_steps, is_last=is_last)
+
+    def publish_at_end(self, num_steps: int, *, is_last: bool) -> None:
+        """The same at the end of training. Unless the model is sharded, rank 0 may be the only one to call it."""
+        if not self._is_due(num_steps):
             return
-        if self._average is not None and self._average.has_begun:
-            snapshot = self._average.take_snapshot(num_steps, on_device=self.on_device)
-        else:
-            with in_training_mode(self._model.module):
-                if self._model.schema() != self._schema:
-                    why = (
-                        "the model's tensors have changed since p2pcodistill.join, and no peer could use them: buffers that "
-                        "change their shape need persistent=False"
-                    )
-                    self._exchange.report(SnapshotSkipped(num_steps, SchemaMismatchError.reason, why))
-                    return
-                if not self._is_rank_zero:
-                    self._model.help_with_snapshot()
-                    self.last_step, self.has_told_last = num_steps, is_last
-                    return
-                snapshot = self._model.take_snapshot(num_steps, on_device=self.on_device)
-        start = self._start
-        self._exchange.publish(
-            start.mark(snapshot, is_last=is_last) if self._tells_start else start.limit_error(snapshot)
-        )
+        with self._source() as part:
+            if self._is_rank_zero:
+                snapshot = part.take_snapshot(num_steps, on_device=self.on_device)
+                self._exchange.publish(self._marked(snapshot, is_last=is_last))
+            else:
+                part.help_with_snapshot()
         self.last_step, self.has_told_last = num_steps, is_last
+
+    def _is_due(self, num_steps: int) -> bool:
+        if self.last_step is not None and self.last_step >= num_steps:
+            return False
+        if self._average is not None and self._average.has_begun:
+            return True
+        with in_training_mode(self._model.module):
+            if self._model.schema() == self._schema:
+                return True
+        why = (
+            "the model's tensors have changed since p2pcodistill.join, and no peer could use them: buffers that "
+            "change their shape need persistent=False"
+        )
+        self._exchange.report(SnapshotSkipped(num_steps, SchemaMismatchError.reason, why))
+        return False
+
+    @contextlib.contextmanager
+    def _source(self) -> Iterator[ModelPart]:
+        """What is published."""
+        if self._average is not None and self._average.has_begun:
+            yield self._average.part()
+            return
+        with in_training_mode(self._model.module):
+            yield self._model
+
+    def _marked(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
+        start = self._start
+        return start.mark(snapshot, is_last=is_last) if self._tells_start else start.limit_error(snapshot)
 
     def shift(self, moved: Mapping[str, Tensor]) -> None:
         """Weights of other sites have moved the model by this much."""
@@ -92,3 +130,117 @@ class Publisher:
         """Continue from what `state_dict` returned."""
         if self._average is not None and saved is not None:
             self._average.load_state_dict(saved)
+
+
+class FragmentPublisher(Publisher):
+    """Publishes a model that is cut as in `layout`. All `ranks` have one, and create it at the same point.
+
+    At an exchange, each rank copies the fragments that it owns. What only rank 0 may have goes to the owners over `rpc`: the
+    average, and the last weights of a model that is not sharded. The other arguments are those of `Publisher`.
+    """
+
+    def __init__(
+        self,
+        model: ModelPart,
+        config: CodistillationConfig,
+        exchange: SeriesExchange,
+        layout: TeacherLayout,
+        ranks: Ranks,
+        rpc: RankRpc,
+        *,
+        on_device: bool,
+        start: Start,
+        tells_start: bool,
+    ) -> None:
+        super().__init__(
+            model,
+            config,
+            exchange,
+            on_device=on_device,
+            start=start,
+            tells_start=tells_start,
+            is_rank_zero=not rpc.rank,
+        )
+        self._publish_series, self._ranks = exchange.publish_series, ranks
+        shapes = {name: layout.schema.tensors[name][1] for name in layout.owners}
+        self._transfers = Transfers(model, shapes, ranks)
+        self._skipped_step = _NO_STEP  # the other ranks have yet to hear of it
+        self._spread(layout, rpc)
+
+    def _spread(self, layout: TeacherLayout, rpc: RankRpc) -> None:
+        state = self._model.read()
+        device = state.tensors[layout.fragments[0][0]].device if self.on_device else torch.device("cpu")
+        self._layout, self._rpc = layout, rpc
+        self._own = rpc.pair(OwnFragments(layout, rpc.rank, state.buffers, device, self._marked))
+        self._encoder = TeacherEncoder(layout, rpc, self._own)
+
+    def publish(self, num_steps: int, *, is_last: bool = False, is_declined: bool = False) -> None:
+        """See `Publisher`. Rank 0 decides for all."""
+        if self._config.published_average_decay == 0:
+            self._publish_together(num_steps, is_last=is_last, is_declined=is_declined)
+        elif not is_declined:
+            self._publish_alone(num_steps, is_last=is_last)
+
+    def publish_at_end(self, num_steps: int, *, is_last: bool) -> None:
+        """See `Publisher`."""
+        if self._model.is_sharded:
+            self._publish_together(num_steps, is_last=is_last, is_declined=False)
+        else:
+            self._publish_alone(num_steps, is_last=is_last)
+
+    def _publish_together(self, num_steps: int, *, is_last: bool, is_declined: bool) -> None:
+        told = torch.tensor([not is_declined and self._is_due(num_steps), self._skipped_step], device="cpu")
+        self._ranks.repeat(told)
+        is_due, skipped_step = told.tolist()
+        self._own.drop(skipped_step)
+        if not is_due:
+            return
+        with self._source() as part:
+            state = part.read(num_steps)
+            self._own.keep(self._copy_own(state))
+        self._ranks.range_of(0)  # all owners have their part before rank 0 asks for a frame
+        self._hand_over(state, is_last=is_last)
+
+    def _copy_own(self, state: Snapshot) -> Snapshot:
+        copies = []
+        for name, owner in self._layout.owners.items():
+            tensor = state.tensors[name]
+            gathered = self._transfers.gather(name, tensor, owner) if self._rpc.num_ranks > 1 else tensor
+            if owner == self._rpc.rank and gathered is not None:
+                copies.append(copy_state(replace(state, tensors={name: gathered}), on_device=self.on_device))
+        tensors = {name: tensor for each in copies for name, tensor in each.tensors.items()}
+        return replace(
+            state, tensors=tensors, copied=tuple(event for each in copies for event in each.copied)
+        )
+
+    def _publish_alone(self, num_steps: int, *, is_last: bool) -> None:
+        if not self._is_rank_zero or not self._is_due(num_steps):
+            return
+        with self._source() as part:
+            state = part.read(num_steps)
+            if self._rpc.num_ranks > 1:
+                try:
+                    self._rpc.each(self._own.drop, self._skipped_step)
+                    self._encoder.ship(num_steps, state.tensors)
+                except (MachineError, RuntimeError):
+                    _logger.warning(
+                        "the other ranks have ended, so rank 0 publishes its checkpoint alone, as keyframes"
+                    )
+                    self._spread(TeacherLayout(self._schema), RankRpc())
+            if self._rpc.num_ranks == 1:
+                self._own.keep(self._copy_own(state))
+        self._hand_over(state, is_last=is_last)
+
+    def _hand_over(self, state: Snapshot, *, is_last: bool) -> None:
+        self.last_step, self.has_told_last = state.step, is_last
+        if not self._is_rank_zero:
+            return
+        empty = {
+            name: torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+            for name, tensor in state.tensors.items()
+            if name not in self._layout.owners
+        }
+        record = self._marked(replace(state, tensors=empty), is_last=is_last).tensors
+        skipped = self._publish_series(TeacherSeries(self._encoder, state.step, record))
+        self._skipped_step = _NO_STEP if skipped is None else skipped.step // skipped.stride
+        self._own.drop(self._skipped_step)

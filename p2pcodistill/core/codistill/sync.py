@@ -5,13 +5,17 @@ A round begins at one step boundary and is concluded at the next, with the same 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+
+from torch import Tensor
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
+from p2pcodistill.core.checkpoint.teacher_series import SpreadTeacher
 from p2pcodistill.core.codistill.candidates import Candidate, Candidates
 from p2pcodistill.core.codistill.consensus import Ages, Agreement, Decision, Vote
 from p2pcodistill.core.codistill.exchange import Exchange, Inbox
+from p2pcodistill.core.codistill.transfers import Transfers
 from p2pcodistill.core.strategies.base import Strategy
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
@@ -50,6 +54,7 @@ class Sync:
         self.is_rank_zero = is_rank_zero
         """Whether this is rank 0."""
         self._candidates = Candidates(bank.check)
+        self._transfers: dict[str, Transfers] = {}
         self.newest: Mapping[str, Version] = {}
         """The newest version of each teacher, as the last round knew it."""
         self.stop_requested = False
@@ -197,8 +202,9 @@ class Sync:
             )
 
     def _load(self, candidate: Candidate, step: int) -> None:
-        offer = candidate.offer
-        self._bank.load(offer.teacher, candidate.reference.result(), offer.version)
+        offer, reference = candidate.offer, candidate.reference.result()
+        parts = self._deal(offer.teacher, reference) if isinstance(reference, SpreadTeacher) else None
+        self._bank.load(offer.teacher, reference, offer.version, parts)
         self._loaded.add(offer.teacher)
         self._gate.renew(offer.teacher)
         if offer.teacher in self._gate.gated:
@@ -206,3 +212,9 @@ class Sync:
         self._exchange.report(TeacherSwapped(step, offer.teacher, offer.incarnation, offer.step))
         for strategy in self._strategies:
             strategy.after_load(offer.teacher, step)
+
+    def _deal(self, name: str, teacher: SpreadTeacher) -> Iterator[tuple[str, Tensor]]:
+        if name not in self._transfers:
+            shapes = {tensor: teacher.shape_of(tensor) for tensor in teacher.owners}
+            self._transfers[name] = Transfers(self._bank.teachers[name].part, shapes, self._agreement)
+        return self._transfers[name].deal(teacher)

@@ -16,7 +16,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
 from p2pcodistill.core.checkpoint.shards import cut_like, has_plain_shards, is_sharded, own_part, whole
+from p2pcodistill.core.checkpoint.teacher_series import SpreadTeacher
 from p2pcodistill.core.strategies.base import Ranks
 from p2pcodistill.core.teachers.part import ModelPart
 
@@ -62,22 +64,42 @@ class Transfers:
         return batch
 
     def scatter(
-        self, batch: Tensor | None, shapes: Mapping[str, tuple[int, ...]], owner: int
+        self,
+        batch: Tensor | None,
+        shapes: Mapping[str, tuple[int, ...]],
+        owner: int,
+        dtype: torch.dtype = torch.float32,
     ) -> Iterator[tuple[str, Tensor]]:
         """On every rank, its part of each of the tensors with these `shapes` in the `batch` of their `owner`."""
         sizes = [
             sum(math.prod(self._shards[name][rank][1]) for name in shapes) for rank in range(self._num_ranks)
         ]
-        sent, sent_sizes = self._empty(0), [0] * self._num_ranks
+        sent, sent_sizes = self._empty(0, dtype), [0] * self._num_ranks
         if batch is not None:
             sent, sent_sizes = batch.to(self._device, non_blocking=True), sizes
             if len(shapes) > 1 or not self._is_cut_in_order(*shapes):
                 tensors, ranks = dict(split_like(sent, shapes)), range(self._num_ranks)
                 shards = (self._shard_of(tensors[name], name, rank) for rank in ranks for name in shapes)
-                sent = torch.cat([shard.reshape(-1) for shard in shards], out=self._empty(sum(sizes)))
-        received = self._empty(sizes[self._rank])
+                sent = torch.cat([shard.reshape(-1) for shard in shards], out=self._empty(sum(sizes), dtype))
+        received = self._empty(sizes[self._rank], dtype)
         dist.all_to_all_single(received, sent, self._only(owner, len(received)), sent_sizes)
         return split_like(received, {name: self._shards[name][self._rank][1] for name in shapes})
+
+    def deal(self, teacher: SpreadTeacher) -> Iterator[tuple[str, Tensor]]:
+        """On every rank, its part of each tensor of a `teacher`, one at a time. It ends when all ranks have theirs: only
+        then may the next frames move the owners' tensors."""
+        own = self._part.read().tensors if self._part.is_sharded else {}
+        for name, owner in teacher.owners.items():
+            tensor, is_owner = teacher.tensors[name], owner == self._rank
+            if has_plain_shards(own.get(name)):
+                batch = tensor.view(-1) if is_owner else None
+                yield from self.scatter(batch, {name: tuple(tensor.shape)}, owner, tensor.dtype)
+                continue
+            # As bytes, because the backends know few dtypes.
+            data = raw_bytes(tensor).to(self._device) if is_owner else self._empty(tensor.nbytes, torch.uint8)
+            dist.broadcast(data, owner)
+            yield name, cut_like(data.view(tensor.dtype).view(tensor.shape), own.get(name))
+        self._ranks.range_of(0)
 
     def gather(self, name: str, tensor: Tensor, owner: int) -> Tensor | None:
         """At its `owner`, all of the weight `name`, or of a `tensor` that is sharded like it. Other ranks may get None."""
@@ -121,9 +143,7 @@ class Transfers:
         """For each weight and rank: where its shard begins in the whole tensor, and its shape. That is the whole tensor
         unless the shards are plain boxes."""
         state = self._part.read()
-        weights = {
-            name: tensor for name, tensor in sorted(state.tensors.items()) if name not in state.buffers
-        }
+        weights = {name: state.tensors[name] for name in sorted(self._shapes)}
         numbers = []
         for weight in weights.values():
             shard = torch.empty(weight.shape, device="meta")

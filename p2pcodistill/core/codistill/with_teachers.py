@@ -7,14 +7,17 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.rpc import RankRpc
+from p2pcodistill.core.checkpoint.teacher_series import TeacherFragments, TeacherLayout
 from p2pcodistill.core.codistill.consensus import Agreement
-from p2pcodistill.core.codistill.exchange import Exchange
-from p2pcodistill.core.codistill.publishing import Publisher
+from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
+from p2pcodistill.core.codistill.publishing import FragmentPublisher, Publisher
 from p2pcodistill.core.codistill.sync import Sync
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.strategies.base import Strategy
@@ -24,6 +27,7 @@ from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.schedule import agreement_is_due, exchange_is_due
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.telemetry.training_events import StartTaken
+from p2pcodistill.errors import GroupError
 
 
 class WithTeachers(Collaboration):
@@ -59,7 +63,20 @@ class WithTeachers(Collaboration):
             for strategy in strategies
         )
         self._publisher: Publisher | None = None
-        if has_students and (is_rank_zero or bank.student.is_sharded):
+        own_layout, rpc = _deal_fragments(exchange, bank, agreement, has_students=has_students)
+        if own_layout is not None and isinstance(exchange, SeriesExchange):
+            self._publisher = FragmentPublisher(
+                bank.student,
+                config,
+                exchange,
+                own_layout,
+                agreement,
+                rpc,
+                on_device=snapshots_on_device,
+                start=self.start,
+                tells_start=tells_start,
+            )
+        elif has_students and (is_rank_zero or bank.student.is_sharded):
             self._publisher = Publisher(
                 bank.student,
                 config,
@@ -69,6 +86,8 @@ class WithTeachers(Collaboration):
                 tells_start=tells_start,
                 is_rank_zero=is_rank_zero,
             )
+        if rpc.num_ranks > 1:
+            agreement.range_of(0)  # rank 0 may call the others from now on
         self.rounds = Sync(
             exchange, agreement, bank, gate, ages, limits, strategies, is_rank_zero=is_rank_zero
         )
@@ -130,10 +149,11 @@ class WithTeachers(Collaboration):
         if self._publisher is not None:
             self._publisher.update_average(step)
         self.rounds.conclude(step)
-        if is_due and self._may_publish(step):
-            self._bank.student.check_frozen()
+        if is_due:
+            if may_publish := self._may_publish(step):
+                self._bank.student.check_frozen()
             if self._publisher is not None:
-                self._publisher.publish(step, is_last=is_last)
+                self._publisher.publish(step, is_last=is_last, is_declined=not may_publish)
         if self.rounds.has_news:
             self.rounds.run(step)
         elif self.rounds.is_impatient or agreement_is_due(self._config, step):
@@ -188,7 +208,7 @@ class WithTeachers(Collaboration):
         if self._publisher.last_step != step:
             for strategy in self._strategies:
                 strategy.before_last_publish(step)
-        self._publisher.publish(step, is_last=is_last)
+        self._publisher.publish_at_end(step, is_last=is_last)
         return time.perf_counter() - start_s
 
     def saved_entries(self) -> dict[str, Any]:
@@ -209,3 +229,29 @@ class WithTeachers(Collaboration):
         if had_teachers:
             self.rounds.find_teachers(state["num_steps"])
         self.rounds.restart(state["num_steps"])
+
+
+def _deal_fragments(
+    exchange: Exchange, bank: TeacherBank, ranks: Agreement, *, has_students: bool
+) -> tuple[TeacherLayout | None, RankRpc]:
+    """On all ranks: let the `exchange` expect large teachers in fragments. Returns the student's layout if it is published
+    in fragments, and the way to the owners."""
+    if not isinstance(exchange, SeriesExchange):
+        return None, RankRpc()
+    num_ranks = ranks.place[1]
+    of_kinds = {
+        id(bank.teachers[name].kind): TeacherLayout(bank.teachers[name].kind.schema, num_ranks)
+        for name in bank.kinds
+    }
+    layouts = {name: of_kinds[id(teacher.kind)] for name, teacher in bank.teachers.items()}
+    layouts = {name: layout for name, layout in layouts.items() if layout.is_cut}
+    own = TeacherLayout(bank.student.schema(), num_ranks) if has_students else None
+    own = own if own is not None and own.is_cut else None
+    if own is None and not layouts:
+        return None, RankRpc()
+    if num_ranks > 1 and num_ranks != dist.get_world_size():
+        raise GroupError("a model in fragments needs a process_group of all ranks: leave that argument out")
+    rpc = RankRpc.of_all_ranks() if num_ranks > 1 else RankRpc()
+    exchange.after_close(rpc.close)
+    exchange.follow_teachers(TeacherFragments(layouts, rpc))
+    return own, rpc

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from p2pcodistill.core.checkpoint.manifest import (
     MAX_CHUNK_BYTES,
     MAX_CREDIBLE_INCARNATION,
+    Manifest,
     claimed_origin,
     verify_manifest,
 )
@@ -113,7 +114,12 @@ class Gossip:
             site, run, members, topics or {}, stored_state.statements, sign=role.identity.sign
         )
         """The signed statements that this site holds. Callers only read them: events change them."""
-        self._serving = Serving(self._transfers.downloads, stored_state.chains, window_bytes=window_bytes)
+        self._serving = Serving(
+            self._transfers.downloads,
+            stored_state.chains,
+            window_bytes=window_bytes,
+            keeps_onward=role.neighbours_of is None,
+        )
         self._relay_filter = (
             OlderMembers(site)
             if site in role.relay_members
@@ -200,10 +206,9 @@ class Gossip:
         """The teachers that have signed that their training is over, and have not been launched again since."""
         return tuple(name for name in self._teachers if self._finishing.statement_of(name) is not None)
 
-    def stride_of(self, origin: str) -> int:
-        """The `Manifest.stride` of the newest frame that `origin` has announced."""
-        newest = self._announcements.newest.get(origin)
-        return 1 if newest is None else newest.manifest.stride
+    def newest_of(self, origin: str) -> Manifest:
+        """The newest frame of `origin`, of which a `VersionAnnounced` has just told."""
+        return self._announcements.newest[origin].manifest
 
     def _is_done(self, member: str) -> bool:
         return self._finishing.statement_of(member) is not None or member in self._revoked

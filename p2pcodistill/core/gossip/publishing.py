@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Sequence
 
 from p2pcodistill.core.checkpoint.chain import cheapest_path, worth_keeping
-from p2pcodistill.core.checkpoint.manifest import MAX_RECALLED_INCARNATION, SignedManifest
+from p2pcodistill.core.checkpoint.manifest import MAX_RECALLED_INCARNATION, Part, SignedManifest
 from p2pcodistill.core.gossip.codec import encode_message, finished_text, send
 from p2pcodistill.core.gossip.events import (
     Action,
@@ -65,7 +65,8 @@ class Publishing:
         keeps_chain: bool = False,
     ) -> None:
         """`frames` are all frames of this site in its store. `sign` signs with its identity. With `keeps_chain`, the whole
-        chain stays on offer and the ranks are never asked for a keyframe: they begin new chains by themselves."""
+        chain stays on offer and the ranks are never asked for a keyframe: they begin new chains by themselves. The same
+        holds for any chain of series."""
         self._keeps_chain = keeps_chain
         self._site, self._run, self._sign = site, run, sign
         self.students = tuple(students)
@@ -228,7 +229,7 @@ class Publishing:
         if newest is None or newest.version.incarnation < known_incarnation:
             return None
         path = cheapest_path(self.kept, request.held)
-        if path is None or at_any_price or self._keeps_chain:
+        if path is None or at_any_price or self._keeps_chain or newest.part is not Part.WHOLE:
             return path
         if request.afresh:
             keyframes = (s for s in self.kept if s.version == newest.version and s.base is None)

@@ -55,10 +55,14 @@ class Serving:
         chains: Mapping[str, Sequence[SignedManifest]],
         *,
         window_bytes: int,
+        keeps_onward: bool = False,
     ) -> None:
         """`downloads` are the frames that are still being fetched; they change outside. `window_bytes` is the most that a
-        peer may ask for in one message, though a single chunk is always served."""
-        self._window_bytes = window_bytes
+        peer may ask for in one message, though a single chunk is always served.
+
+        With `keeps_onward`, the reader of a series also has the rest of its chain kept. A fragment is useless without it,
+        and a teacher does not wait for a slow student."""
+        self._window_bytes, self._keeps_onward = window_bytes, keeps_onward
         self._downloads = downloads
         self.chains = {origin: list(frames) for origin, frames in chains.items()}
         """The frames of each other origin that peers may be told of, by version."""
@@ -76,7 +80,7 @@ class Serving:
         readers = self._readers.get(origin, {})
         for peer in [peer for peer, reader in readers.items() if not reader.is_reading(now_s)]:
             del readers[peer]
-        read = dict.fromkeys(reader.frame_id for reader in readers.values())
+        read = self._being_read(origin, now_s)
         offered = self._offered[origin] = {signed.frame_id: None for signed in frames}
         for frame_id in before:
             if frame_id not in offered and frame_id not in read:
@@ -160,12 +164,22 @@ class Serving:
 
     def in_use(self, now_s: float) -> tuple[str, ...]:
         """The frames that peers are in the middle of fetching, as far as this site knows."""
-        return tuple(
-            reader.frame_id
-            for readers in self._readers.values()
-            for reader in readers.values()
-            if reader.is_reading(now_s)
-        )
+        return tuple(frame_id for origin in self._readers for frame_id in self._being_read(origin, now_s))
+
+    def _being_read(self, origin: str, now_s: float) -> dict[str, None]:
+        readers = self._readers.get(origin, {}).values()
+        read = dict.fromkeys(reader.frame_id for reader in readers if reader.is_reading(now_s))
+        manifests = [self._held[frame_id] for frame_id in read if frame_id in self._held]
+        versions = [each.version for each in manifests if self._keeps_onward and each.part is not Part.WHOLE]
+        if not versions:
+            return read
+        following = {
+            self._held[each].base: each for each in self._offered.get(origin, ()) if each in self._held
+        }
+        for version in versions:
+            while (frame_id := following.pop(version, None)) is not None:
+                read[frame_id], version = None, self._held[frame_id].version
+        return read
 
     def _cap_manifests(self, origin: str) -> None:
         """Forget the oldest frames of an origin whose manifests take too much memory: no path may be that long."""

@@ -13,6 +13,7 @@ from p2pcodistill.core.checkpoint.fragments import MAX_FRAGMENTS, fragment_sizes
 from p2pcodistill.core.checkpoint.manifest import MAX_FRAME_BYTES
 from p2pcodistill.core.checkpoint.shards import own_part
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.teacher_series import TeacherLayout
 from p2pcodistill.core.codistill.consensus import Agreement
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.group.host_memory import exchange_bytes, require_memory
@@ -26,28 +27,33 @@ _GIB = 1 << 30
 
 def largest_frame_bytes(state: Snapshot, spec: CoreSpec) -> int:
     """A bound on the keyframes of a model with this `state`. A site may have to send one at any exchange."""
-    weights = [tensor for name, tensor in state.tensors.items() if name not in state.buffers]
-    num_bytes: float = sum(state.tensors[name].nbytes for name in state.buffers)
     if spec.shares_model:
+        num_bytes: float = sum(state.tensors[name].nbytes for name in state.buffers)
         num_bytes += max(fragment_sizes(_sizes_of(state))) * (2 + spec.extra_bytes_per_weight)
     else:
         # Weights that are averaged travel in float32 wherever fp16 would round their changes away.
         most_bytes = 4 if spec.frames.keyframe == "fp32" or spec.codistillation.averaging_share > 0 else 2
-        num_bytes += sum(weight.numel() * min(weight.itemsize, most_bytes) for weight in weights)
+        sizes_bytes = {
+            name: each.nbytes if name in state.buffers else each.numel() * min(each.itemsize, most_bytes)
+            for name, each in state.tensors.items()
+        }
+        num_bytes = max(
+            sum(sizes_bytes[name] for name in names) for names in TeacherLayout(state.schema).fragments
+        )
     return math.ceil(num_bytes * _OVERHEAD)
 
 
 def require_frames_fit(state: Snapshot, spec: CoreSpec) -> None:
     """Raise ConfigError if sites with the settings of `spec` could come to refuse each other's frames of this model."""
-    if spec.shares_model and (num_fragments := len(fragment_sizes(_sizes_of(state)))) > MAX_FRAGMENTS:
+    if not (spec.num_students or any(spec.teachers)):
+        return
+    sizes = fragment_sizes(_sizes_of(state)) if spec.shares_model else TeacherLayout(state.schema).sizes
+    if len(sizes) > MAX_FRAGMENTS:
         raise ConfigError(
-            f"this model has {num_fragments} fragments, and a global model can have {MAX_FRAGMENTS}: train adapters or "
-            "fewer layers"
+            f"this model has {len(sizes)} fragments, and at most {MAX_FRAGMENTS} can travel: train adapters or fewer layers"
         )
     num_bytes = largest_frame_bytes(state, spec)
-    if num_bytes <= min(spec.max_frame_bytes, MAX_FRAME_BYTES) or not (
-        spec.num_students or any(spec.teachers)
-    ):
+    if num_bytes <= min(spec.max_frame_bytes, MAX_FRAME_BYTES):
         return
     advice = (
         f"set max_frame_bytes = {math.ceil(num_bytes / _GIB) * _GIB} in the files of all sites and relays"
@@ -68,11 +74,14 @@ def require_capacity(part: ModelPart, spec: CoreSpec, group: dist.ProcessGroup |
     num_others = len({name for table in spec.teachers for name in table})
     num_weights = num_held = sum(_sizes_of(state).values())
     num_local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    first_rank = ranks.place[0] - int(os.environ.get("LOCAL_RANK", "0"))
+    layout = TeacherLayout(state.schema, ranks.place[1])
     if spec.shares_model:
-        first_rank = ranks.place[0] - int(os.environ.get("LOCAL_RANK", "0"))
         num_held = sum(
             owned_weights(_sizes_of(state), ranks.place[1])[first_rank : first_rank + num_local_ranks]
         )
+    elif layout.is_cut:
+        num_held = layout.num_owned(range(first_rank, first_rank + num_local_ranks))
     num_spared = sum(
         state.tensors[name].numel() - own_part(state.tensors[name]).numel() for name in part.cuts()
     )
@@ -84,6 +93,7 @@ def require_capacity(part: ModelPart, spec: CoreSpec, group: dist.ProcessGroup |
         has_momentum=spec.has_momentum,
         encodes_on_host=spec.frames.device != "model",
         shard_share=1 - num_spared / max(1, num_weights),
+        is_cut=layout.is_cut,
     )
     try:
         require_memory(per_weight * num_held + num_local_ranks * _bytes_on_host(part.module), num_weights)

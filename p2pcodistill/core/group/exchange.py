@@ -30,6 +30,7 @@ from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.checkpoint.series import Follower, Series
 from p2pcodistill.core.checkpoint.shards import Cut
 from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
+from p2pcodistill.core.checkpoint.teacher_series import TeacherFragments
 from p2pcodistill.core.codistill import preemption
 from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox
 from p2pcodistill.core.config.site import CoreSpec, LaunchSpec
@@ -150,10 +151,14 @@ class RankExchange:
         """See `Exchange`."""
         self._receiver.forget(teacher)
 
-    def publish_series(self, series: Series) -> None:
-        """See `MemberExchange`."""
-        if self._sender is not None:
-            self._sender.publish(series)
+    def publish_series(self, series: Series) -> Series | None:
+        """See `SeriesExchange`."""
+        skipped = None if self._sender is None else self._sender.publish(series)
+        return None if isinstance(skipped, Snapshot) else skipped
+
+    def follow_teachers(self, fragments: TeacherFragments) -> None:
+        """See `SeriesExchange`."""
+        self._receiver.teacher_fragments = fragments
 
     def follow_with(self, make_follower: Callable[..., Follower]) -> None:
         """See `MemberExchange`."""
@@ -293,6 +298,9 @@ class GroupExchange(RankExchange):
             pin_memory=pin_memory and not shares_model,
             shortens_chains=not shares_model,
             source=self._frame_broadcast,
+            own_source=None
+            if isinstance(node, LaunchSpec)
+            else FrameBroadcast(None, node.link, max_frame_bytes),
         )
         sender = (
             FrameSender(self._outbox, self.spec.frames, send, is_passed_on=shares_model) if send else None

@@ -27,12 +27,15 @@ def exchange_bytes(
     has_momentum: bool = False,
     has_rank_zero: bool = True,
     shard_share: float = 1.0,
+    is_cut: bool = False,
 ) -> float:
     """What the exchange takes for each trained parameter, on a machine with `num_ranks`, which may include rank 0. Of
-    a shared model, only the parameters count that these ranks own. Of teachers, a rank holds its `shard_share`, and rank
-    0 everything."""
+    a shared model, or one that `is_cut` into fragments, only the parameters count that these ranks own. Of other teachers,
+    a rank holds its `shard_share`, and rank 0 everything."""
     if shares_model:
         return _SHARED_MODEL_BYTES + _MEMBER_BYTES * num_others + (_MOMENTUM_BYTES if has_momentum else 0)
+    if is_cut:
+        has_rank_zero, num_ranks = True, 1
     publishes = has_rank_zero and encodes_on_host and num_others > 0
     num_copies = 1 + shard_share * (num_ranks - 1) if has_rank_zero else shard_share * num_ranks
     return (_PUBLISHING_BYTES if publishes else 0) + _REFERENCE_BYTES * num_others * num_copies

@@ -28,6 +28,7 @@ from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.series import Follower
 from p2pcodistill.core.checkpoint.shards import Cut
 from p2pcodistill.core.checkpoint.snapshot import Schema
+from p2pcodistill.core.checkpoint.teacher_series import TeacherFollower, TeacherFragments
 from p2pcodistill.core.group.link_messages import ChainBroken, CopyWanted, ReferenceReady
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
 from p2pcodistill.errors import MalformedError, OversizedError, RefusedError, SchemaMismatchError
@@ -116,6 +117,9 @@ class FrameReceiver:
     `cuts` are this rank's shards of a sharded student. Of teachers like the student, it only decodes, keeps and pins these.
     Rank 0 pins no more, but keeps whole references: it checks their checksums for all ranks, and shortens their chains. So
     whatever any rank refuses, all have to `forget`.
+
+    All that is for whole frames. Of a teacher in fragments, only rank 0 reads frames, from `own_source` if the other ranks
+    take part in `source`. Each rank keeps the fragments that it owns, and nothing is pinned.
     """
 
     def __init__(
@@ -130,6 +134,7 @@ class FrameReceiver:
         pin_memory: bool = False,
         shortens_chains: bool = True,
         source: FrameSource | None = None,
+        own_source: FrameSource | None = None,
         machine: Machine = THIS_MACHINE,
     ) -> None:
         self._outbox, self._max_frame_bytes, self._send = outbox, max_frame_bytes, send
@@ -137,7 +142,10 @@ class FrameReceiver:
         self._source, self._machine = source or StoredFrames(max_frame_bytes), machine
         self._shortens_chains, self._cuts = shortens_chains, cuts
         self.make_follower: Callable[..., Follower] | None = None
-        """For checkpoints that travel as series."""
+        """For the contributions to a global model that travel as series."""
+        self.teacher_fragments: TeacherFragments | None = None
+        """For the teachers that do."""
+        self._own_source = own_source or self._source
         # Only the decoding thread uses these.
         self._followers: dict[str, Follower] = {}
         self._wanted: dict[str, CopyWanted] = {}
@@ -151,7 +159,13 @@ class FrameReceiver:
         The caller must no longer be using the reference of the teacher's previous offer. The future raises RefusedError if a
         frame is not acceptable, FileNotFoundError if newer frames have replaced one, and OSError.
         """
-        return submit(self._thread, lambda: self._advance(offer))
+        fragments = self.teacher_fragments
+        if not offer.is_series or fragments is None or offer.teacher not in fragments.layouts:
+            return submit(self._thread, lambda: self._advance(offer))
+        if not fragments.rpc.rank:
+            return submit(self._thread, lambda: self._advance_series(offer, fragments))
+        self.forget(offer.teacher)  # whole frames of an earlier launch
+        return fragments.expect(offer.teacher)
 
     def forget(self, teacher: str) -> None:
         """Free the teacher's reference. Its next offer is decoded from the keyframe."""
@@ -169,11 +183,18 @@ class FrameReceiver:
     def close(self) -> None:
         """Finish what is being decoded and end the thread. Safe to call twice."""
         self._source.stop()
+        self._own_source.stop()
         self._thread.close()
 
     def _advance(self, offer: Offer) -> Reference:
+        if offer.is_series:
+            raise SchemaMismatchError(
+                "its model is larger, and comes in fragments: all sites must train the same architecture"
+            )
         cuts = {} if offer.teacher in self._schemas else self._cuts
-        if offer.teacher not in self._followers:
+        if offer.teacher not in self._followers or isinstance(
+            self._followers[offer.teacher], TeacherFollower
+        ):
             schema = self._schemas.get(offer.teacher, self._schema)
             own_cuts = cuts if self._send is None else None
             make_follower = self.make_follower or functools.partial(
@@ -181,25 +202,42 @@ class FrameReceiver:
             )
             self._followers[offer.teacher] = make_follower(max_bytes=self._max_frame_bytes)
         follower = self._followers[offer.teacher]
-        try:
-            files = follower.remaining(offer.frames)
-            self._source.deliver(offer, files, lambda file, frame: follower.apply(file.version, frame))
-            reference = follower.reference
-        except Exception as error:
-            if self._send is not None and self._is_damaged(offer, error):
-                self._send(ChainBroken(offer.teacher, offer.incarnation, offer.step))
-            raise
-        self._unreadable.discard(offer.teacher)
-        self._missing.pop(offer.teacher, None)
+        reference = self._follow(follower, offer, self._source)
         if self._send is not None and self._shortens_chains and self._is_long(follower, offer):
             self._thread.put(lambda: self._replace_chain(offer.teacher))
-        self._thread.put(lambda: self._copy_if_due(offer.teacher))
         if not self._pin_memory:
             return reference
         own = reference.cut(cuts)
         return replace(
             own, tensors={name: each.contiguous().pin_memory() for name, each in own.tensors.items()}
         )
+
+    def _advance_series(self, offer: Offer, fragments: TeacherFragments) -> Reference:
+        follower = self._followers.get(offer.teacher)
+        if not isinstance(follower, TeacherFollower):
+            follower = TeacherFollower(fragments, offer.teacher, max_bytes=self._max_frame_bytes)
+            self._followers[offer.teacher] = follower
+        try:
+            reference = self._follow(follower, offer, self._own_source)
+        except BaseException:
+            fragments.tell(offer.teacher, None)
+            raise
+        fragments.tell(offer.teacher, follower)
+        return reference
+
+    def _follow(self, follower: Follower, offer: Offer, source: FrameSource) -> Reference:
+        try:
+            files = follower.remaining(offer.frames)
+            source.deliver(offer, files, lambda file, frame: follower.apply(file.version, frame))
+            reference = follower.reference
+        except Exception as error:
+            if self._send is not None and self._is_damaged(offer, error):
+                self._send(ChainBroken(offer.teacher, *offer.frames[-1].version))
+            raise
+        self._unreadable.discard(offer.teacher)
+        self._missing.pop(offer.teacher, None)
+        self._thread.put(lambda: self._copy_if_due(offer.teacher))
+        return reference
 
     def _is_damaged(self, offer: Offer, error: Exception) -> bool:
         """Whether the stored frames are at fault and have to be fetched again: they were refused, or unreadable

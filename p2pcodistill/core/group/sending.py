@@ -8,18 +8,14 @@ this. A `Series` is published like a snapshot, and makes several frames.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import logging
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-import torch
-from torch import Tensor
-
-from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
+from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder, SideStream
 from p2pcodistill.core.checkpoint.codec.rate import LinkBudget
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import codec_words
@@ -69,7 +65,7 @@ class FrameSender:
         self._answered = threading.Event()
         # Only the sending thread uses the following.
         self._encoder = FrameEncoder(config)
-        self._stream: torch.cuda.Stream | None = None  # for snapshots on a GPU
+        self._stream = SideStream()
         self._rate_limit = publishing_rate_limit()
         self._untaken: FrameReady | None = None
         self._num_untaken_bytes = 0
@@ -79,17 +75,19 @@ class FrameSender:
         self._is_series_chain_broken = False
         self._thread = machine.start_thread("p2pcodistill-send")
 
-    def publish(self, snapshot: Snapshot | Series) -> None:
-        """Encode `snapshot` as soon as the node has taken the previous frame, unless a newer snapshot comes first."""
+    def publish(self, snapshot: Snapshot | Series) -> Snapshot | Series | None:
+        """Encode `snapshot` as soon as the node has taken the previous frame, unless a newer snapshot comes first. Returns
+        the older one that is skipped for it, if any."""
         if self._thread.is_closed:
-            return
+            return snapshot
         with self._lock:
             skipped, self._waiting = self._waiting, snapshot
             self._budget.publish(self._machine.clock())
         if skipped is not None:
-            why = f"the encoder or the node was busy until step {snapshot.step}"
-            self.report(SnapshotSkipped(skipped.step, "busy", why))
+            why = f"the encoder or the node was busy until step {_told_step(snapshot)}"
+            self.report(SnapshotSkipped(_told_step(skipped), "busy", why))
         self._thread.put(self._encode_next)
+        return skipped
 
     @property
     def reference(self) -> Reference | None:
@@ -157,9 +155,16 @@ class FrameSender:
             self._encode(snapshot) if isinstance(snapshot, Snapshot) else self._begin_series(snapshot)
 
     def _begin_series(self, series: Series) -> None:
-        begins_chain, self._is_series_chain_broken = self._is_series_chain_broken, False
-        frames = series.frames(self._config, limit_bytes=self._budget.num_bytes, begins_chain=begins_chain)
-        self._series, self._rest_of_series = series, frames
+        limit_bytes, begins_chain = self._budget.num_bytes, self._is_series_chain_broken
+        try:
+            frames = series.frames(self._config, limit_bytes=limit_bytes, begins_chain=begins_chain)
+        except NonFiniteError as error:
+            self._skip_non_finite(_told_step(series), error)
+            return
+        except Exception as error:
+            self._fail(_told_step(series), error)
+            return
+        self._series, self._rest_of_series, self._is_series_chain_broken = series, frames, False
         self._go_on_with_series(frames)
 
     def _go_on_with_series(self, frames: Iterator[tuple[EncodedFrame, bytes]]) -> None:
@@ -170,7 +175,7 @@ class FrameSender:
             with self._machine.create(path) as file:
                 file.write(data)
         except Exception as error:
-            self._fail(self._series.step, error)
+            self._fail(_told_step(self._series), error)
             self._encode_next()
             return
         if frame.step == self._series.step:
@@ -204,16 +209,20 @@ class FrameSender:
             self._encoder.limit(limit_bytes)
         path = self._outbox / f"step-{snapshot.step:08d}.frame"
         try:
-            with self._machine.create(path) as file, self._beside_training(snapshot.tensors):
+            with self._machine.create(path) as file, self._stream.beside_training(snapshot.tensors):
                 frame = self._encoder.encode(snapshot, file)
-        except NonFiniteError as error:  # nothing has been written, so the chain can continue
-            why = f"{error}. Either training has diverged, or a constant buffer needs persistent=False"
-            self._skip(snapshot.step, error.reason, why)
+        except NonFiniteError as error:
+            self._skip_non_finite(snapshot.step, error)
             return
         except Exception as error:
             self._fail(snapshot.step, error)
             return
         self._hand_over(path, frame)
+
+    def _skip_non_finite(self, step: int, error: NonFiniteError) -> None:
+        """Nothing has been written, so the chain can continue."""
+        why = f"{error}. Either training has diverged, or a constant buffer needs persistent=False"
+        self._skip(step, error.reason, why)
 
     def _fail(self, step: int, error: Exception) -> None:
         """Usually, the disk is full. Training continues."""
@@ -233,20 +242,6 @@ class FrameSender:
             self._encoder.chain_size_ratio > _MAX_CHAIN_SIZE_RATIO,
         )
         return num_deltas >= (_MIN_PASSED_ON_DELTAS if is_large else MAX_PASSED_ON_DELTAS)
-
-    @contextlib.contextmanager
-    def _beside_training(self, tensors: Mapping[str, Tensor]) -> Iterator[None]:
-        """On a GPU, use a stream of this thread's own: on the common one, each result would wait for all queued training.
-
-        An encoder ends by reading a result, so this stream is done with a snapshot when that is released.
-        """
-        device = next((tensor.device for tensor in tensors.values()), torch.device("cpu"))
-        if device.type != "cuda":
-            yield
-            return
-        self._stream = self._stream or torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-        with torch.cuda.stream(self._stream):
-            yield
 
     def _begin_again(self, before: Callable[[], None]) -> None:
         before()
@@ -274,7 +269,10 @@ class FrameSender:
             return
         path = self._outbox / f"step-{self._encoder.reference.step:08d}.keyframe"
         try:
-            with self._machine.create(path) as file, self._beside_training(self._encoder.reference.tensors):
+            with (
+                self._machine.create(path) as file,
+                self._stream.beside_training(self._encoder.reference.tensors),
+            ):
                 frame = self._encoder.encode_keyframe_of_reference(file)
         except Exception as error:  # usually a full disk; retried with the next snapshot
             self._keyframe_wanted = True
@@ -308,6 +306,16 @@ class FrameSender:
             with self._lock:
                 skipped, self._waiting = self._waiting, None
             if skipped is not None:
-                self._skip(skipped.step, "busy", f"the node did not take step {self._untaken.step} in time")
+                step = self._untaken.step // _stride_of(skipped)
+                self._skip(_told_step(skipped), "busy", f"the node did not take step {step} in time")
         if self._encoder.wants_final_keyframe and not self._is_passed_on:
             self._encode_keyframe()  # after this, nobody could write one for a student
+
+
+def _told_step(snapshot: Snapshot | Series) -> int:
+    """The step of training, as people are told of it."""
+    return snapshot.step // _stride_of(snapshot)
+
+
+def _stride_of(snapshot: Snapshot | Series) -> int:
+    return 1 if isinstance(snapshot, Snapshot) else snapshot.stride

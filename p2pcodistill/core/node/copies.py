@@ -1,8 +1,9 @@
 """Keyframes that need not travel, because the site has the chain that they replace.
 
 The members of a global model hand out each other's frames, so each needs the chain that the origin has signed, and now and
-then the keyframe with which a new chain begins. That keyframe is a copy of what the old chain leads to. So the ranks write
-it, and only the chunks whose hashes differ from those in the origin's manifest are fetched.
+then the keyframe with which a new chain begins. The students of a teacher in fragments keep its chains in the same way.
+That keyframe is a copy of what the old chain leads to. So the ranks write it, and only the chunks whose hashes differ from
+those in the origin's manifest are fetched.
 """
 
 from __future__ import annotations

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import replace
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
-from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.manifest import Manifest, Part, Version
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.checkpoint.store.backend import Frame
 from p2pcodistill.core.checkpoint.store.store import AnyStore
@@ -22,13 +23,13 @@ _MAX_VERSIONS_KNOWN = 32
 class Offers:
     """Begins with what `store` has of `teachers`. Other origins, whose frames are only relayed, are ignored.
 
-    For a global model, the site itself is among the `teachers`: its ranks read what they have published.
-    Only such a site `takes_series`, whose chains are longer than its ranks could otherwise pass on to each other."""
+    For a global model, the site itself is among the `teachers`: its ranks read what they have published. Only they are told
+    the `steps_of_frames`. Other ranks get steps of training, which differ for a teacher in fragments."""
 
     def __init__(
-        self, teachers: Collection[str], store: AnyStore, clock: Callable[[], float], *, takes_series: bool
+        self, teachers: Collection[str], store: AnyStore, clock: Callable[[], float], *, steps_of_frames: bool
     ) -> None:
-        self._store, self._takes_series = store, takes_series
+        self._store, self._steps_of_frames = store, steps_of_frames
         self._offered: dict[str, list[tuple[Frame, ...]]] = {teacher: [] for teacher in teachers}
         self._ages = AgeClock(clock, max_versions=_MAX_VERSIONS_KNOWN)
         for teacher in teachers:
@@ -38,26 +39,41 @@ class Offers:
     def extend(self, teacher: str) -> Offer | None:
         """Put the stored chain of `teacher` on offer; None if there is none."""
         chain = self._store.chain(teacher)
-        if not chain or (len(chain) > MAX_CHAIN_FRAMES and not self._takes_series):
+        if not chain:
             return None
+        offer = self._describe(chain)
+        if len(chain) > MAX_CHAIN_FRAMES and not (offer.is_series or self._steps_of_frames):
+            return None  # the ranks would pass all of it on to each other
         self._offered[teacher] = [*self._offered[teacher], chain][-_NUM_OFFERS_KEPT:]
-        self._ages.forget(teacher, chain[-1].signed.version)
-        return self._store.medium.describe(chain)
+        self._ages.forget(teacher, offer.version)
+        return offer
+
+    def _describe(self, chain: Sequence[Frame]) -> Offer:
+        offer = self._store.medium.describe(chain)
+        return replace(offer, step=self._told_version(chain[-1].signed.manifest).step)
+
+    def _told_version(self, manifest: Manifest) -> Version:
+        incarnation, step = manifest.version
+        return Version(incarnation, step if self._steps_of_frames else step // manifest.stride)
 
     def withdraw(self, origin: str) -> None:
         """Offer nothing of `origin`."""
         if origin in self._offered:
             self._offered[origin].clear()
 
-    def hear(self, origin: str, version: Version) -> bool:
-        """Note that `origin` has announced `version`. Returns whether this concerns the ranks."""
-        if origin in self._offered:
-            self._ages.hear({origin: version})
-        return origin in self._offered
+    def hear(self, manifest: Manifest) -> VersionKnown | None:
+        """Note that a frame has been announced. Returns what the ranks are told of it, if anything."""
+        if manifest.origin not in self._offered or (
+            manifest.part is Part.FRAGMENT and not self._steps_of_frames
+        ):
+            return None
+        version = self._told_version(manifest)
+        self._ages.hear({manifest.origin: version})
+        return VersionKnown(manifest.origin, *version)
 
     def newest(self) -> tuple[Offer, ...]:
         """The newest checkpoint of each teacher, to offer to ranks that have just joined."""
-        return tuple(self._store.medium.describe(chains[-1]) for chains in self._offered.values() if chains)
+        return tuple(self._describe(chains[-1]) for chains in self._offered.values() if chains)
 
     def has(self, teacher: str) -> bool:
         """Whether any checkpoint of `teacher` is on offer."""

@@ -24,7 +24,6 @@ from p2pcodistill.core.checkpoint.manifest import (
     MIN_CHUNK_BYTES,
     Part,
     SignedManifest,
-    Version,
 )
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.gossip import events as gossip
@@ -39,7 +38,6 @@ from p2pcodistill.core.group.link_messages import (
     OwnFramesRecovered,
     RankMessage,
     TeachersFinished,
-    VersionKnown,
 )
 from p2pcodistill.core.node.copies import Copies
 from p2pcodistill.core.node.link_meter import LinkMeter, Measurements
@@ -105,7 +103,7 @@ class Site:
         self._refusals = RefusalLog(self._report_refusal, REFUSAL_INTERVAL_S)
         self._reads_own = role.neighbours_of is not None
         offered = [*role.teachers, *([role.name] if self._reads_own else [])]
-        self.offers = Offers(offered, store, world.clock, takes_series=self._reads_own)
+        self.offers = Offers(offered, store, world.clock, steps_of_frames=self._reads_own)
         self._through: dict[str, str] = {}  # the relay of each peer whose last session had one
         self.uploads = Uploads(world, role.caps, self._refusals, self._through)
         self._links = LinkMeter(
@@ -317,7 +315,8 @@ class Site:
                 return []
             if isinstance(action, gossip.BeginFetch):
                 begun = gossip.FetchBegun(frame_id, await aside(store.begin, action.signed))
-                return [] if self._reads_own and await self._copies.ask(action.signed, begun) else [begun]
+                is_read = self.offers.has(action.signed.manifest.origin)
+                return [] if is_read and await self._copies.ask(action.signed, begun) else [begun]
             with contextlib.suppress(ValueError):  # a chunk is missing, for which there was no room
                 stored = await aside(store.complete, frame_id)
                 return [gossip.FrameStored(frame_id, held=store.held(stored.signed.manifest.origin))]
@@ -351,10 +350,10 @@ class Site:
         if isinstance(event, PeerConnected):
             event = PeerConnected(event.peer, self._through.get(event.peer))
         if isinstance(event, VersionAnnounced):
-            stride = self.gossip.stride_of(event.origin)
-            self.world.report(event if stride == 1 else replace(event, step=event.step // stride))
-            if self.offers.hear(event.origin, Version(event.incarnation, event.step)):
-                await self.world.ranks.send(VersionKnown(event.origin, event.incarnation, event.step))
+            manifest = self.gossip.newest_of(event.origin)
+            self.world.report(replace(event, step=event.step // manifest.stride))
+            if (known := self.offers.hear(manifest)) is not None:
+                await self.world.ranks.send(known)
             return
         self.world.report(event)
         if isinstance(event, PeerDisconnected):  # in quarantine, it may remain connected

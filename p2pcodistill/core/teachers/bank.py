@@ -186,6 +186,8 @@ class TeacherBank:
         state = self.student.integers() if kind.indices and kind is self._kind else kind.indices
         for name, before in kind.indices.items():
             theirs = reference.tensors.get(name, before).long()  # tied ones travel once
+            if theirs.is_meta:
+                continue  # the rank that owns it checks it
             is_within = before.min() <= theirs.min() and theirs.max() <= before.max()
             if not is_within and torch.equal(state[name].cpu().long(), before):
                 raise MalformedError(
@@ -210,13 +212,22 @@ class TeacherBank:
             for name in names:
                 self._kind.indices.pop(name, None)
 
-    def load(self, name: str, reference: Reference, version: Version) -> None:
+    def load(
+        self,
+        name: str,
+        reference: Reference,
+        version: Version,
+        parts: Iterable[tuple[str, Tensor]] | None = None,
+    ) -> None:
         """Load a checked reference into the teacher `name`, in the teachers' precision. Its carried state stays.
 
-        The reference may then change, unless it is in pinned memory: that is copied in the background.
+        The reference may then change, unless it is in pinned memory: that is copied in the background. If other
+        ranks own tensors of it, `parts` has this rank's part of each.
         """
         teacher, start = self.teachers[name], reference.tensors.get(START)
-        self._fill(teacher, teacher.part.cut(reference.tensors, but=reference.whole_shapes))
+        if parts is None:
+            parts = teacher.part.cut(reference.tensors, but=reference.whole_shapes)
+        self._fill(teacher, parts)
         teacher.version, teacher.start = version, None if start is None else start.clone()
 
     def set_mean(self, amounts: Mapping[str, Tensor], *, like: str) -> None:

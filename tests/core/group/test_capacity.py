@@ -63,8 +63,11 @@ def test_frames_that_can_outgrow_the_cap_are_refused_with_a_cap_that_works(paire
     join(nn.Linear(100, 100)).close()
 
 
-def test_no_frame_of_a_large_global_model_outgrows_the_usual_cap(spec: GroupSpec) -> None:
-    spec = spec.model_copy(update={"global_model": GlobalModelConfig(), "num_students": 1})
+@pytest.mark.parametrize(
+    "changes", [{}, {"frames": FramesConfig(keyframe="fp32")}, {"global_model": GlobalModelConfig()}]
+)
+def test_no_frame_of_a_large_model_outgrows_the_usual_cap(spec: GroupSpec, changes: dict[str, Any]) -> None:
+    spec = spec.model_copy(update=changes | {"num_students": 1})
     weights = {str(index): torch.empty(4096, 14336, device="meta") for index in range(2000)}
     state = Snapshot(0, dict([*weights.items()][:140]), {})
     assert largest_frame_bytes(state, spec) < 256e6

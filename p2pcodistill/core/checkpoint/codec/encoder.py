@@ -9,8 +9,9 @@ joined.
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import BinaryIO
 
@@ -349,6 +350,31 @@ class FrameEncoder:
             if largest <= _LARGEST[candidate] and not _is_too_coarse(snapshot, name, candidate):
                 return candidate
         return dtype
+
+
+class SideStream:
+    """On a GPU, an encoding thread uses a stream of its own: on the common one, each result would wait for all queued
+    training. An encoder ends by reading a result, so this stream is done with a snapshot when that is released."""
+
+    def __init__(self) -> None:
+        self._stream: torch.cuda.Stream | None = None
+
+    @contextlib.contextmanager
+    def beside_training(self, tensors: Mapping[str, Tensor]) -> Iterator[None]:
+        """Use the stream if the `tensors` are on a GPU."""
+        device = next((tensor.device for tensor in tensors.values()), torch.device("cpu"))
+        if device.type != "cuda":
+            yield
+            return
+        self._stream = self._stream or torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+        with torch.cuda.stream(self._stream):
+            yield
+
+
+def require_finite(tensors: Mapping[str, Tensor]) -> None:
+    """Raise NonFiniteError, naming the tensor, if a value is NaN or infinite."""
+    for name, largest in _largest_by_name(tensors, _threads_for(tensors)).items():
+        check_finite(name, largest)
 
 
 def _threads_for(tensors: Mapping[str, Tensor]) -> Threads:

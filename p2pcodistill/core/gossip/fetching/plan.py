@@ -199,7 +199,8 @@ class Plan:
     is fetched, then the next: of delta frames, the oldest missing one comes first. Only a keyframe may overtake. It
     replaces whatever in the plan has not begun to arrive, but a download that has begun is finished first, so that even
     over a slow link every frame that begins to arrive is completed. A keyframe that copies the last version of the plan
-    overtakes nothing, because it need not travel once that version is here.
+    overtakes nothing, because it need not travel once that version is here. A series that has begun is finished like a
+    download.
 
     A path is requested if an announced frame does not build on what is held or planned, if the plan has become more
     expensive than a checkpoint, or if a frame in it cannot be had. The path replaces the plan. The origin is asked for it,
@@ -307,7 +308,7 @@ class Plan:
             others = [frame for frame in frames if frame is not head[0] and frame.version == head[0].version]
             head = [] if others else head  # nobody sends it, and another frame of the same version will do
         for fetched in (head, []):
-            start = fetched[0].version if fetched else self.held
+            start = fetched[-1].version if fetched else self.held
             onward = [frame for frame in frames if start is None or frame.version > start]
             if not onward or onward[0].base in (None, start):
                 self.frames = [*fetched, *onward]
@@ -407,7 +408,18 @@ class Plan:
         if head.is_lost(ready):
             self.lose_head()
             return True
-        if not self.is_head_skippable:
+        if head.signed.part is not Part.WHOLE and not head.has_source_among(ready):
+            starts = (
+                i
+                for i, frame in enumerate(self.frames)
+                if frame.base is None and frame.has_source_among(ready)
+            )
+            if (
+                start := next(starts, None)
+            ) is not None:  # nobody can finish the series, but a later chain is to be had
+                del self.frames[:start]
+                return True
+        if head.signed.part is Part.RECORD or not self.is_head_skippable:
             return False
         # Peers that stalled may still send what they were asked for. On a link that takes longer than the stall timeout for
         # one chunk, starting again with each version would mean never completing any.
@@ -462,7 +474,7 @@ class Plan:
             for index, frame in enumerate(self.frames)
             if frame.base is None and not frame.signed.manifest.copied
         )
-        num_kept = 1 + max(starts, default=0)
+        num_kept = max(1 + max(starts, default=0), len(self._fetched_head()))
         waiting = self.frames[num_kept:]
         num_bytes = sum(frame.signed.num_bytes for frame in waiting if not frame.signed.manifest.copied)
         is_dear = newest.part is Part.WHOLE and num_bytes > newest.manifest.num_fp16_bytes
@@ -477,9 +489,15 @@ class Plan:
         return self._announced is not None and (self.held is None or self.held < self._announced)
 
     def _fetched_head(self) -> list[PlannedFrame]:
-        """The head if it is being fetched, else nothing."""
-        is_fetched = self.download is not None and self.download.frame is self.head
-        return self.frames[:1] if is_fetched else []
+        """The head if it is being fetched, else nothing. A fragment comes with the rest of its series, if planned."""
+        if self.download is None or self.download.frame is not self.head:
+            return []
+        for index, frame in enumerate(self.frames):
+            if index and frame.base != self.frames[index - 1].version:
+                break
+            if frame.signed.part is not Part.FRAGMENT:
+                return self.frames[: index + 1]
+        return self.frames[:1]
 
     def _drop_dangling(self) -> None:
         """Drop frames that no longer build on what is held."""

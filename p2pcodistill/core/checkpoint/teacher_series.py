@@ -1,0 +1,439 @@
+"""The checkpoints of a large model that codistils: see `series`.
+
+Every tensor with any numbers lies in a fragment. The record has the empty tensors, which hold digests in their names, and
+`START`. A rank keeps references of its own fragments only: of the site's own model, and of each teacher.
+"""
+
+from __future__ import annotations
+
+import functools
+import io
+import math
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field, replace
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.calls import at_owners
+from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.core.checkpoint.codec.encoder import (
+    FrameEncoder,
+    SideStream,
+    encode_reference_keyframe,
+    require_finite,
+)
+from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION, FrameHeader, read_header
+from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
+from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
+from p2pcodistill.core.checkpoint.fragments import cut_teacher, owners_of
+from p2pcodistill.core.checkpoint.rpc import RankRpc
+from p2pcodistill.core.checkpoint.series import (
+    CHECKSUMS,
+    RECORD_SLACK_BYTES,
+    DecodedFragments,
+    Encoded,
+    FragmentFollower,
+    SeriesChain,
+    as_whole,
+    copy_of,
+    into_bytes,
+    record_of,
+    require_named,
+)
+from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot, dtype_name
+from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.errors import MalformedError, SchemaMismatchError
+
+_SHIPPED_BYTES = 8 << 20
+"""So much of a tensor goes from rank 0 to its owner at a time."""
+
+
+class TeacherLayout:
+    """The fragments of a model with this `schema`, and their owners at a site with so many ranks."""
+
+    def __init__(self, schema: Schema, num_ranks: int = 1) -> None:
+        self.schema = schema
+        numbers = {name: math.prod(shape) for name, (_, shape) in schema.tensors.items()}
+        self.dtypes: dict[str, torch.dtype] = {
+            name: getattr(torch, dtype) for name, (dtype, _) in schema.tensors.items()
+        }
+        self.fragments = cut_teacher(numbers, {name: dtype.itemsize for name, dtype in self.dtypes.items()})
+        self.sizes = [sum(numbers[name] for name in names) for names in self.fragments]
+        self.rank_of = owners_of(self.sizes, num_ranks)
+        self.owners = {
+            name: rank for names, rank in zip(self.fragments, self.rank_of, strict=True) for name in names
+        }
+        """By tensor, without those of the record."""
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether the model's checkpoints travel as series."""
+        return len(self.fragments) > 1
+
+    def num_owned(self, ranks: range) -> int:
+        """The numbers in the fragments of these `ranks`."""
+        return sum(size for size, owner in zip(self.sizes, self.rank_of, strict=True) if owner in ranks)
+
+    def schema_of(self, index: int) -> Schema:
+        """The schema of one fragment's frames. A tied name travels with the tensor that holds its values."""
+        tensors = {name: self.schema.tensors[name] for name in self.fragments[index]}
+        return Schema(tensors, {name: of for name, of in self.schema.aliases.items() if of in tensors})
+
+
+# --- sending ---------------------------------------------------------------------------------------------------------
+
+
+@at_owners
+class OwnFragments:
+    """At one `rank`: its part of the site's snapshots, and an encoder for each of its fragments.
+
+    Snapshots lie on `device`, and have these `buffers`. `limit_error` gives a snapshot its tolerances.
+    """
+
+    def __init__(
+        self,
+        layout: TeacherLayout,
+        rank: int,
+        buffers: frozenset[str],
+        device: torch.device,
+        limit_error: Callable[[Snapshot], Snapshot],
+    ) -> None:
+        self._layout, self._buffers, self._device, self._limit_error = layout, buffers, device, limit_error
+        self._indices = [index for index, owner in enumerate(layout.rank_of) if owner == rank]
+        self._snapshots: dict[int, Snapshot] = {}  # by step; the training thread adds and drops them
+        self._encoders: dict[int, FrameEncoder] = {}
+        self._stream = SideStream()
+
+    def keep(self, snapshot: Snapshot) -> None:
+        """Take copies of this rank's tensors."""
+        self._snapshots[snapshot.step] = snapshot
+
+    def receive(self, step: int, name: str, start: int, data: bytes) -> None:
+        """Instead of `keep`: take the bytes of a tensor from this `start` on."""
+        tensors = self._snapshots.setdefault(step, Snapshot(step, {}, {}, self._buffers)).tensors
+        if name not in tensors:
+            shape, dtype = self._layout.schema.tensors[name][1], self._layout.dtypes[name]
+            tensors[name] = torch.empty(shape, dtype=dtype, device=self._device)
+        values = torch.frombuffer(bytearray(data), dtype=torch.uint8)
+        raw_bytes(tensors[name])[start : start + len(values)].copy_(values)
+
+    def drop(self, step: int) -> None:
+        """Free the snapshot of this `step`, if there is one."""
+        self._snapshots.pop(step, None)
+
+    def check(self, step: int) -> None:
+        """Free earlier snapshots. Raises NonFiniteError if the snapshot of this `step` cannot travel."""
+        for earlier in [each for each in [*self._snapshots] if each < step]:
+            self.drop(earlier)
+        if self._indices:
+            snapshot = self._snapshots[step]
+            snapshot.wait()
+            with self._stream.beside_training(snapshot.tensors):
+                require_finite(snapshot.tensors)
+
+    def restart(self, config: FramesConfig) -> None:
+        """Begin a new chain. The fragments share the budget of a delta frame."""
+        budget_bytes, sizes, quantizers = config.delta_budget_bytes, self._layout.sizes, Quantizers()
+        for index in self._indices:
+            share_bytes = budget_bytes and math.ceil(budget_bytes * sizes[index] / sum(sizes))
+            own_config = config.model_copy(update={"delta_budget_bytes": share_bytes})
+            self._encoders[index] = FrameEncoder(own_config, quantizers)
+
+    def encode(self, step: int, index: int, frame_step: int, limit_bytes: int | None) -> Encoded:
+        """The next frame of a fragment. `limit_bytes` is for all fragments together."""
+        layout, encoder, held = self._layout, self._encoders[index], self._snapshots[step].tensors
+        tensors = {name: held[name] for name in layout.fragments[index]}
+        snapshot = Snapshot(frame_step, tensors, dict(layout.schema_of(index).aliases), self._buffers)
+        # Whoever reads series also reads this version.
+        snapshot = replace(
+            snapshot, tolerances=self._limit_error(snapshot).tolerances, format_version=RAW_CODES_VERSION
+        )
+        if limit_bytes is not None:
+            encoder.limit(math.ceil(limit_bytes * layout.sizes[index] / sum(layout.sizes)))
+        with self._stream.beside_training(tensors):
+            return into_bytes(functools.partial(encoder.encode, snapshot))
+
+    def copy(self, index: int, step: int) -> Encoded:
+        """See `copy_of`."""
+        reference = self._encoders[index].reference
+        with self._stream.beside_training({} if reference is None else reference.tensors):
+            return copy_of(self._encoders[index], step)
+
+    def checksums(self) -> dict[int, int]:
+        """By fragment."""
+        references = {index: encoder.reference for index, encoder in self._encoders.items()}
+        return {index: each.checksum for index, each in references.items() if each is not None}
+
+
+class TeacherEncoder:
+    """At rank 0: this site's chain. `own` has counterparts at all ranks of `rpc`."""
+
+    def __init__(self, layout: TeacherLayout, rpc: RankRpc, own: OwnFragments) -> None:
+        self._layout, self._rpc, self._own = layout, rpc, own
+        self._num_fp16_bytes = 2 * sum(layout.sizes)
+        # As with whole frames, a newcomer gets at most about twice a keyframe.
+        self.chain = SeriesChain(
+            rpc, layout.rank_of, layout.schema.hash, max_delta_bytes=self._num_fp16_bytes
+        )
+        self._record: FrameEncoder | None = None
+        self._sent_step: int | None = None
+
+    def ship(self, step: int, tensors: Mapping[str, Tensor]) -> None:
+        """Give the owners these `tensors` of rank 0 as their snapshots, without their training threads. Raises
+        MachineError or RuntimeError if a rank has ended."""
+        for name, owner in self._layout.owners.items():
+            values = raw_bytes(tensors[name].detach())
+            for start in range(0, len(values), _SHIPPED_BYTES):
+                data = values[start : start + _SHIPPED_BYTES].cpu().numpy().tobytes()
+                self._rpc.at({owner: functools.partial(self._own.receive, step, name, start, data)})
+
+    def frames(
+        self, series: TeacherSeries, config: FramesConfig, limit_bytes: int | None, *, begins_chain: bool
+    ) -> Iterator[Encoded]:
+        """On the sending thread: see `Series.frames`."""
+        if series.number == self._sent_step:
+            return self._repeat(series)
+        try:
+            self._rpc.each(self._own.check, series.number)
+        except Exception:
+            self._rpc.each(self._own.drop, series.number)
+            raise
+        return self._encode(series, config, limit_bytes, begins_chain=begins_chain)
+
+    def _encode(
+        self, series: TeacherSeries, config: FramesConfig, limit_bytes: int | None, *, begins_chain: bool
+    ) -> Iterator[Encoded]:
+        rpc, own, chain, step = self._rpc, self._own, self.chain, series.number
+        self._sent_step = None
+        if begins_chain or self._record is None or config.delta == "off":
+            rpc.each(own.restart, config)
+            chain.restart()
+            self._record = FrameEncoder(config)
+        elif chain.is_long:
+            yield from chain.copy(own.copy, self._record, self._num_fp16_bytes)
+        yield from chain.fragments(
+            {
+                i: functools.partial(own.encode, step, i, step * chain.stride + i, limit_bytes)
+                for i in range(len(self._layout.fragments))
+            }
+        )
+        record = record_of(series.step, series.record, rpc.each(own.checksums))
+        encoded = into_bytes(functools.partial(self._record.encode, record))
+        rpc.each(own.drop, step)
+        self._sent_step = step
+        yield chain.record(encoded, self._num_fp16_bytes)
+
+    def _repeat(self, series: TeacherSeries) -> Iterator[Encoded]:
+        """A new chain for a node that has lost the last one. The snapshot is gone, so the references stand in for it."""
+        assert self._record is not None
+        chain, first_step = self.chain, series.number * self.chain.stride
+        chain.restart()
+        yield from chain.fragments(
+            {
+                i: functools.partial(self._own.copy, i, first_step + i)
+                for i in range(len(self._layout.fragments))
+            }
+        )
+        yield chain.record(copy_of(self._record, series.step), self._num_fp16_bytes)
+
+
+@dataclass(frozen=True, slots=True)
+class TeacherSeries:
+    """A `Series`: what the owners have copied after this `number` of updates, and the tensors of its `record`."""
+
+    encoder: TeacherEncoder
+    number: int
+    record: Mapping[str, Tensor]
+
+    @property
+    def step(self) -> int:
+        """See `Series`."""
+        return self.encoder.chain.record_step(self.number)
+
+    @property
+    def stride(self) -> int:
+        """See `Series`."""
+        return self.encoder.chain.stride
+
+    def frames(
+        self, config: FramesConfig, *, limit_bytes: int | None, begins_chain: bool
+    ) -> Iterator[Encoded]:
+        """See `Series`."""
+        return self.encoder.frames(self, config, limit_bytes, begins_chain=begins_chain)
+
+
+# --- receiving -------------------------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class SpreadTeacher(Reference):
+    """A teacher's checkpoint at one of several ranks. Tensors that other ranks own are on the meta device."""
+
+    owners: Mapping[str, int] = field(kw_only=True)
+    """By tensor. Every rank has those that are not listed."""
+
+
+class _NotDecodedError(FileNotFoundError):
+    """Rank 0 could not have a checkpoint decoded. Its vote alone says whether the checkpoint is refused."""
+
+
+@at_owners
+class TeacherFragments:
+    """At one rank: the teachers with these `layouts`, which are cut. All ranks of `rpc` create theirs at the same point.
+
+    Rank 0 reads the frames, and has their owners decode them. The other ranks only `expect` the result.
+    """
+
+    def __init__(self, layouts: Mapping[str, TeacherLayout], rpc: RankRpc) -> None:
+        self.layouts, self.rpc = layouts, rpc
+        self._lock = threading.Lock()
+        self._futures: dict[tuple[str, int], Future[Reference]] = {}  # by teacher and number of the offer
+        self._num_expected, self._num_settled = Counter[str](), Counter[str]()
+        rpc.pair(self)
+
+    def expect(self, teacher: str) -> Future[Reference]:
+        """At the other ranks: what rank 0 will `tell` of the teacher's present offer, or has told already."""
+        return self._next_future(teacher, self._num_expected)
+
+    def tell(self, teacher: str, follower: TeacherFollower | None) -> None:
+        """At rank 0, once for each offer: give the other ranks the `follower`'s reference, or tell them of a failure."""
+        if self.rpc.num_ranks > 1:
+            call = functools.partial(self.settle, teacher, None if follower is None else follower.assembly())
+            self.rpc.at(dict.fromkeys(range(1, self.rpc.num_ranks), call))
+
+    def settle(self, teacher: str, assemble: Callable[[], Reference] | None) -> None:
+        """The other ranks' side of `tell`."""
+        future = self._next_future(teacher, self._num_settled)
+        try:
+            if assemble is None:
+                raise _NotDecodedError
+            future.set_result(assemble())
+        except Exception as error:
+            future.set_exception(error)
+
+    def _next_future(self, teacher: str, counts: Counter[str]) -> Future[Reference]:
+        """Whichever of `expect` and `settle` comes first leaves the future for the other."""
+        with self._lock:
+            counts[teacher] += 1
+            if (key := (teacher, counts[teacher])) in self._futures:
+                return self._futures.pop(key)
+            return self._futures.setdefault(key, Future())
+
+
+@at_owners
+class _Decoders(DecodedFragments):
+    """At one rank: its fragments of one teacher. Each frame moves its fragment in place."""
+
+    def __init__(self, teachers: TeacherFragments, teacher: str, max_bytes: int) -> None:
+        super().__init__()
+        self._layout, self._max_bytes = teachers.layouts[teacher], max_bytes
+        self._is_spread = teachers.rpc.num_ranks > 1
+
+    def apply(self, index: int, frame: bytes | memoryview, is_delta: bool) -> None:
+        """Raises RefusedError."""
+        if not is_delta:
+            self._references.pop(index, None)
+        base, schema = self._references.pop(index, None), self._layout.schema_of(index)
+        self._references[index] = decode_frame(frame, base, max_bytes=self._max_bytes, schema=schema)
+
+    def assemble(self, record_frame: bytes, wire_dtypes: Mapping[str, str]) -> Reference:
+        """The checkpoint with this record, whose other tensors have travelled in these dtypes."""
+        layout, record = (
+            self._layout,
+            as_whole(decode_frame(record_frame, None, max_bytes=RECORD_SLACK_BYTES)),
+        )
+        tensors = {
+            name: torch.empty(
+                layout.schema.tensors[name][1], dtype=getattr(torch, wire_dtypes[name]), device="meta"
+            )
+            for name in layout.owners
+        }
+        for reference in self._references.values():
+            tensors |= reference.tensors
+        dtypes = record.dtypes | {name: layout.dtypes[name] for name in tensors}
+        fields = record.step, record.tensors | tensors, dtypes, dict(layout.schema.aliases), record.checksum
+        return SpreadTeacher(*fields, owners=layout.owners) if self._is_spread else Reference(*fields)
+
+
+class TeacherFollower(FragmentFollower[_Decoders]):
+    """At rank 0: the `Follower` of one of the `teachers`. Whether the record's digests fit is for the bank to check."""
+
+    def __init__(self, teachers: TeacherFragments, teacher: str, *, max_bytes: int) -> None:
+        self._teachers, self._teacher, self._layout = teachers, teacher, teachers.layouts[teacher]
+        super().__init__(self._layout.fragments, teachers.rpc, self._layout.rank_of, max_bytes=max_bytes)
+        self._wire_dtypes: dict[str, str] = {}
+
+    @property
+    def reference(self) -> Reference:
+        """See `ChainFollower`. Raises RefusedError if the fragments are not those that the record names."""
+        self._named_fragments()
+        return self.assembly()()
+
+    def assembly(self) -> Callable[[], Reference]:
+        """After `reference`: the call that makes it, at any rank."""
+        assert self._fragments is not None
+        frame = io.BytesIO()
+        encode_reference_keyframe(self._last_record(), frame)
+        return functools.partial(self._fragments.assemble, frame.getvalue(), self._wire_dtypes)
+
+    def _is_record(self, names: Sequence[str]) -> bool:
+        return CHECKSUMS in names
+
+    def _decode_record(self, header: FrameHeader, frame: bytes | memoryview) -> Reference:
+        if sum(entry.num_elements > 0 for entry in header.entries) > 2 or not header.entries:
+            raise MalformedError(
+                "a teacher's record holds other tensors than digests, its start and checksums"
+            )
+        return decode_frame(frame, self._record, max_bytes=RECORD_SLACK_BYTES)
+
+    def _make_fragments(self) -> _Decoders:
+        return self._rpc.make(_Decoders, self._teachers, self._teacher, self._max_bytes)
+
+    def _decoding(
+        self, fragments: _Decoders, index: int, header: FrameHeader, frame: bytes | memoryview
+    ) -> Callable[[], None]:
+        # Another model is also cut elsewhere, so the tensors that really differ are looked for first.
+        theirs, own = header.schema.tensors, self._layout.schema.tensors
+        Schema({name: own[name] for name in theirs if name in own}, {}).check(Schema(theirs, {}))
+        if theirs.keys() != {*self._layout.fragments[index]}:
+            raise SchemaMismatchError(
+                "its model has other tensors: all sites must train the same architecture"
+            )
+        self._wire_dtypes |= {entry.name: dtype_name(entry.wire_dtype) for entry in header.entries}
+        return functools.partial(fragments.apply, index, frame, header.base is not None)
+
+
+class SeriesReader:
+    """Decodes a teacher's chain in one process, without knowing the model. `max_bytes` caps all tensors together."""
+
+    def __init__(self, *, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
+        self._references: dict[
+            str, Reference
+        ] = {}  # by first tensor, in the order of the chain's first series
+
+    def apply(self, frame: bytes | memoryview) -> None:
+        """Raises RefusedError."""
+        names = [entry.name for entry in read_header(memoryview(frame), max_bytes=self._max_bytes).entries]
+        key = CHECKSUMS if CHECKSUMS in names else min(names, default="")
+        left_bytes = self._max_bytes - sum(
+            each.num_bytes for name, each in self._references.items() if name != key
+        )
+        self._references[key] = decode_frame(frame, self._references.get(key), max_bytes=left_bytes)
+
+    def reference(self) -> Reference:
+        """The checkpoint after the last record, with that record's step. Raises RefusedError."""
+        fragments = dict(self._references)
+        if (record := fragments.pop(CHECKSUMS, None)) is None:
+            raise MalformedError("its frames end without a record")
+        require_named(record, [dict(enumerate(each.checksum for each in fragments.values()))])
+        whole = replace(as_whole(record), aliases={})
+        for fragment in fragments.values():
+            whole.tensors |= fragment.tensors
+            whole.dtypes |= fragment.dtypes
+            whole.aliases |= fragment.aliases
+        return whole

@@ -1,0 +1,348 @@
+"""Teachers that travel as series of frames, at sites with one rank and in virtual time. Here, small models are cut."""
+
+from __future__ import annotations
+
+import io
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from benchmarks.as_if_large import in_fragments
+from benchmarks.teacher_fragments import EchoExchange
+from p2pcodistill.assembly.codistiller import Codistiller
+from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
+from p2pcodistill.core.checkpoint import series
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.manifest import Part, Version
+from p2pcodistill.core.checkpoint.rpc import RankRpc
+from p2pcodistill.core.checkpoint.snapshot import Snapshot, schema_of
+from p2pcodistill.core.checkpoint.teacher_series import (
+    SeriesReader,
+    TeacherFollower,
+    TeacherFragments,
+    TeacherLayout,
+)
+from p2pcodistill.core.group.link_messages import FrameReady
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import FrameFetched, FramePublished, FrameRelayed
+from p2pcodistill.core.telemetry.training_events import (
+    SnapshotSkipped,
+    StartTaken,
+    TeacherRefused,
+    TeacherSwapped,
+    WeightsAveraged,
+)
+from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.errors import ChecksumError, MalformedError, OversizedError, SchemaMismatchError
+from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.simulation.link_shape import LinkShape
+from p2pcodistill.simulation.virtual.node import VirtualNode
+from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
+
+WIDTH, INTERVAL_STEPS, NUM_FRAGMENTS, STEP_S = 48, 4, 3, 0.25
+EXACT = FramesConfig(delta="lossless")
+STORED = Path(__file__).with_name("stored-teacher-series.zip")
+
+
+@pytest.fixture(autouse=True)
+def _in_fragments() -> Iterator[None]:
+    with in_fragments(4000):
+        yield
+
+
+def make_model(width: int = WIDTH, num_layers: int = NUM_FRAGMENTS + 1) -> nn.Module:
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Linear(width, width, bias=False) for _ in range(num_layers)))
+    model[-1].weight = model[0].weight
+    return model
+
+
+def weights_of(model: nn.Module) -> Tensor:
+    return nn.utils.parameters_to_vector(model.parameters()).detach().clone()
+
+
+class Walker:
+    """Its weights take a random walk. It notes what it has published, and each teacher that it has had."""
+
+    def __init__(self, name: str, join: Any, run: Run) -> None:
+        self._name, self._run = name, run
+        self.model = make_model(*run.shapes.get(name, ()))
+        self.codistiller = join(self.model)
+        self._generator = torch.Generator().manual_seed(ord(name) + 1000 * len(run.launches))
+        run.launches.append(name)
+        self._launch = run.launches.count(name)
+
+    @torch.no_grad()
+    def update(self) -> bool:
+        codistiller, run = self.codistiller, self._run
+        if self._name in run.starting and codistiller.start_from_teacher(last_step=1000) is None:
+            return True
+        run.starting.discard(self._name)
+        if run.averages:
+            inputs = torch.ones(2, WIDTH)
+            with torch.enable_grad():
+                codistiller.loss(self.model(inputs), inputs)
+        for weight in self.model.parameters():
+            weight += 0.01 * torch.randn(weight.shape, generator=self._generator)
+        weights = weights_of(self.model)
+        run.weights[self._name, Version(self._launch, codistiller.num_steps + 1)] = weights
+        is_ruined = (self._name, codistiller.num_steps + 1) == run.ruined
+        if is_ruined:
+            self.model[2].weight[0, 0] = torch.inf
+        codistiller.step()
+        if is_ruined:
+            nn.utils.vector_to_parameters(weights.clone(), self.model.parameters())
+        for teacher, version in codistiller.teacher_versions.items():
+            run.taught[self._name, teacher, version] = weights_of(codistiller.teacher_models[teacher])
+        return True
+
+
+class Run:
+    def __init__(
+        self,
+        names: str = "ab",
+        frames: FramesConfig = EXACT,
+        table: dict[str, Any] | None = None,
+        **options: Any,
+    ) -> None:
+        self.shapes: dict[str, tuple[int, ...]] = {}
+        self.starting: set[str] = set()
+        self.averages = "averaging_share" in (table or {})
+        self.ruined: tuple[str, int] | None = None
+        self.launches: list[str] = []
+        self.weights: dict[tuple[str, Version], Tensor] = {}
+        self.taught: dict[tuple[str, str, Version], Tensor] = {}
+        self.events: list[tuple[str, Event]] = []
+        self.copies = Copies(
+            build_topology(options.pop("topology", "full"), [*names]),
+            lambda name, join: Walker(name, join, self),
+            codistillation=CodistillationConfig(
+                burn_in_steps=0, exchange_interval_steps=INTERVAL_STEPS, **table or {}
+            ),
+            frames=frames,
+            step_time_s=STEP_S,
+            on_event=lambda _time_s, name, event: self.events.append((name, event)),
+            **options,
+        )
+        self.nodes = self.copies.network.sites
+
+    def go(self, duration_s: float, starting: str = "") -> Run:
+        for name in starting:
+            self.nodes[name].start()
+        self.copies.network.clock.run(self.copies.now_s + duration_s)
+        return self
+
+    def of(self, kind: type[Event], site: str) -> list[Any]:
+        return [event for name, event in self.events if name == site and isinstance(event, kind)]
+
+    def versions(self, student: str, teacher: str, tolerance: float = 0.0) -> list[Version]:
+        """Those that have taught, each of which must have had the weights of that very step."""
+        versions = [version for *pair, version in self.taught if pair == [student, teacher]]
+        for version in versions:
+            sent = self.weights[teacher, version]
+            assert (self.taught[student, teacher, version] - sent.half()).norm() <= tolerance * sent.norm()
+        return versions
+
+
+def test_every_checkpoint_teaches_and_new_chains_cost_their_students_nothing() -> None:
+    run, read = Run(), []
+    store = run.nodes["b"].store
+    read_chunk = store.read_chunk
+
+    def note_read(frame_id: str, *rest: Any, **options: Any) -> Any:
+        read.extend(each.signed for each in store.frames("b") if each.signed.frame_id == frame_id)
+        return read_chunk(frame_id, *rest, **options)
+
+    store.read_chunk = note_read
+    run.go(8.0, "ab")
+    assert run.versions("a", "b") == [(1, step) for step in range(4, 32, 4)]
+    chain = run.nodes["a"].store.chain("b")
+    assert [each.part for each in chain[:4]] == [Part.FRAGMENT] * NUM_FRAGMENTS + [Part.RECORD]
+    assert chain[0].signed.manifest.copied and read and not any(each.manifest.copied for each in read)
+    assert {event.step for event in run.of(FramePublished, "b")} <= {*range(4, 36, 4)}
+    assert run.copies.students["a"].codistiller.teacher_staleness_steps["b"] <= INTERVAL_STEPS
+
+
+@pytest.mark.parametrize("victim", ["delta", "copy"])
+def test_a_teacher_that_dies_between_two_fragments_leaves_its_last_version(
+    victim: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run, take, last = Run("abc"), VirtualNode.take, []
+
+    def take_until_death(node: VirtualNode, ready: Any, data: bytes) -> None:
+        if node is not run.nodes["b"] or not isinstance(ready, FrameReady):
+            take(node, ready, data)
+        elif not last:
+            if (
+                ready.step > 80
+                and Part.FRAGMENT in ready.codec
+                and ("copies" in ready.codec) == (victim == "copy")
+            ):
+                last.append(ready.step)
+            take(node, ready, data)
+
+    with monkeypatch.context() as dying:
+        dying.setattr(VirtualNode, "take", take_until_death)
+        run.go(6.0, "ab").nodes["b"].kill()
+    store = run.nodes["a"].store
+    assert store.chain("b")[-1].version.step < store.held("b").step == last[0]
+    whole_version = run.versions("a", "b")[-1]
+    run.nodes["a"].kill()
+    run.taught.clear()
+    run.go(3.0, "ac")
+    assert run.versions("a", "b") == run.versions("c", "b") == [whole_version]
+    run.go(4.0, "b")
+    assert run.versions("a", "b")[-1].incarnation == run.versions("c", "b")[-1].incarnation == 2
+    assert not run.of(TeacherRefused, "a") + run.of(TeacherRefused, "c")
+
+
+@pytest.mark.parametrize("delta", ["lossless", "off"])
+def test_a_student_is_taught_over_a_link_on_which_a_checkpoint_takes_longer_than_its_chain_lasts(
+    delta: str,
+) -> None:
+    link = LinkShape(bandwidth_mbit=0.02)
+    run = Run(frames=FramesConfig(delta=delta), shapes={("a", "b"): (link, link)}).go(45.0, "ab")
+    versions = run.versions("a", "b")
+    assert 3 <= len(versions) < 10 and versions[-1].step > 60
+    assert len(run.nodes["b"].store.frames("b")) < 30
+
+
+def test_a_late_student_starts_from_a_teacher_that_it_only_reaches_through_a_relay() -> None:
+    """b learns nothing from d, and has begun to pass d's frames on for c when a needs the beginning of their chain."""
+    pairs = [("a", "b"), ("b", "c"), ("b", "d")]
+    run = Run("abcd", FramesConfig(), topology="ring", settings=VirtualSettings(pairs=pairs))
+    run.go(14.0, "bcd")
+    run.starting.add("a")
+    run.nodes["c"].kill()
+    run.go(15.0, "a")
+    assert run.of(FrameRelayed, "b") and run.versions("a", "d", 0.15)[-1].step > 100
+    (taken,) = run.of(StartTaken, "a")
+    assert 50 < taken.teacher_step < 70
+
+
+def test_a_run_that_was_stored_in_whole_frames_goes_on() -> None:
+    run = Run()
+    with in_fragments(10**6):
+        run.go(2.5, "ab")
+    for node in run.nodes.values():
+        node.kill()
+    run.taught.clear()
+    run.go(1.0, "a")
+    assert run.versions("a", "b") == [(1, 8)] and run.nodes["a"].store.chain("b")[-1].part is Part.WHOLE
+    run.go(3.0, "b")
+    assert (
+        run.versions("a", "b")[-1].incarnation == 2
+        and run.nodes["a"].store.chain("b")[-1].part is Part.RECORD
+    )
+
+
+def test_weights_that_are_not_finite_cost_one_exchange_and_no_frame() -> None:
+    run = Run(frames=FramesConfig())
+    run.ruined = "b", 8
+    run.go(3.7, "ab")
+    assert [(event.step, event.reason) for event in run.of(SnapshotSkipped, "b")] == [(8, "non-finite")]
+    assert run.versions("a", "b", 0.15) == [(1, 4), (1, 12)]
+    assert [event.step for event in run.of(FrameFetched, "a") if event.kind == "keyframe"] == [4]
+
+
+def test_fragments_share_the_budget_of_a_delta_frame() -> None:
+    run = Run(frames=FramesConfig(delta_budget_bytes=2000)).go(3.2, "ab")
+    assert 1500 < sum(event.num_bytes for event in run.of(FramePublished, "b") if event.step == 12) < 3000
+
+
+def test_weights_are_averaged_with_those_of_a_teacher_in_fragments() -> None:
+    run = Run(table={"averaging_share": 0.5, "weight": 0.0}).go(4.0, "ab")
+    assert [event.teacher_step for event in run.of(WeightsAveraged, "a")][:2] == [4, 8]
+
+
+@pytest.mark.parametrize("shape", [(WIDTH + 1,), (WIDTH, 5), (WIDTH, 3), (4,)])
+def test_another_model_is_refused_on_both_sides(shape: tuple[int, ...]) -> None:
+    run = Run()
+    run.shapes["b"] = shape
+    run.go(2.0, "ab")
+    for site in "ab":
+        assert {event.reason for event in run.of(TeacherRefused, site)} == {SchemaMismatchError.reason}
+        assert not run.of(TeacherSwapped, site)
+
+
+def frames_of(folder: Path, num_steps: int, frames: FramesConfig = EXACT) -> dict[int, bytes]:
+    model, exchange = make_model(), EchoExchange(folder, frames=frames)
+    codistiller = Codistiller(
+        model,
+        CodistillationConfig(burn_in_steps=0, exchange_interval_steps=1),
+        exchange=exchange,
+        teachers=[],
+    )
+    for _ in range(num_steps):
+        with torch.no_grad():
+            model[1].weight += 0.01
+            model[2].weight *= 1.01
+        codistiller.step()
+        exchange.wait_for(codistiller.num_steps)
+    codistiller.close()
+    return {file.step: (folder / file.file_name).read_bytes() for file in exchange.chain}
+
+
+def follow(frames: dict[int, bytes]) -> dict[str, Tensor]:
+    teachers = TeacherFragments({"b": TeacherLayout(schema_of(make_model()))}, RankRpc())
+    follower = TeacherFollower(teachers, "b", max_bytes=1 << 30)
+    for step, frame in frames.items():
+        follower.apply(Version(1, step), frame)
+    return follower.reference.tensors
+
+
+def test_a_mixture_of_two_versions_is_refused(tmp_path: Path) -> None:
+    frames = frames_of(tmp_path, 2)
+    assert [*frames] == [8, 9, 10, 11, 16, 17, 18, 19] and len(follow(frames)) == NUM_FRAGMENTS
+    with pytest.raises(ChecksumError):
+        follow({step: frame for step, frame in frames.items() if step != 17})
+    with pytest.raises(MalformedError):
+        follow({step: frame for step, frame in frames.items() if step != 19})
+
+
+@pytest.mark.parametrize(
+    ("sizes", "refusal"), [((20 << 20,), OversizedError), ((1, 1, 1), MalformedError)], ids=["large", "many"]
+)
+def test_a_record_with_more_in_it_is_refused_by_its_header(
+    sizes: tuple[int, ...], refusal: type[Exception]
+) -> None:
+    tensors = {
+        name: torch.zeros(size, dtype=torch.uint8)
+        for name, size in zip((series.CHECKSUMS, "x", "y"), sizes, strict=False)
+    }
+    FrameEncoder(FramesConfig()).encode(Snapshot(3, tensors, {}, frozenset(tensors)), frame := io.BytesIO())
+    with pytest.raises(refusal):
+        follow({3: frame.getvalue()})
+
+
+def test_a_node_that_comes_back_gets_the_last_checkpoint_as_a_new_chain(tmp_path: Path) -> None:
+    model, exchange = make_model(), EchoExchange(tmp_path, frames=EXACT)
+    config = CodistillationConfig(burn_in_steps=0, exchange_interval_steps=1)
+    codistiller = Codistiller(model, config, exchange=exchange, teachers=[])
+    for step in (1, 2):
+        model[1].weight.data += 0.01
+        codistiller.step()
+        exchange.wait_for(step)
+    exchange.sender.begin_again(exchange.chain.clear)
+    codistiller.close()
+    tensors = follow({file.step: (tmp_path / file.file_name).read_bytes() for file in exchange.chain})
+    assert len(exchange.chain) == NUM_FRAGMENTS + 1 and torch.equal(
+        tensors["1.weight"], model[1].weight.half()
+    )
+
+
+def test_a_stored_chain_still_decodes() -> None:
+    """Version 0.3.0 wrote it with `frames_of`. The comment of the archive is the checksum of its last record."""
+    reader = SeriesReader(max_bytes=1 << 20)
+    with zipfile.ZipFile(STORED) as archive:
+        frames = {int(name): archive.read(name) for name in archive.namelist()}
+    for frame in frames.values():
+        reader.apply(frame)
+    stored, followed = reader.reference(), follow(frames)
+    assert stored.checksum == int(archive.comment) and stored.schema == schema_of(make_model())
+    assert all(torch.equal(stored.tensors[name], tensor) for name, tensor in followed.items())
