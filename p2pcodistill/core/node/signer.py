@@ -199,7 +199,9 @@ class Signer:
         self._last = version
         manifest = signed.manifest
         step, sizes = version.step // manifest.stride, (manifest.num_bytes, manifest.num_fp16_bytes)
-        self._world.report(FramePublished(version.incarnation, step, manifest.kind, *sizes))
+        self._world.report(
+            FramePublished(version.incarnation, step, manifest.kind, *sizes, signed.part is Part.FRAGMENT)
+        )
         await self._announce(signed)
 
     async def _keep(self, frame: _Hashed, origin: str, version: Version) -> None:

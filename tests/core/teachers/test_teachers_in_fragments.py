@@ -165,6 +165,8 @@ def test_every_checkpoint_teaches_and_new_chains_cost_their_students_nothing() -
     assert [each.part for each in chain[:4]] == [Part.FRAGMENT] * NUM_FRAGMENTS + [Part.RECORD]
     assert chain[0].signed.manifest.copied and read and not any(each.manifest.copied for each in read)
     assert {event.step for event in run.of(FramePublished, "b")} <= {*range(4, 36, 4)}
+    ends = [event for event in run.of(FramePublished, "b") if not event.is_fragment]
+    assert all(1 < event.num_fp16_bytes / (2 * NUM_FRAGMENTS * WIDTH**2) < 1.01 for event in ends) and ends
     assert run.copies.students["a"].codistiller.teacher_staleness_steps["b"] <= INTERVAL_STEPS
 
 

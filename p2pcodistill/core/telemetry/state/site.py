@@ -230,6 +230,8 @@ class CoreState:
             case LinkMeasured():
                 num_losses = max(0, event.num_connection_losses - self._num_farewells.get(event.peer, 0))
                 self.links[event.peer] = replace(event, num_connection_losses=num_losses)
+            case FramePublished(is_fragment=True):
+                pass
             case FramePublished():  # a user's own script may report nothing else
                 self.state = "training" if self.state == "starting" else self.state
                 # The last checkpoint may be numbered one past the last step.
