@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import zipfile
 from contextlib import closing
 from pathlib import Path
 
@@ -284,6 +285,31 @@ def test_a_local_keyframe_that_the_site_signed_itself_counts(
     out = tmp_path / "model.safetensors"
     run(capsys, "decode", tmp_path / "store", "--origin", "tokyo", "--out", out)
     assert torch.equal(load_file(out)["weights"], torch.ones(2, 2))
+
+
+def test_a_teacher_in_fragments_becomes_one_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The second series lacks its record, so the first counts."""
+    with zipfile.ZipFile(GOLDEN.parents[1] / "teachers/stored-teacher-series.zip") as archive:
+        frames = {int(name): archive.read(name) for name in archive.namelist()}
+    series = [
+        (
+            EncodedFrame(
+                len(data), step, base, f"x {'record' if step % 4 == 3 else 'fragment'} stride=8", bytes(32), 1
+            ),
+            data,
+        )
+        for base, (step, data) in zip([None, *frames], frames.items(), strict=False)
+    ]
+    out, decoded = tmp_path / "model.safetensors", []
+    for step, added in ((1, series[:-1]), (2, series[-1:])):
+        with closing(FrameStore(tmp_path / "store", site="berlin", keys=KEYS)) as store:
+            put_into(store, tmp_path, added)
+        run(capsys, "decode", tmp_path / "store", "--origin", "tokyo", "--out", out)
+        with safe_open(out, "pt") as file:
+            assert (file.metadata()["step"], file.metadata()["3.weight"]) == (str(step), "0.weight")
+        decoded.append({name: tensor.clone() for name, tensor in load_file(out).items()})
+    assert [*decoded[0]] == ["0.weight", "1.weight", "2.weight"]
+    assert 0.005 < (decoded[1]["1.weight"] - decoded[0]["1.weight"]).mean() < 0.015
 
 
 # --- what a user can get wrong ---------------------------------------------------------------------------------------

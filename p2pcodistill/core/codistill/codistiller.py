@@ -71,7 +71,8 @@ class CoreCodistiller:
     Every rank of a group has one, and calls `step` after every update and `load_state_dict` at the same points.
 
     Memory: one copy of the model per teacher, smaller with a lower `teacher_precision`; with `published_average_decay`, one
-    for the average on rank 0. On the host, the exchange also keeps the fp16 reference of each chain.
+    for the average on rank 0. On the host, the exchange also keeps the fp16 reference of each chain. The ranks share
+    those of a large model among them.
 
     Args:
         model: The student, or the part of it that travels.

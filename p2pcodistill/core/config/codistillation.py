@@ -115,4 +115,5 @@ class FramesConfig(StrictModel):
     """Constant rate instead of constant quality: make each delta frame as exact as this many bytes allow."""
     format_version: Literal["auto", 3, 4] = "auto"
     """With 4, the delta frames of a large model are encoded about twice as fast, and are about as small, but 0.1.0
-    only reads 3. `auto` takes 4 for a large global model whose members all read it, and 3 otherwise."""
+    only reads 3. `auto` takes 4 for a teacher in fragments and for a large global model whose members all read it, and 3
+    otherwise."""

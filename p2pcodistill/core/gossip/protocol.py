@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from p2pcodistill.core.checkpoint.manifest import (
     MAX_CHUNK_BYTES,
     MAX_CREDIBLE_INCARNATION,
-    Manifest,
+    SignedManifest,
     claimed_origin,
     verify_manifest,
 )
@@ -206,9 +206,9 @@ class Gossip:
         """The teachers that have signed that their training is over, and have not been launched again since."""
         return tuple(name for name in self._teachers if self._finishing.statement_of(name) is not None)
 
-    def newest_of(self, origin: str) -> Manifest:
-        """The newest frame of `origin`, of which a `VersionAnnounced` has just told."""
-        return self._announcements.newest[origin].manifest
+    def newest_of(self, origin: str) -> SignedManifest | None:
+        """The newest frame that `origin` has announced."""
+        return self._announcements.newest.get(origin)
 
     def _is_done(self, member: str) -> bool:
         return self._finishing.statement_of(member) is not None or member in self._revoked

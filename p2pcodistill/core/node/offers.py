@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
-from p2pcodistill.core.checkpoint.manifest import Manifest, Part, Version
+from p2pcodistill.core.checkpoint.manifest import Part, Version
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.checkpoint.store.backend import Frame
 from p2pcodistill.core.checkpoint.store.store import AnyStore
@@ -50,26 +50,23 @@ class Offers:
 
     def _describe(self, chain: Sequence[Frame]) -> Offer:
         offer = self._store.medium.describe(chain)
-        return replace(offer, step=self._told_version(chain[-1].signed.manifest).step)
+        return replace(offer, step=self._told_step(offer.step, chain[-1].signed.manifest.stride))
 
-    def _told_version(self, manifest: Manifest) -> Version:
-        incarnation, step = manifest.version
-        return Version(incarnation, step if self._steps_of_frames else step // manifest.stride)
+    def _told_step(self, step: int, stride: int) -> int:
+        return step if self._steps_of_frames else step // stride
 
     def withdraw(self, origin: str) -> None:
         """Offer nothing of `origin`."""
         if origin in self._offered:
             self._offered[origin].clear()
 
-    def hear(self, manifest: Manifest) -> VersionKnown | None:
-        """Note that a frame has been announced. Returns what the ranks are told of it, if anything."""
-        if manifest.origin not in self._offered or (
-            manifest.part is Part.FRAGMENT and not self._steps_of_frames
-        ):
+    def hear(self, origin: str, version: Version, stride: int, part: Part) -> VersionKnown | None:
+        """Note that `origin` has announced a frame. Returns what the ranks are told of it, if anything."""
+        if origin not in self._offered or (part is Part.FRAGMENT and not self._steps_of_frames):
             return None
-        version = self._told_version(manifest)
-        self._ages.hear({manifest.origin: version})
-        return VersionKnown(manifest.origin, *version)
+        told = Version(version.incarnation, self._told_step(version.step, stride))
+        self._ages.hear({origin: told})
+        return VersionKnown(origin, *told)
 
     def newest(self) -> tuple[Offer, ...]:
         """The newest checkpoint of each teacher, to offer to ranks that have just joined."""

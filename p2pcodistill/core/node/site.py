@@ -24,6 +24,7 @@ from p2pcodistill.core.checkpoint.manifest import (
     MIN_CHUNK_BYTES,
     Part,
     SignedManifest,
+    Version,
 )
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.gossip import events as gossip
@@ -350,9 +351,10 @@ class Site:
         if isinstance(event, PeerConnected):
             event = PeerConnected(event.peer, self._through.get(event.peer))
         if isinstance(event, VersionAnnounced):
-            manifest = self.gossip.newest_of(event.origin)
-            self.world.report(replace(event, step=event.step // manifest.stride))
-            if (known := self.offers.hear(manifest)) is not None:
+            newest = self.gossip.newest_of(event.origin)
+            stride, part = (1, Part.WHOLE) if newest is None else (newest.manifest.stride, newest.part)
+            self.world.report(event if stride == 1 else replace(event, step=event.step // stride))
+            if known := self.offers.hear(event.origin, Version(event.incarnation, event.step), stride, part):
                 await self.world.ranks.send(known)
             return
         self.world.report(event)
