@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from types import MappingProxyType
@@ -28,12 +28,6 @@ from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.codistill import preemption
 from p2pcodistill.core.codistill.calling import needs_targets
-from p2pcodistill.core.codistill.checks import (
-    check_for_shards,
-    check_resumed_steps,
-    check_schedule,
-    check_teacher_models,
-)
 from p2pcodistill.core.codistill.consensus import Agreement
 from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.codistill.progress import Progress
@@ -57,7 +51,7 @@ from p2pcodistill.core.teachers.part import ModelPart, Published
 from p2pcodistill.core.teachers.sharding import has_shards
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.errors import ConfigError, GroupError
 
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
 """How long the other ranks wait while rank 0 evaluates. If a rank dies, torchrun notices immediately."""
@@ -143,10 +137,10 @@ class CoreCodistiller:
         self._sleep = sleep
         self._finishing: Evaluate | None = None
         schedule = [dict(table) for table in teachers] if exchange and collaboration is None else []
-        check_schedule(schedule)
+        _check_schedule(schedule)
         names = list(dict.fromkeys(name for table in schedule for name in table))
         if exchange is not None:
-            check_teacher_models(teacher_models, names, has_predictions=stand_in is not None)
+            _check_teacher_models(teacher_models, names, has_predictions=stand_in is not None)
         tries_means = bool(names) and mixes_weights
         self._agreement = Agreement(
             names, process_group, num_columns=NUM_COLUMNS, num_rows=len(names) + tries_means
@@ -158,7 +152,7 @@ class CoreCodistiller:
         part = part.with_digest_of(self._agreement.repeat)
         self._model = part.module if stand_in is None else stand_in.student
         if exchange is not None and has_shards(self._model):
-            check_for_shards(config, has_predictions=stand_in is not None)
+            _check_for_shards(config, has_predictions=stand_in is not None)
         self._setup_checks = None
         if exchange is not None and stand_in is None:
             takes_weights = mixes_weights or collaboration is not None
@@ -723,7 +717,7 @@ class CoreCodistiller:
             ValueError: A later step has already been published: students accept nothing older than what they have.
         """
         published_step = self._collaboration.earliest_resumed_step
-        check_resumed_steps(*self._agreement.range_of(state["num_steps"]), published_step=published_step)
+        _check_resumed_steps(*self._agreement.range_of(state["num_steps"]), published_step=published_step)
         self.exchange_s, self._progress.num_tokens = state["exchange_s"], state.get("num_tokens", 0)
         self._count_from(state["num_steps"])
         # In another run, the versions of other sites start again.
@@ -764,3 +758,53 @@ class CoreCodistiller:
             self._log.end(self._num_steps, is_finished=is_finished, exchange_s=self.exchange_s)
             self._exchange.close()
             preemption.stop_listening()
+
+
+# --- what is refused, because the keywords of `join`, the site's file and a saved state do not go together ---------------
+
+
+def _check_schedule(schedule: Sequence[Mapping[str, float]]) -> None:
+    """Raise ValueError for a teacher's weight that cannot be used."""
+    if not all(0 < weight < float("inf") for table in schedule for weight in table.values()):
+        raise ValueError("the weights of teachers must be positive and finite")
+
+
+def _check_resumed_steps(lowest: int, highest: int, *, published_step: int) -> None:
+    """Raise GroupError unless all ranks resume from one step, and ValueError if a later one has been published."""
+    if lowest != highest:
+        raise GroupError(
+            f"the ranks resume from different steps, {lowest} and {highest}: let all load states of the same step, from "
+            "a folder that all their machines see"
+        )
+    if published_step > highest:
+        raise ValueError(
+            f"step {published_step} has been published, and students accept nothing older: to go back to step "
+            f"{highest}, end the script with an error; the node restarts it, and it can load that step"
+        )
+
+
+def _check_for_shards(config: CodistillationConfig, *, has_predictions: bool) -> None:
+    """Raise ConfigError for what only works if every rank has the whole model."""
+    if has_predictions:
+        raise ConfigError(
+            "shared= needs the whole model on every rank: use DistributedDataParallel, or exchange weights"
+        )
+    if config.published_average_decay > 0:
+        raise ConfigError(
+            "codistillation.published_average_decay needs the whole model on every rank: remove the key"
+        )
+
+
+def _check_teacher_models(models: Collection[str], teachers: Sequence[str], *, has_predictions: bool) -> None:
+    """Raise ConfigError if there are models for others than the `teachers`, or for neighbours that only send predictions."""
+    if models and has_predictions:
+        raise ConfigError(
+            "teacher_models= is for checkpoints, but with shared examples, neighbours only send predictions: leave it out, "
+            "as models may differ anyway"
+        )
+    for name in models:
+        if name not in teachers:
+            listed = ", ".join(teachers) or "it has none"
+            raise ConfigError(
+                f"teacher_models= names {name!r}, who does not teach this site ({listed}): correct it"
+            )
