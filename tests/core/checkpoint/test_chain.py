@@ -191,3 +191,10 @@ def test_what_is_kept_does_not_change_when_it_is_asked_again(
     assert worth_keeping(kept, keyframe_bytes=keyframe_bytes) == kept or keyframe_bytes is None
     assert set(kept) <= set(frames)
     assert max((f.version for f in kept), default=None) == max((f.version for f in frames), default=None)
+
+
+def test_a_relay_keeps_the_beginning_of_a_chain_of_series_while_it_fetches_the_middle() -> None:
+    parts = itertools.cycle((Part.FRAGMENT, Part.FRAGMENT, Part.RECORD))
+    chain = [frame._replace(part=next(parts)) for frame in (key(3), *deltas(4, 11))]
+    older = key(1)._replace(part=Part.FRAGMENT)
+    assert worth_keeping([older, *chain[:2], *chain[6:]]) == [*chain[:2], *chain[6:]]
