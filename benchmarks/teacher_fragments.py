@@ -1,6 +1,6 @@
 """`teacher_fragments`: what the exchange of a large model that codistils costs each rank of a site.
 
-    python -m benchmarks teacher_fragments [MILLIONS]      # by default 120, which takes 7 GB
+    python -m benchmarks teacher_fragments [MILLIONS]      # by default 96, which takes 5 GB
 
 A site of one rank and two sites of four gloo ranks publish three checkpoints, and have one teacher. The four ranks hold
 replicas, as under DDP, or FSDP2's shards. Their weights take a random walk in place of training. The teacher's frames are
@@ -174,7 +174,7 @@ def measure(num_layers: int, num_ranks: int, *, is_sharded: bool) -> dict[str, f
 
 def main(arguments: Sequence[str]) -> None:
     """Print the figures."""
-    (millions,) = [*map(int, arguments)] or [120]
+    (millions,) = [*map(int, arguments)] or [96]
     num_layers, on = millions * 10**6 // WIDTH**2, f"{millions} million weights, one teacher"
     for case, num_ranks in (("alone", 1), ("ddp", NUM_RANKS), ("fsdp", NUM_RANKS)):
         found = measure(num_layers, num_ranks, is_sharded=case == "fsdp")

@@ -41,6 +41,7 @@ from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ChecksumError, MalformedError, OversizedError, SchemaMismatchError
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.link_shape import LinkShape
+from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 
@@ -212,6 +213,16 @@ def test_a_student_is_taught_over_a_link_on_which_a_checkpoint_takes_longer_than
     versions = run.versions("a", "b")
     assert 3 <= len(versions) < 10 and versions[-1].step > 60
     assert len(run.nodes["b"].store.frames("b")) < 30
+
+
+def test_a_series_that_nobody_can_finish_gives_way_to_the_later_chain_of_a_fellow_student() -> None:
+    link = LinkShape(bandwidth_mbit=0.02)
+    run = Run("abc", shapes={("a", "b"): (link, link)}).go(0.1, "abc")
+    run.copies.network.apply(FaultConfig(kind="partition", sites=("a",), from_sites=("c",), at_s=0.0))
+    run.go(5.5).nodes["b"].kill()
+    assert run.nodes["a"].store.held("b") and not run.versions("a", "b")
+    run.copies.network.apply(FaultConfig(kind="heal", sites=("a",), at_s=0.0))
+    assert run.go(6.0).versions("a", "b")[-1] == run.versions("c", "b")[-1] == (1, 20)
 
 
 def test_a_late_student_starts_from_a_teacher_that_it_only_reaches_through_a_relay() -> None:
