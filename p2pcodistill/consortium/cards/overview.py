@@ -84,7 +84,7 @@ class Member:
     @property
     def trains_baseline(self) -> bool:
         """Whether its card says that it is training alone, for comparison."""
-        progress = self.card and self.card.progress
+        progress = None if self.card is None else self.card.progress
         return progress is not None and progress.state == "baseline"
 
     @property
