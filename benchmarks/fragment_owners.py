@@ -32,16 +32,11 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
+from benchmarks.echo_exchange import EchoExchange, anonymous_bytes
 from benchmarks.figure import print_figure
-from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
+from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.core.checkpoint.manifest import Part
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.shards import own_part
-from p2pcodistill.core.group.exchange import RankExchange
-from p2pcodistill.core.group.link_messages import FrameOffered, FrameReady, FrameTaken
-from p2pcodistill.core.group.receiving import FrameReceiver
-from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 
 WIDTH, NUM_RANKS = 2000, 4
@@ -50,41 +45,6 @@ SAVED_STEP, NUM_STEPS = 2 * INTERVAL_STEPS + 3, 2 * INTERVAL_STEPS + 4
 """The second interval is timed."""
 _MOVE_RMS = 2e-4
 _IDLE_S, _SAMPLE_S = 0.1, 0.02
-
-
-class _Exchange(RankExchange):
-    """Keeps the site's frames in `folder`, and offers them under both members' names. It goes on from an earlier `chain`."""
-
-    def __init__(self, folder: Path, rank: int, chain: Sequence[ChainFile]) -> None:
-        self.folder = self._frames = folder
-        self.chain, self._incarnation = [*chain], 2 if chain else 1
-        sender = None if rank else FrameSender(folder, FramesConfig(), self._store, is_passed_on=True)
-        super().__init__(sender, FrameReceiver(folder, 1 << 36, None, shortens_chains=False), time.monotonic)
-        if chain and not rank:
-            self._offer()
-
-    def _store(self, message: object) -> None:
-        if isinstance(message, FrameReady):
-            path = Path(message.path).rename(self._frames / f"{self._incarnation}-{message.step}.frame")
-            earlier = [] if message.base_step is None else self.chain
-            self.chain = [*earlier, ChainFile(self._incarnation, message.step, path.name)]
-            self.obey(FrameTaken(message.step, message.base_step, accepted=True))
-            if Part.FRAGMENT not in message.codec.split():
-                self._offer()
-
-    def _offer(self) -> None:
-        for name in ("site", "other"):
-            self.obey(
-                FrameOffered(Offer(name, *self.chain[-1].version, str(self._frames), tuple(self.chain)))
-            )
-
-
-def _anonymous_bytes(pid: int) -> int:
-    with contextlib.suppress(OSError):
-        for line in Path(f"/proc/{pid}/status").read_text().splitlines():
-            if line.startswith("RssAnon:"):
-                return 1024 * int(line.split()[1])
-    return 0
 
 
 def _network_seconds() -> float:
@@ -152,8 +112,8 @@ def _launch(
         for each, saved in zip(weights, torch.load(weights_path, mmap=True), strict=True):
             each.copy_(saved)
         chain = pickle.loads((folder / "chain").read_bytes())  # noqa: S301
-    (folder / f"joins-{os.getpid()}").write_text(str(_anonymous_bytes(os.getpid())))
-    exchange = _Exchange(folder, rank, chain)
+    (folder / f"joins-{os.getpid()}").write_text(str(anonymous_bytes(os.getpid())))
+    exchange = EchoExchange(folder, rank, chain)
     codistiller = make_codistiller(
         model,
         CodistillationConfig(exchange_interval_steps=INTERVAL_STEPS),
@@ -213,7 +173,7 @@ def _peaks_bytes(folder: Path, num_ranks: int, *arguments: object) -> tuple[int,
             for pid in {rank.pid or 0 for rank in ranks} - before.keys():
                 with contextlib.suppress(OSError, ValueError):
                     before[pid] = int((folder / f"joins-{pid}").read_text())
-            used = [max(0, _anonymous_bytes(pid) - num_bytes) for pid, num_bytes in before.items()]
+            used = [max(0, anonymous_bytes(pid) - num_bytes) for pid, num_bytes in before.items()]
             fullest, together = max([fullest, *used]), max(together, sum(used))
     finally:
         for rank in ranks:

@@ -22,6 +22,7 @@ import torch.distributed as dist
 
 from benchmarks.gpu_check import ranks, speed, values
 from benchmarks.gpu_check.global_model import global_model
+from benchmarks.gpu_check.resuming import resuming_on_ranks
 from benchmarks.gpu_check.student import GPU, Finding, Scale
 
 CHECKS: dict[str, tuple[Callable[[Scale], Iterator[Finding]], float]] = {
@@ -45,6 +46,7 @@ CHECKS: dict[str, tuple[Callable[[Scale], Iterator[Finding]], float]] = {
 RANK_CHECKS: dict[str, tuple[Callable[[ranks.Job], Iterator[Finding]], float]] = {
     "teachers_on_ranks": (ranks.teachers_on_ranks, 160),
     "global_model_on_ranks": (ranks.global_model_on_ranks, 200),
+    "resuming_on_ranks": (resuming_on_ranks, 100),
     "stops_on_ranks": (ranks.stops_on_ranks, 60),
 }
 """The same for several ranks. With fewer GPUs than ranks, they run on CPUs."""

@@ -91,7 +91,7 @@ class _Block(nn.Module):
         return hidden + self.down(self.up(hidden).tanh())  # type: ignore[no-any-return]
 
 
-class _Model(nn.Module):
+class Model(nn.Module):
     """Returns its own loss and its last hidden states, as a model with a fused loss does."""
 
     def __init__(self, job: Job, seed: int = 0) -> None:
@@ -134,7 +134,7 @@ def _split(model: Any, job: Job) -> nn.Module:
     return model  # type: ignore[no-any-return]
 
 
-_WAYS: dict[str, Callable[[Any, Job], nn.Module]] = {
+WAYS: dict[str, Callable[[Any, Job], nn.Module]] = {
     "DDP": _replicate,
     "FSDP2": _shard,
     "FSDP2 with torch.compile": _compile_and_shard,
@@ -143,18 +143,18 @@ _WAYS: dict[str, Callable[[Any, Job], nn.Module]] = {
 
 
 class _Site:
-    """Trains a model in one of the `_WAYS`. Unless it `is_fused`, distillation gets whole logits."""
+    """Trains a model in one of the `WAYS`. Unless it `is_fused`, distillation gets whole logits."""
 
     def __init__(
         self, job: Job, way: str, *, is_fused: bool = True, optimizer_type: Any = None, rate: float = 0.01
     ) -> None:
         self._job, self._is_fused = job, is_fused
-        self.inner = _Model(job)
-        self.model = _WAYS[way](self.inner, job)
+        self.inner = Model(job)
+        self.model = WAYS[way](self.inner, job)
         self.optimizer = (optimizer_type or torch.optim.SGD)(self.model.parameters(), lr=rate)
         self._options: dict[str, Any] = {"forward": self._teach, "outputs": "classes"}
-        if _WAYS[way] is _split:
-            self._options["make_teacher"] = lambda: _split(_Model(job), job)
+        if WAYS[way] is _split:
+            self._options["make_teacher"] = lambda: _split(Model(job), job)
         self.events: list[Event] = []
         self.has_distilled = False
         self.codistiller: Codistiller
@@ -214,7 +214,7 @@ class _Site:
         return torch.cat([whole(tensor.detach()).flatten().cpu() for tensor in tensors])
 
 
-def _at_any_rank(number: float, job: Job) -> float:
+def at_any_rank(number: float, job: Job) -> float:
     """The largest of the ranks' numbers."""
     largest = torch.tensor(float(number), dtype=torch.float64, device=job.device)
     dist.all_reduce(largest, dist.ReduceOp.MAX)
@@ -223,8 +223,8 @@ def _at_any_rank(number: float, job: Job) -> float:
 
 def _distance(found: Tensor, expected: Tensor, job: Job) -> float:
     """Relative to what `expected` has learnt."""
-    start = torch.cat([weight.detach().flatten().cpu() for weight in _Model(job).parameters()])
-    return _at_any_rank(float((found - expected).norm() / (expected - start).norm()), job)
+    start = torch.cat([weight.detach().flatten().cpu() for weight in Model(job).parameters()])
+    return at_any_rank(float((found - expected).norm() / (expected - start).norm()), job)
 
 
 # --- teachers ------------------------------------------------------------------------------------------------------------
@@ -234,7 +234,7 @@ class _StoredTeacher:
     """An exchange that offers a keyframe and a delta frame of Tokyo, through the decoding thread of a real site."""
 
     def __init__(self, folder: Path, part: ModelPart, job: Job) -> None:
-        model, encoder = _Model(job, seed=1), FrameEncoder(FramesConfig())
+        model, encoder = Model(job, seed=1), FrameEncoder(FramesConfig())
         files = ChainFile(1, 1, "keyframe"), ChainFile(1, 2, "delta")
         for file in files:
             with (folder / file.file_name).open("wb") as sink, torch.no_grad():
@@ -280,7 +280,7 @@ def teachers_on_ranks(job: Job) -> Iterator[Finding]:
 
     expected = taught("DDP", is_fused=False)[0].weights()
     num_weights, bound = len(expected), 0.1 if job.is_gpu else 0.001  # FSDP2 computes in bf16 there
-    for way in _WAYS:
+    for way in WAYS:
         site, exchange = taught(way)
         error = _distance(site.weights(), expected, job)
         has_passed = error <= bound and site.has_distilled
@@ -296,7 +296,7 @@ def teachers_on_ranks(job: Job) -> Iterator[Finding]:
             }
             most = 1 / dist.get_world_size() + 0.1
             for where, own_share in shares.items():
-                share = _at_any_rank(own_share, job)
+                share = at_any_rank(own_share, job)
                 yield Finding(
                     f"the share of a teacher that a rank holds {where}",
                     share,
@@ -327,7 +327,7 @@ def _members(job: Job, way: str, **options: Any) -> tuple[Tensor, list[str]]:
         """Like the `Trainer`, all ranks resume from the state of rank 0."""
         state, file = site.codistiller.state_dict(), io.BytesIO()
         torch.save(state, file)
-        num_bytes = int(_at_any_rank(0 if dist.get_rank() else file.tell(), job))
+        num_bytes = int(at_any_rank(0 if dist.get_rank() else file.tell(), job))
         data = torch.frombuffer(
             bytearray(file.getvalue()[:num_bytes].ljust(num_bytes)), dtype=torch.uint8
         ).to(job.device)
@@ -356,7 +356,7 @@ def _members(job: Job, way: str, **options: Any) -> tuple[Tensor, list[str]]:
         "the ranks end with other bits": not torch.equal(weights, of_rank_zero.cpu()),
         "the member that has left does not teach": not berlin.has_distilled,
     }.items():
-        if _at_any_rank(is_found, job):
+        if at_any_rank(is_found, job):
             faults.append(fault)
     return weights, faults + [event.why for event in berlin.events if isinstance(event, WorkerWarned)]
 
@@ -365,7 +365,7 @@ def global_model_on_ranks(job: Job) -> Iterator[Finding]:
     """Two members with a model in fragments, of which one resumes and distils from the other."""
     expected, bound = None, 0.15 if job.is_gpu else 0.05
     with in_fragments(max(job.width, job.num_words) * job.width):
-        for way in _WAYS:
+        for way in WAYS:
             weights, faults = _members(job, way)
             yield Finding(f"faults with {way}", faults, "none", not faults)
             if expected is None:
@@ -395,7 +395,7 @@ def stops_on_ranks(job: Job) -> Iterator[Finding]:
 
     def with_own_gradients(site: _Site) -> None:
         """As in Megatron, where each rank has other rows of a weight of the same shape."""
-        site.model = site.inner = _Model(job)
+        site.model = site.inner = Model(job)
         site.inner.head.weight.register_hook(lambda gradient: gradient.roll(dist.get_rank(), 0))  # type: ignore[no-untyped-call]
         site.optimizer = torch.optim.SGD(site.model.parameters(), lr=0.01)
 
@@ -407,7 +407,7 @@ def stops_on_ranks(job: Job) -> Iterator[Finding]:
         except ConfigError as error:
             refusal = str(error)
         yield Finding(
-            f"the refusal of {name}", refusal, "one at every rank", not _at_any_rank(not refusal, job)
+            f"the refusal of {name}", refusal, "one at every rank", not at_any_rank(not refusal, job)
         )
 
     site = _Site(job, "FSDP2").join(MemoryBoard().exchange("berlin", ["tokyo"]), "tokyo")
@@ -421,7 +421,7 @@ def stops_on_ranks(job: Job) -> Iterator[Finding]:
     site.codistiller.close()
     signal.signal(signal.SIGTERM, handler)
     num_steps = site.codistiller.num_steps - 1
-    found = [-_at_any_rank(-num_steps, job), _at_any_rank(num_steps, job)]
+    found = [-at_any_rank(-num_steps, job), at_any_rank(num_steps, job)]
     yield Finding(
         "the fewest and most steps after SIGTERM", found, "the same, at most 2", found[0] == found[1] <= 2
     )

@@ -71,7 +71,7 @@ class MasterWeights:
         """Whether the `foreign` tensors of the optimizers take the place of the weights that these have `left_out`."""
         if self._named is None:  # they may train another model, such as a discriminator
             sought = own_part(max(left_out, key=torch.numel)).detach().reshape(-1)[:_NUM_SOUGHT]
-            return len(sought.unique()) > 1 and any(_contains(each, sought) for each in foreign)
+            return bool((sought != sought[:1]).any()) and any(_contains(each, sought) for each in foreign)
         # ZeRO gives each rank a share of the copies. A loss with a few parameters of its own has far fewer.
         return sum(map(torch.numel, left_out)) <= 2 * sum(map(torch.numel, foreign)) * self._num_ranks
 

@@ -69,6 +69,7 @@ class TokenStreams:
         self._window_tokens, self._offsets = window_tokens, torch.arange(window_tokens + 1)
         self._seed = seed
         self._num_read = 0  # windows, by all streams in all epochs
+        self._epoch = self._window = self._num_windows = 0
         self._begin(0, 0, [])
 
     def next_batch(self) -> tuple[Tensor, Tensor]:

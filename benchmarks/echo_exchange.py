@@ -1,0 +1,52 @@
+"""A member of a global model with real frames and no node, whose other member repeats its frames; and its memory."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from p2pcodistill.assembly.config import FramesConfig
+from p2pcodistill.core.checkpoint.manifest import Part
+from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.group.exchange import RankExchange
+from p2pcodistill.core.group.link_messages import FrameOffered, FrameReady, FrameTaken
+from p2pcodistill.core.group.receiving import FrameReceiver
+from p2pcodistill.core.group.sending import FrameSender
+
+
+class EchoExchange(RankExchange):
+    """Keeps the site's frames in `folder`, and offers them under both members' names. It goes on from an earlier `chain`."""
+
+    def __init__(self, folder: Path, rank: int, chain: Sequence[ChainFile]) -> None:
+        self.folder = self._frames = folder
+        self.chain, self._incarnation = [*chain], 2 if chain else 1
+        sender = None if rank else FrameSender(folder, FramesConfig(), self._store, is_passed_on=True)
+        super().__init__(sender, FrameReceiver(folder, 1 << 36, None, shortens_chains=False), time.monotonic)
+        if chain and not rank:
+            self._offer()
+
+    def _store(self, message: object) -> None:
+        if isinstance(message, FrameReady):
+            path = Path(message.path).rename(self._frames / f"{self._incarnation}-{message.step}.frame")
+            earlier = [] if message.base_step is None else self.chain
+            self.chain = [*earlier, ChainFile(self._incarnation, message.step, path.name)]
+            self.obey(FrameTaken(message.step, message.base_step, accepted=True))
+            if Part.FRAGMENT not in message.codec.split():
+                self._offer()
+
+    def _offer(self) -> None:
+        for name in ("site", "other"):
+            self.obey(
+                FrameOffered(Offer(name, *self.chain[-1].version, str(self._frames), tuple(self.chain)))
+            )
+
+
+def anonymous_bytes(pid: int) -> int:
+    """The memory of a process without mapped files, which the kernel can drop; 0 if it has ended."""
+    with contextlib.suppress(OSError):
+        for line in Path(f"/proc/{pid}/status").read_text().splitlines():
+            if line.startswith("RssAnon:"):
+                return 1024 * int(line.split()[1])
+    return 0
